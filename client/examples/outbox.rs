@@ -1,7 +1,7 @@
 //! An outbox: a shop stores an order and its event in one SQLite transaction, and a relay sends the events to a topic.
 //!
-//! The relay deletes an event only after it is acknowledged, so it may send one twice. Each event has an id, and the consumer
-//! stores that id in the transaction that applies the event. So each order is billed once.
+//! The relay deletes an event only after it is acknowledged, so it may send one twice. Each event has an id, and the
+//! consumer stores that id in the transaction that applies the event. So each order is billed once.
 
 use std::time::Duration;
 
@@ -72,8 +72,8 @@ async fn relay(shop: &Connection, kauri: &Client) -> Result<usize> {
     let Some((last, ..)) = events.last() else { return Ok(0) };
     let records = events.iter().map(|(_, id, key, value)| NewRecord::new(value).key(key).header("event-id", id));
     kauri.send_all(TOPIC, records).await?;
-    // A crash here sends these events again. SQLite has one writer at a time, so no new row gets a position before `last`.
-    // With concurrent writers, as in PostgreSQL, delete the rows by their ids.
+    // A crash here sends these events again. SQLite has one writer at a time, so no new row gets a position before
+    // `last`. With concurrent writers, as in PostgreSQL, delete the rows by their ids.
     shop.execute("DELETE FROM outbox WHERE position <= ?1", [last])?;
     Ok(events.len())
 }
@@ -120,7 +120,7 @@ mod tests {
         let cluster = Cluster::start(3).await?;
         let kauri = kauri_client::connect(cluster.bootstrap()).await?;
         let (mut shop, mut billing) = (open(":memory:", SHOP_SCHEMA)?, open(":memory:", BILLING_SCHEMA)?);
-        // Equal orders are no duplicates.
+        // Equal orders are not duplicates.
         place_order(&mut shop, "alice", 100)?;
         place_order(&mut shop, "alice", 100)?;
 

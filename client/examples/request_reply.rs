@@ -1,6 +1,7 @@
 //! Request and reply over two topics. A header with a random id ties each reply to its request.
 //!
-//! A call returns the reply to its own request, or an error. A request may be served twice, and also after its call has timed out.
+//! A call returns the reply to its own request, or an error. A request may be served twice, and also after its call has
+//! timed out.
 
 use std::{
     collections::BTreeMap,
@@ -48,7 +49,7 @@ async fn serve(kauri: Client) -> Result<()> {
 
 type Waiting = Mutex<BTreeMap<Bytes, oneshot::Sender<Record>>>;
 
-/// One is enough for a process: its clones make any number of calls at a time.
+/// Makes calls. A process needs only one, because its clones can make concurrent calls.
 #[derive(Clone)]
 struct Caller {
     kauri: Client,
@@ -56,7 +57,8 @@ struct Caller {
 }
 
 impl Caller {
-    /// The task receives the replies until the client is closed. If it ends with an error, no call gets a reply any more.
+    /// The task receives the replies until the client is closed. If it ends with an error, no call gets a reply any
+    /// more.
     async fn start(kauri: Client) -> Result<(Self, JoinHandle<Result<()>>)> {
         // Without a group every caller sees every reply. Once this returns, no later reply is missed.
         let mut replies = kauri.subscribe(REPLIES).start(Start::Latest).await?;
@@ -65,7 +67,7 @@ impl Caller {
         let receiving = tokio::spawn(async move {
             while let Some(reply) = replies.next().await {
                 let reply = reply?;
-                // Nobody waits for a duplicate, a late reply, or that of another process.
+                // No call waits for a duplicate, a late reply, or a reply to another process.
                 if let Some(call) = reply.header(ID).and_then(|id| waiting.lock().unwrap().remove(&id)) {
                     let _ = call.send(reply);
                 }

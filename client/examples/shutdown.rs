@@ -1,7 +1,7 @@
 //! A consumer that shuts down gracefully under Kubernetes.
 //!
-//! On SIGTERM it fails its readiness probe, finishes its record, commits, leaves its group and exits with 0. If that takes too
-//! long it exits with 1 before Kubernetes kills it, and the unfinished record comes again.
+//! On SIGTERM it fails its readiness probe, finishes its record, commits, leaves its group and exits with 0. If that
+//! takes too long it exits with 1 before Kubernetes kills it, and the unfinished record is delivered again.
 
 use std::time::Duration;
 
@@ -123,8 +123,8 @@ mod tests {
     /// Set in the child process.
     const GRACE_VARIABLE: &str = "POD_GRACE_SECONDS";
 
-    /// Runs the calling test again in a child process, where it calls [`be_the_pod`]. Returns once the first record is being
-    /// worked on, with the address of the probe.
+    /// Runs the calling test again in a child process, where it calls [`be_the_pod`]. Returns once the first record is
+    /// being worked on, with the address of the probe.
     async fn start_pod(cluster: &Cluster, kauri: &Client, grace: Duration) -> Result<(Child, String)> {
         kauri.send_all(TOPIC, ["first", "second"]).await?;
         let pod = Command::new(env::current_exe()?)
@@ -138,7 +138,8 @@ mod tests {
         Ok((pod, started.text()?.to_owned()))
     }
 
-    /// Its work on a record writes to the topic `started`, waits for the test to write to `finish`, and writes to `finished`.
+    /// The child process. For each record it writes to `started`, waits for a record in `finish`, and writes to
+    /// `finished`.
     async fn be_the_pod(grace_seconds: &str) -> Result<()> {
         let kauri = Builder::from_env()?.connect().await?;
         let mut finish = kauri.subscribe("finish").await?;

@@ -99,7 +99,7 @@ mod tests {
         };
         timeout(PATIENCE, compacted).await??;
 
-        // This partition ends with a marker, which is no record.
+        // This partition ends with a transaction marker, which consumers never see.
         let mut transactions = kauri.transactions("pricing").await?;
         let mut transaction = transactions.begin().await?;
         transaction.send(TOPIC, "7").key("apples").await?;

@@ -1,6 +1,7 @@
 //! A worker that retries a failed job, and moves a job that keeps failing to a dead letter topic.
 //!
-//! A job is committed only after it has succeeded or its dead letter is acknowledged. After a crash a job may run again.
+//! A job is committed only after it has succeeded or its dead letter is acknowledged. After a crash a job may run
+//! again.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,7 +16,7 @@ const DEAD_LETTERS: &str = "jobs.dead";
 const GROUP: &str = "workers";
 /// All attempts and pauses of one job must fit into `Subscribe::processing_time_max`, which is five minutes by default.
 const ATTEMPTS_MAX: u32 = 5;
-/// It doubles after each attempt.
+/// The backoff doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 
 enum Failure {

@@ -1,6 +1,6 @@
 //! One connection to one broker: versions, correlation, order.
 //!
-//! Invariant: responses are matched to requests by position, and a correlation id that does not fit ends the
+//! Invariant: responses are matched to requests by position, and a correlation id that does not match ends the
 //! connection, because nothing that follows can be trusted. The first request is ApiVersions; every other request is
 //! encoded in the highest version that both sides speak.
 
@@ -43,13 +43,13 @@ pub enum SendError {
     Access(#[from] AccessError),
 }
 
-/// See the module head.
+/// The protocol state of one connection.
 #[derive(Debug)]
 pub struct Connection {
     client_id: Str,
     next_correlation: i32,
     waiting: VecDeque<Waiting>,
-    /// What both sides speak, once the handshake is over.
+    /// The broker's API versions, once the handshake is complete.
     versions: Option<BTreeMap<ApiKey, Versions>>,
 }
 
@@ -62,12 +62,12 @@ struct Waiting {
     call: Option<CallId>,
 }
 
-/// What a frame turned out to be.
+/// The meaning of a received frame.
 #[derive(Debug)]
 pub enum Received {
     /// The handshake is over; requests can be sent.
     Ready,
-    /// The broker does not know the version of ApiVersions that was tried: this is the next attempt.
+    /// The broker rejected the version of ApiVersions. Send this frame, which uses an older version.
     Again(Vec<Bytes>),
     /// The response to a request of [`Connection::send_login`].
     Login(Response),
@@ -126,12 +126,12 @@ impl Connection {
         self.versions.is_some()
     }
 
-    /// Requests sent and not answered.
+    /// The number of requests that await a response.
     pub fn in_flight(&self) -> usize {
         self.waiting.len()
     }
 
-    /// The call that waits for longest.
+    /// The oldest call in flight.
     pub fn oldest(&self) -> Option<CallId> {
         self.waiting.front().and_then(|waiting| waiting.call)
     }
@@ -153,7 +153,7 @@ impl Connection {
         (version >= ours.min && version >= theirs.min).then_some(version)
     }
 
-    /// The frame of a request. With `expects_answer` unset (Produce without acknowledgement) the broker sends none.
+    /// Encodes a request. `expects_answer` is false for Produce with `acks=0`, which has no response.
     pub fn send(&mut self, call: CallId, request: &Request, expects_answer: bool) -> Result<Vec<Bytes>, SendError> {
         let api = request.api_key();
         let version = self.version(api).ok_or(SendError::Unsupported(api))?;
@@ -192,7 +192,7 @@ impl Connection {
         Ok(frame)
     }
 
-    /// Takes one frame from the broker. After an error the request it was meant for is still among the abandoned.
+    /// Decodes one frame from the broker. After an error, [`Connection::abandon`] still returns the affected call.
     pub fn receive(&mut self, frame: Bytes) -> Result<Received, ConnectionError> {
         let waiting = self.waiting.pop_front().ok_or(ConnectionError::OutOfOrder)?;
         let received = self.interpret(&waiting, frame);
@@ -227,7 +227,8 @@ impl Connection {
     ) -> Result<Received, ConnectionError> {
         let malformed = |error: kauri_protocol::wire::DecodeError| ConnectionError::Malformed(error.to_string());
         let response = match ApiVersionsResponse::decode(&mut reader, version) {
-            // A broker that does not know the version answers in version 0, which may or may not decode as ours.
+            // A broker that lacks the requested version responds in version 0, which may or may not decode as the
+            // requested one.
             Ok(response) if response.error_code != ErrorCode::UnsupportedVersion => response,
             Ok(_) | Err(_) => {
                 let mut reader = Reader::new(frame);
@@ -256,7 +257,7 @@ impl Connection {
         Ok(Received::Ready)
     }
 
-    /// The calls that will not be answered any more.
+    /// Removes and returns the calls in flight.
     pub fn abandon(&mut self) -> impl Iterator<Item = CallId> + '_ {
         self.waiting.drain(..).filter_map(|waiting| waiting.call)
     }

@@ -1,7 +1,7 @@
-//! What a [`Client`](crate::Client) needs from its surroundings: a clock, and somebody who runs its drivers.
+//! The interface between a [`Client`](crate::Client) and its runtime: a clock, and a way to run drivers.
 //!
-//! Applications do not need this module: the crate has a [`Host`] for tokio. Kauri's simulator is another one, and polls the
-//! same futures in virtual time. A handle shares a state machine with a [`Driver`], and both only use wakers.
+//! Applications do not need this module: the crate has a [`Host`] for tokio. Kauri's simulator is another one, and
+//! polls the same futures in virtual time. A handle shares a state machine with a [`Driver`], and both only use wakers.
 //! Invariant: the state machine is locked for short, synchronous steps, never across an await.
 
 use std::{
@@ -29,17 +29,17 @@ pub trait Host: Send + Sync + 'static {
 
 /// One state machine of a client, with connections of its own. A host runs this loop:
 ///
-/// 1. Give it what its connections brought, by [`Driver::handle`]. The first input is [`Input::Random`].
+/// 1. Pass the events of its connections to [`Driver::handle`]. The first input is [`Input::Random`].
 /// 2. Call [`Driver::poll`] and carry out the effects.
 /// 3. If [`Driver::is_done`], write what is left, close the connections and drop the driver.
 /// 4. Wait for an input, for [`Driver::next_deadline`] or for [`Driver::poll_changed`].
 ///
-/// When it is dropped, everything that waits for it fails with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
+/// When a driver is dropped, the futures that wait for it fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
 pub struct Driver {
     shared: Arc<dyn Turns>,
     tls: Option<Tls>,
     counters: Arc<Counters>,
-    /// Of open connections, for events.
+    /// The addresses of open connections, for `tracing` events.
     addresses: BTreeMap<ConnectionId, (String, u16)>,
     deadline: Option<Monotonic>,
     is_done: bool,
@@ -47,7 +47,8 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// The host must protect all connections with this: passwords and tokens are sent in the belief that it does.
+    /// The host must apply these TLS settings to all connections: the client relies on that when it sends passwords and
+    /// tokens.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
@@ -90,8 +91,8 @@ impl Driver {
         self.is_done
     }
 
-    /// Whether it sends requests that have no response. Nothing else limits those, so the host must not poll it while much is
-    /// unwritten. All other drivers must be polled in spite of that, or their timeouts never fire.
+    /// Whether this driver sends requests without responses (`acks=0`). The host must then not poll it while its write
+    /// buffers are full. Other drivers must still be polled, or their timeouts never fire.
     pub fn needs_backpressure(&self) -> bool {
         self.needs_backpressure
     }
@@ -121,12 +122,13 @@ impl fmt::Debug for Driver {
     }
 }
 
-/// A state machine together with those who wait for its results.
+/// A state machine together with the futures that wait for its results.
 pub(crate) trait Machine: Send + 'static {
     fn handle(&mut self, now: Now, input: Input);
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// Emits a `tracing` event of the last poll. It runs without the lock, because a subscriber may send it as a record.
+    /// Emits a `tracing` event of the last poll. It runs without the lock, because a subscriber may send it as a
+    /// record.
     fn take_event(&mut self) -> Option<Box<dyn FnOnce()>> {
         None
     }
@@ -142,10 +144,10 @@ pub(crate) trait Machine: Send + 'static {
     fn end(&mut self, _is_intact: bool) {}
 }
 
-/// A [`Shared`] of any machine.
+/// A type-erased [`Shared`].
 trait Turns: Send + Sync {
     fn handle(&self, input: Input);
-    /// The next deadline, and whether it is done.
+    /// Returns the next deadline, and whether the machine is done.
     fn poll(&self, effects: &mut Effects) -> (Option<Monotonic>, bool);
     fn poll_changed(&self, context: &mut Context<'_>) -> Poll<()>;
     fn close(&self);
@@ -201,7 +203,7 @@ impl Drivers {
         Owner(shared)
     }
 
-    /// Closes all, also those that start later, and waits until they have ended.
+    /// Closes all drivers, including any that start later, and waits until they have ended.
     pub(crate) async fn close(&self) {
         let all: Vec<_> = {
             let mut started = lock(&self.started);
@@ -215,7 +217,7 @@ impl Drivers {
     }
 }
 
-/// After a panic the driver ends, and handles must still learn that.
+/// Ignores poisoning, so that handles can still see that a panic has ended the driver.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -238,12 +240,12 @@ pub(crate) struct State<M> {
 }
 
 impl<M> State<M> {
-    /// Whether it takes more work.
+    /// Whether the machine accepts more work.
     pub(crate) fn is_open(&self) -> bool {
         !self.is_closing && !self.has_ended
     }
 
-    /// Has the machine polled soon.
+    /// Requests a poll of the machine.
     pub(crate) fn wake_driver(&mut self) {
         self.has_changed = true;
     }
@@ -259,7 +261,7 @@ impl<M> State<M> {
 }
 
 impl<M> Shared<M> {
-    /// For the state machine it is read within [`Shared::with`], so that its time never goes back.
+    /// Read this within [`Shared::with`] when passing it to the state machine, so that its time never goes back.
     pub(crate) fn now(&self) -> Now {
         self.host.now()
     }
@@ -273,7 +275,8 @@ impl<M> Shared<M> {
         result
     }
 
-    /// Pending until the next poll of the driver, if `look` finds nothing. It must find something once the driver has ended.
+    /// Pending until the next poll of the driver, if `look` finds nothing. It must find something once the driver has
+    /// ended.
     pub(crate) fn poll_for<T>(
         &self,
         context: &mut Context<'_>,
@@ -358,7 +361,7 @@ impl<M> fmt::Debug for Shared<M> {
     }
 }
 
-/// What a handle holds. When it is dropped, the machine finishes its work and the driver ends.
+/// A handle's reference to its machine. When it is dropped, the machine finishes its work and the driver ends.
 #[derive(Debug)]
 pub(crate) struct Owner<M>(Arc<Shared<M>>);
 
@@ -376,12 +379,12 @@ impl<M> std::ops::Deref for Owner<M> {
     }
 }
 
-/// Makes a handle that is always ready yield now and then, so that its driver runs on a single thread, too.
+/// Forces an always-ready handle to yield periodically, so that its driver also runs on a single-threaded runtime.
 #[derive(Debug, Default)]
 pub(crate) struct Budget(usize);
 
 impl Budget {
-    /// As tokio's own budget for a task.
+    /// Equals tokio's cooperative budget per task.
     const RECORDS: usize = 128;
 
     pub(crate) fn spend(&mut self, records: usize) {

@@ -1,4 +1,4 @@
-//! The surface between the client's state machines and whoever owns the sockets.
+//! The inputs and effects that connect the client's state machines to the host's sockets.
 
 use std::{ops::Add, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::security::{AccessError, Secret};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {
     pub monotonic: Monotonic,
-    /// Milliseconds since 1970; goes into records that bring no timestamp of their own.
+    /// Milliseconds since 1970; the default timestamp of records.
     pub wall_ms: i64,
 }
 
@@ -32,27 +32,27 @@ impl Add<Duration> for Monotonic {
     }
 }
 
-/// One attempt to connect, and the connection that came of it. Chosen by the client, never used twice.
+/// Identifies a connection or connection attempt. The client chooses the ids and never reuses them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// What a driver tells the client.
+/// An event from the host.
 #[derive(Debug)]
 pub enum Input {
     Connected(ConnectionId),
     /// One complete frame, without its length prefix.
     Frame(ConnectionId, Bytes),
-    /// Closed by the other side, failed, or could not be established. Nothing follows.
+    /// The connection was closed by the broker, failed, or could not be established. This is its last input.
     Closed(ConnectionId),
-    /// Could not be established, for a reason that people understand. Nothing follows.
+    /// The connection could not be established, with the reason for error messages. This is its last input.
     Unreachable(ConnectionId, String),
-    /// TLS failed. Nothing follows.
+    /// TLS failed. This is the connection's last input.
     Rejected(ConnectionId, AccessError),
     /// 32 unpredictable bytes, from which SCRAM derives its nonces. Given once, before the first `poll`.
     Random(Secret),
 }
 
-/// What the client wants done; one value is reused for every turn and emptied by the driver.
+/// The I/O that the client requests. The host drains it and reuses it for every turn.
 #[derive(Debug, Default)]
 pub struct Effects {
     pub dials: Vec<Dial>,

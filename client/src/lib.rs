@@ -11,7 +11,8 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Call [`Client::close`] before the process ends, also after an error. It sends what is left and commits what was processed.
+//! Call [`Client::close`] before the process ends, also after an error. It sends buffered records and commits processed
+//! ones.
 //!
 //! | To | Start at |
 //! |---|---|
@@ -26,21 +27,23 @@
 //!
 //! # Guarantees
 //!
-//! - An acknowledged record is in the log once, in the order of sending within its partition. An error tells whether the record
-//!   [may be there](Error::may_have_succeeded) nevertheless.
-//! - A consumer group processes every record at least once. A record is committed only after the application has asked for the
-//!   next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
-//! - Every future may be dropped, as `select!` and `timeout` do. Each method says under *Cancel safety* what happens then.
+//! - An acknowledged record is in the log once, in the order of sending within its partition. An error tells whether
+//!   the record [may be there](Error::may_have_succeeded) nevertheless.
+//! - A consumer group processes every record at least once. A record is committed only after the application has asked
+//!   for the next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
+//! - Every future may be dropped, as `select!` and `timeout` do. Each method says under *Cancel safety* what happens
+//!   then.
 //! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or
 //!   certificate fails `connect` without waiting for a timeout.
 //!
-//! Kauri's deterministic simulator runs these futures against whole clusters while it breaks networks, disks and processes.
+//! Kauri's deterministic simulator runs these futures against whole clusters while it breaks networks, disks and
+//! processes.
 //!
 //! # Observability
 //!
 //! The crate emits [`tracing`](https://docs.rs/tracing) events under the target `kauri_client`: failed records, stopped
-//! partitions and lost memberships at `WARN`, rebalances and failed connections at `INFO`. Records that succeed cause none.
-//! [`Client::metrics`] returns counters, which print in Prometheus's format.
+//! partitions and lost memberships at `WARN`, rebalances and failed connections at `INFO`. Records that succeed cause
+//! none. [`Client::metrics`] returns counters, which print in Prometheus's format.
 //!
 //! # Features
 //!
@@ -54,8 +57,9 @@
 //!
 //! # The modules
 //!
-//! Applications need the modules only for detailed settings and descriptions. They hold the state machines behind the handles,
-//! which are told the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a simulator.
+//! Applications need the modules only for detailed settings and descriptions. They hold the state machines behind the
+//! handles, which are told the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a
+//! simulator.
 #![forbid(unsafe_code)]
 
 pub mod admin;

@@ -1,7 +1,7 @@
 //! The client's side of a SASL exchange, for the first login of a connection and for later ones (KIP-368).
 //!
-//! Owns the credentials, the nonces and the salted password. Invariant: no nonce is used twice, and a SCRAM login succeeds
-//! only after the broker has proved that it knows the password too.
+//! Owns the credentials, the nonces and the salted password. Invariant: no nonce is used twice, and a SCRAM login
+//! succeeds only after the broker has proved that it knows the password too.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::security::{AccessError, Login, Secret};
 pub(crate) enum Exchange {
     Handshake,
     ScramChallenge(scram::Client),
-    /// With the signature that it must have.
+    /// Holds the expected server signature.
     ScramSignature(Secret),
-    /// Of PLAIN and OAUTHBEARER.
+    /// The result of PLAIN or OAUTHBEARER.
     Verdict,
-    /// The error code that follows this explanation of why a token is refused.
+    /// The error code after a refused token. Holds the broker's explanation.
     TokenRefusal(String),
 }
 
@@ -33,17 +33,16 @@ pub(crate) enum Step {
     Send(Exchange, Request),
     /// Logged in; the next login is due after this time, if ever.
     Done(Option<Duration>),
-    /// An error that may pass.
+    /// A retriable error.
     Unavailable(ErrorCode),
 }
 
-/// See the module head.
 #[derive(Debug)]
 pub(crate) struct Authenticator {
     login: Login,
     seed: Option<Secret>,
     nonces: u64,
-    /// Salt, iterations and the result of the last PBKDF2. All brokers of a cluster name the same.
+    /// Caches the salt, iterations and result of the last PBKDF2, which are equal for all brokers of a cluster.
     salted: Option<(Vec<u8>, u32, Secret)>,
 }
 
@@ -56,7 +55,7 @@ impl Authenticator {
         self.seed = Some(seed);
     }
 
-    /// Why no connection may be made without TLS, if so.
+    /// The error to report if this mechanism is used without TLS.
     pub(crate) fn needs_tls(&self) -> Option<AccessError> {
         match self.login {
             Login::Scram { .. } => None,

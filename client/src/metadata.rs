@@ -1,7 +1,7 @@
-//! What the client knows of the cluster: brokers, topics, leaders.
+//! The client's metadata cache: brokers, topics and leaders.
 //!
-//! Invariant: a partition's leader never goes back to a lower leader epoch (KIP-320), however answers of different
-//! brokers overtake each other; a topic that was created again under the same name starts over.
+//! Invariant: a partition's leader never goes back to a lower leader epoch (KIP-320), even if a broker responds with
+//! stale metadata; a topic that was created again under the same name starts over.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-/// A broker and where it is reached.
+/// A broker and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
     pub id: i32,
@@ -22,7 +22,7 @@ pub struct Node {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
-    /// Why nothing is known of the topic, if so.
+    /// The topic's error code in the last metadata response.
     pub error: ErrorCode,
     pub id: Uuid,
     pub partitions: BTreeMap<i32, Partition>,
@@ -31,23 +31,23 @@ pub struct Topic {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
     pub leader: Option<i32>,
-    /// -1 if the broker does not say.
+    /// -1 if the broker does not report leader epochs.
     pub leader_epoch: i32,
     pub replicas: Vec<i32>,
     pub in_sync: Vec<i32>,
 }
 
-/// Who leads a partition of which topic.
+/// A partition's leader, with its leader epoch and topic id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leading {
     pub(crate) node: i32,
     /// -1 if it is not known.
     pub(crate) epoch: i32,
-    /// Zero if brokers are too old to say.
+    /// Zero if the broker does not report topic ids.
     pub(crate) topic_id: Uuid,
 }
 
-/// See the module head.
+/// The cached metadata of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Metadata {
     pub cluster_id: Option<Str>,
@@ -62,7 +62,7 @@ impl Metadata {
         partition.leader.filter(|leader| self.nodes.contains_key(leader))
     }
 
-    /// For those who have the name as it stands in the map: its bytes are then compared as they are.
+    /// Takes a `Str`, because looking up a `&str` validates the map's keys as UTF-8.
     pub(crate) fn leading(&self, topic: &Str, partition: i32) -> Option<Leading> {
         let topic = self.topics.get(topic)?;
         let partition = topic.partitions.get(&partition)?;
@@ -70,14 +70,14 @@ impl Metadata {
         Some(Leading { node, epoch: partition.leader_epoch, topic_id: topic.id })
     }
 
-    /// Learns where brokers are from an error that names a leader (KIP-951). What is known already stays.
+    /// Adds unknown brokers from an error response (KIP-951). Known brokers keep their addresses.
     pub fn learn_nodes(&mut self, endpoints: &[NodeEndpoint]) {
         for node in endpoints.iter().filter_map(|it| Node::new(it.node_id, &it.host, it.port, it.rack.as_ref())) {
             self.nodes.entry(node.id).or_insert(node);
         }
     }
 
-    /// Learns from an error that names the current leader (KIP-951). Returns whether that was news.
+    /// Applies the leader from an error response (KIP-951). Returns whether its leader epoch was newer.
     pub fn learn_leader(&mut self, topic: &str, partition: i32, leader: i32, leader_epoch: i32) -> bool {
         let Some(partition) = self.topics.get_mut(topic).and_then(|topic| topic.partitions.get_mut(&partition)) else {
             return false;
@@ -90,7 +90,7 @@ impl Metadata {
         true
     }
 
-    /// Takes in an answer.
+    /// Applies a metadata response.
     pub fn update(&mut self, response: MetadataResponse) {
         let nodes = response.brokers.iter().filter_map(|it| Node::new(it.node_id, &it.host, it.port, it.rack.as_ref()));
         self.nodes = nodes.map(|node| (node.id, node)).collect();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outdated_answer_does_not_bring_an_old_leader_back() {
+    fn stale_metadata_does_not_restore_an_old_leader() {
         let id = Uuid([1; 16]);
         let mut metadata = Metadata::default();
         metadata.update(answer(id, 1, 5));

@@ -1,7 +1,7 @@
 //! Finds offsets: the ends of partitions, and the first record at or after a time (ListOffsets).
 //!
 //! Owns searches in progress and the calls made for them. Invariant: every search ends exactly once, unless it is
-//! cancelled. A search asks the partition's leader, again and again while the error may pass, until its time is over.
+//! cancelled. A search goes to the partition's leader, and is retried after retriable errors until its deadline.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -26,10 +26,10 @@ use crate::{
     io::{Monotonic, Now},
 };
 
-/// How long to wait after an error that may pass.
+/// The backoff after a retriable error.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// What to find in a partition.
+/// The offset to look up in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum OffsetAt {
     /// The oldest record that is kept.
@@ -56,7 +56,7 @@ impl OffsetAt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundOffset {
     pub offset: i64,
-    /// Of the record, if a record was searched for.
+    /// The record's timestamp, for a search by time.
     pub timestamp: Option<i64>,
     pub leader_epoch: Option<i32>,
 }
@@ -75,7 +75,7 @@ pub enum OffsetError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SearchId(pub u64);
 
-/// What a search found; `None` if no record is as young as the timestamp.
+/// The result of a search; `None` if all records are older than the timestamp.
 pub type SearchResult = Result<Option<FoundOffset>, OffsetError>;
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ struct Search {
     last: String,
 }
 
-/// See the module head.
+/// The offset searches in progress.
 #[derive(Debug, Default)]
 pub struct Offsets {
     /// 0 is read uncommitted, 1 is read committed.
@@ -106,7 +106,7 @@ impl Offsets {
         Self { isolation_level: i8::from(read_committed), ..Self::default() }
     }
 
-    /// Starts a search. Without a timeout it goes on until an error is final.
+    /// Starts a search. Without a timeout it is retried until it succeeds or gets a non-retriable error.
     pub fn search(
         &mut self,
         now: Now,
@@ -137,7 +137,7 @@ impl Offsets {
         self.done.retain(|(done, _)| *done != id);
     }
 
-    /// Why a search in progress has found nothing yet, for people.
+    /// The last failure of a search in progress, for error messages.
     pub fn last_failure(&self, id: SearchId) -> Option<&str> {
         self.searches.get(&id).map(|search| search.last.as_str())
     }
@@ -146,7 +146,7 @@ impl Offsets {
         self.done.pop_front()
     }
 
-    /// Makes the calls that are due; the cluster's `poll` comes after it.
+    /// Makes the calls that are due. Poll the cluster afterwards.
     pub fn poll(&mut self, now: Now, cluster: &mut Cluster) {
         self.polled = now.monotonic;
         let late = |search: &Search| search.deadline.is_some_and(|at| at <= now.monotonic);
@@ -217,7 +217,7 @@ impl Offsets {
         self.searches.values().filter_map(of).min()
     }
 
-    /// Takes an answer if it belongs to a search, else gives it back.
+    /// Handles a call's outcome if the call belongs to a search, and returns the outcome otherwise.
     pub fn take_answer(
         &mut self,
         now: Now,
@@ -247,7 +247,7 @@ impl Offsets {
             }
         }
         for &id in ids {
-            // Not there if it was cancelled or its time is over.
+            // The search may have been cancelled or timed out.
             let Some(search) = self.searches.get(&id) else { continue };
             let Some(answer) = answers.get(&(search.topic.clone(), search.partition)) else {
                 self.try_again(now, id, "the broker left the partition out".to_owned());
@@ -287,7 +287,7 @@ impl Offsets {
     }
 }
 
-/// What goes into one request.
+/// The contents of one ListOffsets request.
 #[derive(Debug, Default)]
 struct Plan {
     topics: BTreeMap<Str, Vec<ListOffsetsPartition>>,

@@ -1,4 +1,4 @@
-//! How a client protects its connections and says who it is, and why a broker may not let it in.
+//! The TLS and SASL settings of a client, and the errors of both.
 //!
 //! This is configuration only: the driver speaks TLS, and [`Cluster`](crate::cluster::Cluster) logs in. Invariant: no
 //! password, key or token appears in `Debug` output or in an error.
@@ -17,10 +17,10 @@ pub struct Tls {
     pub server_name: Option<String>,
 }
 
-/// A certificate by which brokers know the client. It needs no [`Login`].
+/// A client certificate for mutual TLS. It needs no [`Login`].
 #[derive(Clone, Debug)]
 pub struct ClientCertificate {
-    /// The client's own certificate first.
+    /// The certificate chain, starting with the client's own certificate.
     pub chain_pem: Vec<u8>,
     pub key_pem: Secret,
 }
@@ -56,7 +56,8 @@ impl Login {
 pub struct TokenSource(Arc<dyn Fn() -> Result<Secret, String> + Send + Sync>);
 
 impl TokenSource {
-    /// `current` is called for every login, while the client is locked. It must return at once: renew the token elsewhere.
+    /// `current` is called for every login, while the client is locked. It must return at once: renew the token
+    /// elsewhere.
     pub fn new(current: impl Fn() -> Result<Secret, String> + Send + Sync + 'static) -> Self {
         Self(Arc::new(current))
     }
@@ -72,7 +73,7 @@ impl fmt::Debug for TokenSource {
     }
 }
 
-/// Why there is no connection to a broker, when waiting does not help. What needs that broker fails at once.
+/// A TLS or login failure that retries cannot fix. Calls to that broker fail at once.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessError {
     #[error("the broker refused the login ({0}); check the user name and the password or token")]
@@ -102,7 +103,7 @@ pub enum AccessError {
 }
 
 impl AccessError {
-    /// Whether a broker that restarts looks the same. See
+    /// Whether the error is inferred from a closed connection, which a broker restart also causes. See
     /// [`ClusterConfig::hang_up_patience`](crate::cluster::ClusterConfig::hang_up_patience).
     pub fn is_guess(&self) -> bool {
         matches!(self, Self::MayExpectTls | Self::MayExpectLogin | Self::MayExpectPlaintext)

@@ -37,7 +37,7 @@ use crate::{
     waits::{Event, Waits},
 };
 
-/// What start-up leaves for a running node.
+/// The state that start-up hands to the running node.
 pub(crate) struct Start {
     pub(crate) config: NodeConfig,
     pub(crate) logger: Logger,
@@ -45,7 +45,7 @@ pub(crate) struct Start {
     pub(crate) wal: Wal,
     pub(crate) recovered: WriteNumber,
     pub(crate) replicas: BTreeMap<GroupId, Replica>,
-    /// Replicas that were removed; a crash may have interrupted that.
+    /// Removed replicas, whose file deletion a crash may have interrupted.
     pub(crate) destroyed: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) writer: LogWriter,
     pub(crate) checkpoints: CheckpointStart,
@@ -54,7 +54,7 @@ pub(crate) struct Start {
 
 /// The owners, from the bottom to the top. The public ones have methods for tests/cluster.
 pub struct Broker {
-    /// In force: `static_config` with the values that clients have set.
+    /// The effective configuration: `static_config` with the dynamic overrides.
     pub config: NodeConfig,
     pub(crate) static_config: NodeConfig,
     pub(crate) logger: Logger,
@@ -78,16 +78,16 @@ pub struct Broker {
     /// Buffers that are empty between turns.
     group_output: GroupOutput,
     peer_events: Vec<PeerEvent>,
-    /// The end of the last turn brought something that was wanted earlier in it.
+    /// The last turn left work that must continue at once.
     needs_another_turn: bool,
 }
 
-/// Duties are looked at once in so many ticks.
+/// The interval of the periodic tasks, in ticks.
 const DUTY_TICKS: u64 = 5;
 
 const _: () = assert!(limits::HEARTBEAT_TICKS as u64 > DUTY_TICKS);
 
-/// Borrows the `Host` of an owner from a broker. A row has all that the owner can reach.
+/// Borrows the `Host` of an owner from a broker. Each row lists everything that the owner can access.
 macro_rules! host {
     ($broker:ident, cluster) => {
         host!($broker, cluster reads [config] calls [ids, waits, network, process, replicas])
@@ -156,7 +156,7 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Takes every input but those about clients, and says whether anything may follow from it.
+    /// Handles any input except those of client connections. Returns whether a poll is needed now.
     pub(crate) fn handle(&mut self, now: Now, input: Input) -> Urgency {
         if let Input::LinkFrame { frame, .. } = &input {
             self.storage.watch_frame(frame);
@@ -242,7 +242,7 @@ impl Broker {
             self.repair.advance_quarantines(host!(self, repair), effects);
             if let Some(id) = self.repair.take_diverged(&mut self.process) {
                 self.remove_group(id, "it has diverged");
-                // Its group id may belong to another partition by now.
+                // The removed replica's group id may belong to another partition by now.
                 self.replicas.expect_replica(id);
             }
             self.repair.poll(host!(self, repair), now, effects);
@@ -259,7 +259,7 @@ impl Broker {
         self.waits.poll(now.monotonic);
     }
 
-    /// Ends a turn: what was gathered leaves.
+    /// Ends a turn and emits its accumulated effects.
     pub(crate) fn finish(&mut self, now: Now, effects: &mut Effects) {
         if !self.process.ends_distrusted(&mut self.ids, effects) && !self.process.has_disk_failed() {
             self.finish_turn(now, effects);
@@ -270,13 +270,13 @@ impl Broker {
     fn finish_turn(&mut self, now: Now, effects: &mut Effects) {
         let (has_creations, has_batches) = (self.replicas.end_turn(), self.decompression.end_turn());
         self.needs_another_turn = has_creations || has_batches;
-        // A checkpoint waits for logs that are being written, and goes on in the turn in which the last of them is done.
+        // Update the logs first, so that a checkpoint continues in the same turn as its last flush.
         self.with_storage(|storage, host| storage.settle_logs(host, now, effects));
         if self.process.is_level_durable() {
             let sent = self.repair.sent_snapshots();
             self.with_storage(|storage, host| storage.advance_checkpoint(host, now, &sent, effects));
             self.with_storage(|storage, host| storage.record_trims(host));
-            // Once per turn, when everything that the turn appends is there: it shares one write and one sync.
+            // Poll the WAL once, after all appends of the turn, so that they share one write and one sync.
             self.replicas.write_wal(&mut self.ids, now, effects);
         }
         self.route_wal_events(now);
@@ -295,7 +295,7 @@ impl Broker {
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         if self.process.is_distrusted() {
-            // Only the write of the identity is awaited.
+            // The node only waits for the identity file's write before it exits.
             return None;
         }
         let checkpoint = self.storage.checkpoint_deadline(&self.config, &self.replicas);
@@ -310,12 +310,11 @@ impl Broker {
             self.coordinators.next_deadline(),
             self.repair.next_deadline(&self.replicas, &self.storage),
         ];
-        // What is left over from this turn is done in the next one, at once.
+        // Leftover work needs another turn at once.
         let idle = !self.needs_another_turn && !self.network.has_events();
         if idle { owners.into_iter().fold(disk, earliest) } else { Some(Monotonic(0)) }
     }
 
-    /// What is looked after now and then.
     fn run_periodic_tasks(&mut self, now: Now) {
         if !self.replicas.schedule().ticks().is_multiple_of(DUTY_TICKS) {
             return;
@@ -364,7 +363,7 @@ impl Broker {
                     if self.network.is_up(node) {
                         self.resend_state(now, node);
                     }
-                    // A call may have been lost with the link; what became of it is unknown.
+                    // A call may have been lost with the link; its outcome is unknown.
                     self.cluster.controller_client_mut().on_peer_lost(node);
                 }
                 PeerEvent::Hello { from, boot: _, cluster: _, hello } => self.cluster.on_hello(from, &hello),
@@ -441,7 +440,7 @@ impl Broker {
         Ok(())
     }
 
-    /// For a node that may have missed anything.
+    /// Resends all gossiped state to a node that may have missed messages.
     fn resend_state(&mut self, now: Now, node: NodeId) {
         self.cluster.send_all_leaders(&mut self.network, now, node);
         self.cluster.send_members(&mut self.network, now, node);
@@ -452,7 +451,7 @@ impl Broker {
 
     fn route_wal_events(&mut self, now: Now) {
         let (durable, became_full) = self.replicas.take_wal_events(now);
-        // A checkpoint may make room, and is decided on before the WAL writes.
+        // Run another turn, to start a checkpoint that may free WAL files.
         self.needs_another_turn |= became_full;
         if let Some(write) = durable {
             self.repair.finish_switches(host!(self, repair), now, write);
@@ -481,7 +480,7 @@ impl Broker {
                     self.repair.transfer_read_ended(&self.logger, &pending, result);
                 }
                 StorageEvent::EvictEntries(bytes) => self.replicas.evict_entries(&self.config, bytes),
-                // State transfers that waited for memory ask for more.
+                // Run another turn, so that snapshot transfers that waited for memory resume.
                 StorageEvent::MemoryFreed => self.needs_another_turn = true,
             }
         }
@@ -507,7 +506,7 @@ impl Broker {
         self.leadership.promote_if_caught_up(host!(self, leadership), now, id);
         let level = self.process.entry_level(&self.config);
         let mut out = std::mem::take(&mut self.group_output);
-        // Every pass may make another necessary: an entry that is applied frees budget for proposals.
+        // Loop, because applying entries frees budget for more proposals.
         for pass in 0.. {
             let polled =
                 self.replicas.poll_group(self.cluster.image(), &mut self.network, now, level, (id, pass), &mut out);
@@ -596,7 +595,7 @@ impl Broker {
                 for response in out.responses.into_iter().filter(|response| response.origin == own) {
                     match self.replicas.take_origin(id, response.token, response.term) {
                         Some(ProposalOrigin::Call(call)) => {
-                            // The image that callers see is the state's own from the next step of this turn on.
+                            // The served image catches up with the state machine later in this turn.
                             let (version, result) = (response.response.version, Forwarded::Applied(response.response));
                             self.cluster.controller_client_mut().on_result(call, result, version);
                         }
@@ -673,7 +672,7 @@ impl Broker {
         }
     }
 
-    /// Fails all proposals and reads of a replica that ends. `error` is for the reads.
+    /// Fails all proposals and reads of a stopped replica. `error` is for the reads.
     fn fail_waiters(&mut self, id: GroupId, error: ErrorCode) {
         for (origin, never_proposed) in self.replicas.take_all_proposals(id) {
             self.fail_proposal(origin, never_proposed);
@@ -707,7 +706,7 @@ impl Broker {
         self.replicas.expect_replica(id);
     }
 
-    /// It is proven that the replica is not needed any more: it ends, and its files go.
+    /// Removes a replica and its files. The caller must have proof that it is no longer needed.
     fn remove_group(&mut self, id: GroupId, why: &str) {
         if !self.replicas.contains_key(&id) {
             return;
@@ -725,12 +724,12 @@ impl Broker {
         self.storage.remove(id, replica, write);
     }
 
-    /// Everything about the metadata group that the groups' progress made possible.
+    /// Publishes a new image, gossips leaders, and advances calls to and from the controller.
     fn advance_metadata(&mut self, now: Now, effects: &mut Effects) {
         self.cluster.advance_formation(host!(self, cluster), now, effects);
         if self.replicas.take_image_moved() {
             self.follow_image(now);
-            // Fetches wait for topics that did not exist.
+            // Wake the fetches that wait for a topic to be created.
             self.waits.wake(GroupId::METADATA);
         }
         self.cluster.send_gossip(&mut self.network, now);
@@ -770,7 +769,7 @@ impl Broker {
         }
     }
 
-    /// Takes over what the metadata group's state shows now.
+    /// Adopts the metadata group's current image and acts on the changes.
     fn follow_image(&mut self, now: Now) {
         let Some(image) = self.replicas.metadata_image().cloned() else { return };
         if !self.process.follow_level(&self.config, &mut self.network, image.level()) {
@@ -798,7 +797,7 @@ impl Broker {
         for group in &deleted {
             assert!(self.cluster.image().is_deleted(*group), "a group goes only on proof");
             self.remove_group(*group, "its topic is deleted");
-            // Whoever created it may still wait for its leaders.
+            // The request that created the topic may still wait for its leaders.
             self.waits.wake(*group);
         }
         self.cluster.forget_leaders(deleted);
@@ -809,7 +808,7 @@ impl Broker {
         }
     }
 
-    /// The request is answered, or its connection is gone: nobody wants its events any more.
+    /// Drops all waits of a request that has finished or lost its connection.
     pub(crate) fn forget(&mut self, request: RequestId) {
         self.waits.forget(request);
         self.response_budget.remove(request);
@@ -818,27 +817,26 @@ impl Broker {
         self.security.forget(request);
     }
 
-    /// The request goes on, and gets none of the events that it has waited for so far, not even one of this turn.
+    /// Cancels the waits of a request that continues, including events already queued in this turn.
     pub(crate) fn stop_waiting(&mut self, request: RequestId) {
         self.forget(request);
         self.waits.discard_events(request);
     }
 
-    /// Its connection is gone before it was answered.
+    /// Drops a request whose connection closed before its response.
     pub(crate) fn abandon(&mut self, request: RequestId) {
         self.forget(request);
         self.replicas.withdraw_if_crowded(request);
     }
 
-    /// Whether requests may be started: not before the first checkpoint of a start, nor before this node knows of the
-    /// topics that there are.
+    /// Whether requests may start. That needs the first checkpoint since start-up, and metadata to serve.
     pub(crate) fn takes_requests(&self) -> bool {
         !self.process.is_distrusted()
             && self.storage.checkpoints().has_begun()
             && self.cluster.controller_client().may_serve_metadata()
     }
 
-    /// Whether a produce request may start. A node that refuses it at once needs no room for that.
+    /// Whether a Produce request may start. With a full disk it is refused at once and needs no budget.
     pub(crate) fn has_proposal_room(&self) -> bool {
         self.replicas.has_full_disk() || self.replicas.proposed_bytes().has_room() && self.decompression.has_room()
     }

@@ -1,8 +1,8 @@
-//! A shard: the one thing a driver talks to. Routes inputs to where they belong; decides nothing.
+//! The core's interface to a driver. Routes inputs and makes no decisions.
 //!
-//! Contract with the driver: any number of [`Shard::handle`], then one [`Shard::poll`], unless all inputs could wait,
-//! whose effects are carried out; then wait for inputs, but not past [`Shard::next_deadline`]. After
-//! [`crate::io::Effects::exit`] the shard is over.
+//! Contract with the driver: call [`Shard::handle`] any number of times, then [`Shard::poll`] once, unless all inputs
+//! could wait, and carry out the effects. Then wait for inputs, but not past [`Shard::next_deadline`]. After
+//! [`crate::io::Effects::exit`] the shard must not be used.
 
 use std::collections::BTreeMap;
 
@@ -28,13 +28,13 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// See the module head.
+/// The state machine of one node, from start-up to exit.
 pub struct Shard {
     phase: Phase,
     sessions: Sessions,
     requests: BTreeMap<RequestId, Started>,
     measured: Requests,
-    /// Links that peers opened before this node can listen to them; they try again.
+    /// Peer links accepted during start-up. They are closed, and the peers redial.
     too_early: Vec<LinkId>,
     patience: Patience,
     readiness: Readiness,
@@ -42,7 +42,7 @@ pub struct Shard {
     unchecked_turns: usize,
 }
 
-/// A request that is not answered yet.
+/// A started request that has no response yet.
 struct Started {
     context: RequestContext,
     pending: Pending,
@@ -54,7 +54,7 @@ enum Patience {
     /// The first turn is not over.
     New,
     Until(Monotonic),
-    /// They are sent away: another node may serve them.
+    /// Clients are disconnected, so that they try another node.
     Over,
 }
 
@@ -140,17 +140,17 @@ impl Shard {
 
     fn client_closed(&mut self, now: Now, connection: ConnectionId) {
         if let Phase::Running(broker) = &mut self.phase {
-            // What it said last without wanting an answer arrived before it left: often in the very turn that it leaves in.
+            // Run the remaining fire-and-forget requests, which often arrive in the same turn as the close.
             while let Some(mut request) = self.sessions.next_request_of(now, connection) {
                 let id = request.context.id;
                 let is_taken = api::table::row(request.context.api).after_disconnect == AfterDisconnect::Run
                     && (request.context.api != ApiKey::Produce || broker.decompression.has_room_for_last());
-                // Closing must not get a client around its quota, nor a request ahead of one that waits for it.
+                // Stop at a throttled request: closing must not bypass a quota or reorder requests.
                 if is_taken && api::throttled_until(broker, now, &request.context).is_some() {
                     break;
                 }
                 if is_taken {
-                    // Nobody is left to be told what becomes of it.
+                    // The client is gone, so discard the result.
                     drop(api::start(broker, now, &mut request));
                     self.sessions.add_work(now, &request.context.client, broker.clients.take_work());
                     broker.abandon(id);
@@ -205,7 +205,7 @@ impl Shard {
         }
     }
 
-    /// Requests and what they wait for take turns until nothing moves; then everything leaves at once.
+    /// Alternates between requests and the broker until neither makes progress, then ends the turn.
     fn run(&mut self, now: Now, effects: &mut Effects) {
         let Phase::Running(broker) = &mut self.phase else { unreachable!("the caller looked") };
         for (connection, reason) in self.sessions.close_stalled(now, effects) {
@@ -213,7 +213,7 @@ impl Shard {
             forget(&mut self.requests, broker, connection);
         }
         broker.advance(now, effects);
-        // Before any request starts and renews a debt that has just ended.
+        // Grant read credit first, before a new request renews a quota debt that has just ended.
         self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
         loop {
             let mut moved = false;
@@ -228,7 +228,7 @@ impl Shard {
             while let Some((request, event)) = broker.waits.next_event() {
                 moved = true;
                 broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
-                // Answered meanwhile, or its connection is gone.
+                // The request has finished meanwhile, or its connection is closed.
                 let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
                 broker.response_budget.serve_client(&context.client, self.sessions.unsent());
                 let progress = pending(broker, now, &context, event);
@@ -245,7 +245,7 @@ impl Shard {
                     continue;
                 }
                 broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
-                // Its timeouts do not include the time that it was throttled.
+                // Timeouts exclude the time spent throttled.
                 request.context.started = now.monotonic;
                 broker.response_budget.serve_client(&request.context.client, self.sessions.unsent());
                 let progress = api::start(broker, now, &mut request);
@@ -283,7 +283,7 @@ impl Shard {
         }
     }
 
-    /// Clients that waited long enough for a node that takes no requests ask another one.
+    /// Disconnects clients once the start-up grace period is over, so that they try another node.
     fn turn_away(&mut self, now: Now, effects: &mut Effects) {
         let Patience::Over = self.patience else { return };
         while let Some(request) = self.sessions.next_request(now, true) {
@@ -326,7 +326,7 @@ impl Shard {
         }
     }
 
-    /// What this node is and has, for checks and tools; `None` unless it runs.
+    /// The node's internal state, for checks and tools; `None` unless it runs.
     pub fn inspect(&self, depth: Depth) -> Option<Inspection> {
         match &self.phase {
             Phase::Running(broker) => Some(status::inspect(broker, depth, self.requests.len())),
@@ -344,7 +344,7 @@ impl Shard {
         }
     }
 
-    /// What this node can be watched by. Empty until it runs.
+    /// The node's metrics. Empty until it runs.
     pub fn measure(&self, now: Now) -> Vec<Family> {
         let mut families = Vec::new();
         if let Phase::Running(broker) = &self.phase {
@@ -387,7 +387,7 @@ impl Shard {
         families
     }
 
-    /// Replicas that switched to a transferred state since the start, for checks.
+    /// The number of snapshots installed since the start, for the simulator's checks.
     pub fn states_received(&self) -> u64 {
         match &self.phase {
             Phase::Running(broker) => broker.repair.states_received(),
@@ -395,7 +395,7 @@ impl Shard {
         }
     }
 
-    /// Markers that only this node has to act on, for checks.
+    /// Pending transaction markers that only this node can delay, for the simulator's checks.
     pub fn awaited_markers(&self) -> Vec<AwaitedMarker> {
         match &self.phase {
             Phase::Running(broker) => status::awaited_markers(broker),
@@ -403,7 +403,7 @@ impl Shard {
         }
     }
 
-    /// For a check that looks after every turn.
+    /// Placement counters that are cheap enough to check after every turn.
     pub fn placement_counts(&self) -> PlacementCounts {
         match &self.phase {
             Phase::Running(broker) => status::placement_counts(broker),
@@ -419,7 +419,7 @@ impl Shard {
         }
     }
 
-    /// For tests/cluster.
+    /// The running broker, for tests/cluster.
     #[cfg(feature = "simulation")]
     pub fn broker_mut(&mut self) -> Option<&mut Broker> {
         match &mut self.phase {
@@ -428,7 +428,7 @@ impl Shard {
         }
     }
 
-    /// For tests/cluster.
+    /// The running broker, for tests/cluster.
     #[cfg(feature = "simulation")]
     pub fn broker(&self) -> Option<&Broker> {
         match &self.phase {
@@ -438,7 +438,7 @@ impl Shard {
     }
 }
 
-/// Replies to a request that is done. Returns one that waits.
+/// Replies to a finished request, or returns the request if it must wait.
 fn settle(
     sessions: &mut Sessions,
     measured: &mut Requests,
@@ -468,7 +468,7 @@ fn settle(
     None
 }
 
-/// Nobody is there to be answered any more.
+/// Drops the pending requests of a closed connection.
 fn forget(requests: &mut BTreeMap<RequestId, Started>, broker: &mut Broker, connection: ConnectionId) {
     broker.coordinators.producer_connection_closed(connection);
     let first = RequestId { connection, sequence: 0 };

@@ -1,9 +1,9 @@
-//! What fuzz targets share.
+//! Helpers of the fuzz targets.
 
 #[path = "../../core/protocol/tests/integration/counting.rs"]
 mod counting;
 
-/// Runs `work` and returns its result with the memory it held at its peak beyond what was held before.
+/// Runs `work`, and returns its result and its peak of additional memory in bytes.
 pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
     counting::peak_of(work)
 }
@@ -16,7 +16,7 @@ pub fn assert_same<T: PartialEq + std::fmt::Debug>(left: &T, right: &T) {
     }
 }
 
-/// Puts the CRC-32C of all other bytes into the four at `at`, so that mutations get behind the check, and returns it.
+/// Puts the CRC-32C of all other bytes into the four at `at`, so that mutations pass the check, and returns it.
 pub fn seal_around(bytes: &mut [u8], at: usize, as_bytes: impl Fn(u32) -> [u8; 4]) -> u32 {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[..at]), &bytes[at + 4..]);
     bytes[at..at + 4].copy_from_slice(&as_bytes(checksum));

@@ -16,7 +16,7 @@ pub(crate) enum IdentityError {
         path: PathBuf,
         error: io::Error,
     },
-    /// It is damaged or of a newer build. A node would end with this.
+    /// The file is damaged or from a newer build. A node would exit with this error.
     Invalid(Exit),
 }
 

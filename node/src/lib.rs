@@ -3,8 +3,8 @@
 //!
 //! [`testing`] runs a cluster inside the process of a test.
 //!
-//! Invariant: nothing here knows Kafka's requests or Raft. What a node does is decided in the core; this crate carries
-//! it out and reports what happened.
+//! Invariant: nothing here knows Kafka's requests or Raft. The core makes all decisions, and this crate carries them
+//! out.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cli")]

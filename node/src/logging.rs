@@ -1,10 +1,9 @@
-//! The log of a process: lines for people or JSON, on standard error.
+//! The log of a process: text or JSON, on standard error.
 //!
-//! Invariant: whoever logs never waits for the terminal or the pipe behind it. A thread writes the lines; when it
-//! cannot keep up, lines are dropped, and their number is logged instead.
+//! Invariant: logging never blocks on the terminal or a pipe. A thread writes the lines; when it cannot keep up, lines
+//! are dropped, and their number is logged instead.
 //!
-//! The core's logger values (group, peer, connection) become `key=value` behind the message, or members of the
-//! object.
+//! The core's logger values (group, peer, connection) become `key=value` after the message, or members of the object.
 
 use std::{
     fmt::{self, Write as _},
@@ -30,7 +29,7 @@ use crate::settings::LogFormat;
 const LINES_MAX: usize = 8192;
 /// One request may change thousands of access rules, and each gets a line.
 const AUDIT_LINES_MAX: usize = 1 << 17;
-/// How long the end of the process waits for them.
+/// How long a flush waits for queued lines.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The process's log. [`Log::flush`] before the end of the process, or its last lines are lost.
@@ -51,7 +50,7 @@ struct Lines {
 }
 
 impl Log {
-    /// Logs to standard error whatever is at least as severe as `level`.
+    /// Logs records of `level` and above to standard error.
     pub fn to_standard_error(format: LogFormat, level: Level) -> io::Result<Self> {
         Self::to(io::stderr(), format, level)
     }
@@ -87,7 +86,7 @@ impl Lines {
         Builder::new().name("log".to_owned()).spawn(move || {
             for line in lines {
                 match line {
-                    // A log that cannot be written cannot be complained about.
+                    // There is nowhere to report a failed write of the log.
                     Line::Text(text) => drop(out.write_all(text.as_bytes())),
                     Line::Flush(done) => {
                         drop(out.flush());
@@ -164,7 +163,7 @@ fn format_line(format: LogFormat, time: Duration, record: &Record<'_>, values: &
     line
 }
 
-/// Keys and their values, the latter as they will be written.
+/// Keys with their formatted values.
 struct Pairs {
     format: LogFormat,
     pairs: Vec<(Key, String)>,
@@ -182,7 +181,7 @@ impl Pairs {
         for (key, value) in &self.pairs {
             write!(line, " {key}={value}")?;
         }
-        // One record is one line, whatever is in it.
+        // Keep each record on one line.
         if line.contains('\n') {
             *line = line.replace('\n', "\\n");
         }
@@ -200,7 +199,7 @@ impl Pairs {
         let (time, message) = (Timestamp(time), json!(record.msg().to_string()));
         write!(line, r#"{{"time":"{time}","level":"{level}","message":{message}"#)?;
         for (position, (key, value)) in self.pairs.iter().enumerate() {
-            // The innermost value of a key stands for it: an object has each member once.
+            // A JSON object has each key once, so the innermost value wins.
             if self.pairs[position + 1..].iter().any(|(later, _)| later == key) {
                 continue;
             }
@@ -269,7 +268,7 @@ impl fmt::Display for Timestamp {
     }
 }
 
-/// The date so many days after 1970-01-01. Years begin in March here, so that the leap day is a year's last.
+/// The date `days` days after 1970-01-01. Years begin in March here, so that the leap day is a year's last.
 fn date(days: u64) -> (u64, u64, u64) {
     const DAYS_OF_400_YEARS: u64 = 146_097;
     // From 0000-03-01.
@@ -310,7 +309,7 @@ mod tests {
         }
     }
 
-    /// What `log` logs, without the times.
+    /// The output of `log`, without the timestamp.
     fn logged(format: LogFormat, log: impl FnOnce(&Logger)) -> String {
         let out = Shared::default();
         let target = Log::to(out.clone(), format, Level::Info).unwrap();
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_for_people() {
+    fn the_human_format_quotes_values_and_escapes_newlines() {
         let line = logged(LogFormat::Human, |logger| {
             let logger = logger.new(o!("node" => 1)).new(o!("group" => "topic a"));
             warn!(logger, "it is\n{}", "late"; "term" => 7, "why" => %"x=1");
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_for_machines() {
+    fn the_json_format_escapes_text_and_has_each_key_once() {
         let line = logged(LogFormat::Json, |logger| {
             let logger = logger.new(o!("node" => 1, "term" => 6));
             info!(logger, "a \"quoted\"\n{}", "\u{1}"; "term" => 7, "ok" => true);

@@ -1,6 +1,6 @@
 //! A planted bug in a real process, to see whether tests find it. Compiled only with the feature `mutants`.
 //!
-//! Invariant: nothing is planted unless the variable names it, and whoever starts such a process is told.
+//! Invariant: nothing is planted unless the variable names it, and the process then prints a warning.
 
 use kauri_core::mutants::Mutant;
 

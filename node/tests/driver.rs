@@ -1,7 +1,7 @@
 //! The driver around scripted cores: real sockets, real files, real threads.
 //!
-//! No test waits for time to pass. Where something must not happen, the test first makes the node do other work that
-//! a broken driver would have done it before.
+//! No test sleeps. To show that something does not happen, a test first completes other work that would have come after
+//! it.
 
 use std::{
     io::{self, Read, Write},
@@ -27,7 +27,7 @@ use slog::{Discard, Logger, o};
 /// The credit of each connection of a scripted core.
 const WINDOW_BYTES: usize = 8 << 20;
 
-/// A core that answers each input with the effects a script wants.
+/// A core whose effects come from a script.
 struct Scripted<S> {
     script: S,
     effects: Effects,
@@ -60,7 +60,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A node whose core lets the script answer.
+    /// A node with a scripted core.
     fn scripted(script: impl FnMut(Input, &mut Effects) + Send + 'static) -> Self {
         Self::around(move || Scripted { script, effects: Effects::default() })
     }
@@ -89,7 +89,7 @@ impl Fixture {
         stream
     }
 
-    /// Waits for the node's own end. What it left on the disk is returned as well.
+    /// Waits for the node to end, and returns the reason and its directory.
     fn end(self) -> (NodeEnd, tempfile::TempDir) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let mut state = self.node.state();
@@ -110,7 +110,7 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// A frame as a client's request: the API key of Produce in front, so that it may be large.
+/// A request that begins with the API key of Produce, so that it may be large.
 fn request(length: usize, fill: u8) -> Vec<u8> {
     let mut payload = vec![fill; length];
     payload[..2].fill(0);
@@ -141,7 +141,7 @@ fn echoing() -> Fixture {
 }
 
 #[test]
-fn frames_come_and_go_however_the_bytes_are_cut() {
+fn frames_round_trip_however_the_bytes_are_split() {
     let fixture = echoing();
     let mut client = fixture.connect();
     let requests = [request(5, 1), request(2, 0), request(70_000, 2), request(3 << 20, 3), request(9, 4)];
@@ -185,7 +185,7 @@ fn more_than_the_window_in_flight_is_fine_while_credit_comes_back() {
 fn a_socket_is_not_read_beyond_its_window() {
     const FRAME: usize = 1 << 20;
     let (seen, frames) = mpsc::channel();
-    // The first connection is answered only when the second asks for it.
+    // The first connection gets more credit only when the second requests it.
     let mut greedy = None;
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientConnected { connection, address, .. } => {
@@ -242,7 +242,7 @@ fn an_idle_connection_returns_recalled_credit_and_reports_where_the_rest_ends() 
 }
 
 #[test]
-fn a_connection_closes_after_its_last_answer_even_to_a_slow_reader() {
+fn a_close_waits_for_a_slow_reader_to_get_the_last_response() {
     const RESPONSE: usize = 32 << 20;
     let (report, reports) = mpsc::channel();
     let mut answered = false;
@@ -259,7 +259,7 @@ fn a_connection_closes_after_its_last_answer_even_to_a_slow_reader() {
     });
     let mut client = fixture.connect();
     client.write_all(&framed(&request(4, 1))).unwrap();
-    // What is still on its way when the connection closes must not reset it.
+    // Unread input must not cause a reset when the connection closes.
     client.write_all(&framed(&request(4, 1))).unwrap();
     let mut received = Vec::new();
     let mut buffer = [0; 10_000];
@@ -283,7 +283,7 @@ fn a_connection_closes_after_its_last_answer_even_to_a_slow_reader() {
 }
 
 #[test]
-fn a_connection_is_aborted_although_its_client_does_not_read_and_although_it_was_to_be_closed() {
+fn an_abort_resets_a_stalled_connection_even_after_a_close() {
     const RESPONSE: usize = 64 << 20;
     for closed_before in [false, true] {
         let (report, reports) = mpsc::channel();
@@ -302,7 +302,7 @@ fn a_connection_is_aborted_although_its_client_does_not_read_and_although_it_was
         });
         let mut client = fixture.connect();
         client.write_all(&framed(&request(4, 1))).unwrap();
-        // Its first byte has arrived, and nobody reads the rest.
+        // Read only the first byte of the response.
         client.read_exact(&mut [0]).unwrap();
         let mut other = fixture.connect();
         other.write_all(&framed(&request(4, 1))).unwrap();
@@ -316,7 +316,7 @@ fn a_connection_is_aborted_although_its_client_does_not_read_and_although_it_was
 }
 
 #[test]
-fn a_client_that_goes_away_is_reported_once_and_what_is_sent_to_it_is_dropped() {
+fn a_disconnect_is_reported_once_and_later_sends_are_dropped() {
     let (report, reports) = mpsc::channel();
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientConnected { connection, .. } => report.send((connection, "connected")).unwrap(),
@@ -361,14 +361,14 @@ fn hostile_lengths_end_their_connection_and_no_other() {
 
 #[test]
 fn links_carry_frames_both_ways_and_each_end_is_reported() {
-    // As the core names the links it dials.
+    // The core sets the top bit in the ids of links that it dials.
     const DIALLED: u64 = 1 << 63;
     fn node(report: mpsc::Sender<(LinkId, String)>, dial: Option<SocketAddr>) -> Fixture {
         Fixture::scripted(move |input, effects| {
             let tell = |link, what: &str| report.send((link, what.to_owned())).unwrap();
             let send = |link, what: &[u8]| PeerSend { link, slices: vec![Bytes::from(framed(what)), Bytes::new()] };
             match input {
-                // A client's frame is the test asking for a dial.
+                // The test triggers a dial by sending a client frame.
                 Input::ClientFrame { .. } => {
                     let (link, node) = (LinkId(DIALLED), NodeId(2));
                     let address = dial.expect("only the dialling node is asked").to_string();
@@ -407,14 +407,14 @@ fn links_carry_frames_both_ways_and_each_end_is_reported() {
     assert_eq!(dialled, [(link, "up".into()), (link, "welcome".into()), (link, "down".into())]);
     accepting.abandon();
 
-    // Nobody listens there any more.
+    // The next dial fails, because the peer is gone.
     client.write_all(&framed(&request(4, 1))).unwrap();
     assert_eq!(dialling_reports.recv().unwrap(), (link, "down".to_owned()));
     dialling.abandon();
 }
 
 #[test]
-fn a_stranger_on_the_peer_port_gets_no_more_memory_than_a_hello_takes() {
+fn the_first_frame_of_a_link_is_limited_to_the_size_of_a_hello() {
     let (report, reports) = mpsc::channel();
     let fixture = Fixture::scripted(move |input, _| {
         if let Input::LinkFrame { frame, .. } = input {
@@ -469,7 +469,7 @@ fn disk_operations_reach_the_disk_and_their_failures_the_core() {
 }
 
 #[test]
-fn a_clean_end_waits_for_the_core_and_leaves_nothing_behind() {
+fn a_graceful_shutdown_waits_for_the_core_and_releases_all_resources() {
     let file = FileName::Wal(FileSequence(1));
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientFrame { connection, frame } => echo(connection, frame, effects),
@@ -496,7 +496,7 @@ fn a_clean_end_waits_for_the_core_and_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_core_that_cannot_go_on_ends_the_node() {
+fn an_exit_of_the_core_ends_the_node() {
     let damaged = Exit::Damaged { file: "wal/1".to_owned(), offset: 4096, what: "nonsense".to_owned() };
     let exit = damaged.clone();
     let fixture = Fixture::scripted(move |input, effects| {
@@ -519,7 +519,7 @@ fn a_panic_ends_the_node_and_not_the_process() {
     assert_eq!(fixture.end().0, NodeEnd::Panicked { thread: "test-core".to_owned() });
 }
 
-/// Wants to be polled again a little later, a few times, and tells its owner.
+/// A core that sets a few short deadlines, emits its notices and exits.
 struct Ticking {
     deadline: Monotonic,
     left: u32,

@@ -1,4 +1,4 @@
-//! The `kauri` process as a user meets it: what it prints, how it ends.
+//! The output and exit codes of the `kauri` process.
 
 use std::{
     fs,
@@ -22,17 +22,17 @@ fn output(arguments: &[&str]) -> Output {
     kauri().args(arguments).output().unwrap()
 }
 
-/// What a command that fails says, which is one sentence.
+/// Runs a command that must fail with `code`, and returns its one-line error.
 fn fails(arguments: &[&str], code: i32) -> String {
     fails_with("", arguments, code)
 }
 
-/// The same for a command that reads `input`.
+/// Like [`fails`], with `input` on standard input.
 fn fails_with(input: &str, arguments: &[&str], code: i32) -> String {
     let mut command = kauri();
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
-    // Whoever fails early does not read it.
+    // A command that fails early does not read its input.
     drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
     let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
     let sentence = String::from_utf8(stderr).unwrap();
@@ -82,7 +82,7 @@ impl Drop for Cluster {
     }
 }
 
-/// Asks a node for its API versions, the oldest way, and expects an answer.
+/// Asserts that a node responds to ApiVersions v0.
 fn is_served(address: &str) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -141,10 +141,10 @@ fn a_cluster_grows_at_a_start_and_outlives_the_removal_of_a_node() {
     symlink(&files, &link).unwrap();
 
     let grown = Cluster::start(&["--nodes", "4", "--data-dir", directory]);
-    // The command outlives the only node that it was told of.
+    // The command removes its only bootstrap node.
     run(&grown, "node remove 1");
     grown.stop();
-    // Its directory stays if Ctrl-C comes before it has heard of its removal.
+    // The node's directory remains if Ctrl-C arrives before the node learns of its removal.
     if !link.exists() {
         symlink(&files, &link).unwrap();
     }
@@ -170,7 +170,7 @@ fn a_node_without_a_cluster_key_joins_on_loopback_only() {
     );
 }
 
-/// What a client command prints; it must succeed.
+/// Runs a client command that must succeed, and returns its output.
 fn prints(cluster: &Cluster, input: &str, arguments: &[&str]) -> String {
     let mut command = kauri();
     command.args(arguments).args(["--bootstrap", &cluster.bootstrap[0]]);
@@ -337,7 +337,7 @@ fn a_consumer_whose_cluster_is_gone_gives_up() {
 }
 
 #[test]
-fn recovery_asks_before_it_gives_anything_up() {
+fn recovery_changes_nothing_without_yes() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().to_str().unwrap();
     let node = |number: u32| format!("{data}/node-{number}");
@@ -382,7 +382,7 @@ fn an_ephemeral_cluster_leaves_nothing() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_the_flag_that_names_it() {
+fn errors_name_the_responsible_flag() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap();
     let root = tempfile::tempdir().unwrap();
@@ -450,7 +450,7 @@ fn server(node: &str, nodes: &str, data: &str) -> Command {
     command
 }
 
-/// Starts a node and waits until its identity is on the disk. What it says later can be read on.
+/// Starts a node and waits until its identity is on the disk. The second result keeps its standard error open.
 fn recovered(mut server: Command) -> (Child, impl Sized) {
     let mut child = server.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
@@ -459,7 +459,7 @@ fn recovered(mut server: Command) -> (Child, impl Sized) {
 }
 
 #[test]
-fn a_cluster_does_not_settle_in_the_directory_of_a_server() {
+fn dev_refuses_the_data_directory_of_a_server() {
     let root = tempfile::tempdir().unwrap();
     let data = root.path().to_str().unwrap();
     let (mut child, _log) = recovered(server("1", "1=127.0.0.1:1", data));
@@ -478,7 +478,7 @@ fn a_server_refuses_the_data_of_another_node() {
     let data = root.path().to_str().unwrap();
     let server = |node| server(node, "1=127.0.0.1:1,2=127.0.0.1:2", data);
     let (mut first, _log) = recovered(server("1"));
-    // What signals a process and its group signals it twice, and means one orderly end.
+    // Two signals in quick succession, as to a process and its group, cause one graceful shutdown.
     kill_process(Pid::from_child(&first), Signal::INT).unwrap();
     kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
     assert_eq!(first.wait().unwrap().code(), Some(0));

@@ -1,4 +1,4 @@
-//! What a configuration becomes, and what is said about one that is wrong.
+//! Parsing of the configuration, and its error messages.
 
 use std::{
     path::{Path, PathBuf},
@@ -96,7 +96,7 @@ fn lists_and_unexpanded_values_are_refused() {
 
 #[test]
 fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
-    // Each with a value that is not its default, and what it looks like in a file.
+    // Each key with a value, as a flag and as TOML.
     let keys = [
         (Key::Node, "1", "1"),
         (Key::DataDirectory, "/data", "\"/data\""),
@@ -261,7 +261,7 @@ fn each_mistake_is_one_sentence_that_says_where() {
         "log_level = \"loud\"",
         "kauri.toml line 1: log_level must be error, warning, info or debug, and \"loud\" is not",
     );
-    // What follows the place is said by the TOML parser.
+    // The TOML parser supplies the text after the location.
     for (line, place) in [("node = 1", "kauri.toml line 2: "), ("rack = ", "kauri.toml line 1: ")] {
         let sentence = settings(&format!("{line}{FILE}"), &[], &[]).unwrap_err().to_string();
         assert!(sentence.starts_with(place) && sentence.lines().count() == 1, "{sentence}");

@@ -16,7 +16,7 @@ const TOPIC: &str = "orders";
 /// Longer than any election.
 const SILENCE: Duration = Duration::from_millis(1500);
 
-/// Tests that look at the whole process take it for writing.
+/// Tests that inspect the whole process hold the write lock.
 static PROCESS: RwLock<()> = RwLock::const_new(());
 
 /// Returns the offset.

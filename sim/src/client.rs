@@ -1,7 +1,7 @@
-//! A client's process, as the world drives it.
+//! The interface between the simulated world and a client process.
 //!
-//! Invariant: clients touch the cluster through connections only, and what they did and saw stands in the history.
-//! Their clocks are true: what clients believe about time is no subject of these runs.
+//! Invariant: clients reach the cluster only through connections, and record their operations in the history. Their
+//! clocks are always correct.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -16,7 +16,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientSocket(pub u64);
 
-/// Something happened to a client.
+/// An event delivered to a client.
 #[derive(Debug)]
 pub enum ClientInput {
     Connected {
@@ -27,15 +27,16 @@ pub enum ClientInput {
         socket: ClientSocket,
         frame: Bytes,
     },
-    /// The connection is gone, or the dial failed. Told once for each socket, also after [`ClientEffects::closes`].
+    /// The connection is gone, or the dial failed. Delivered once for each socket, also after
+    /// [`ClientEffects::closes`].
     Down {
         socket: ClientSocket,
     },
-    /// The chaos is over: what the workload does from now on must succeed.
+    /// The chaos is over: the client's operations must succeed from now on.
     Heal,
 }
 
-/// What a client wants done. The world empties it.
+/// The actions that a client requests. The world drains them.
 #[derive(Debug, Default)]
 pub struct ClientEffects {
     /// Sockets to connect to a host, as the cluster advertises it or as [`host`] names it.
@@ -47,16 +48,16 @@ pub struct ClientEffects {
 /// A client's process.
 pub trait Client {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History);
-    /// To be called after [`Client::handle`] and when the deadline has come.
+    /// Call after [`Client::handle`] and at the deadline.
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History);
     fn next_deadline(&self) -> Option<Instant>;
-    /// Whether everything was done that must be possible after the chaos.
+    /// Whether the client has finished all work that must succeed after the chaos.
     fn has_healed(&self, history: &History) -> bool;
-    /// The partitions without which it has not healed; none if it waits for something else.
+    /// The partitions that block the client. Empty if it waits for something else.
     fn stuck(&self, _history: &History) -> Vec<Partition> {
         Vec::new()
     }
-    /// What the client waits for, for whoever asks why a run did not heal.
+    /// Describes what the client is waiting for, for the failure message.
     fn waits_for(&self, history: &History) -> String;
     /// Whether it logs in with SASL if security is on. Other clients have the certificate of a super user.
     fn logs_in(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Clusters of the real core: [`Shard`], the same that a node ships.
+//! Runs simulated clusters of the production core, [`Shard`].
 
 use std::{rc::Rc, sync::Arc};
 
@@ -32,7 +32,7 @@ pub fn run_quietly(plan: &Plan) -> Outcome {
     run(plan, Logger::root(slog::Discard, slog::o!()), Trace::default())
 }
 
-/// Runs a plan and keeps what happened, of these kinds.
+/// Runs a plan and records the events of `kinds`.
 pub fn record(plan: &Plan, kinds: &[Kind]) -> (Outcome, Events) {
     let (trace, events) = Trace::recording(kinds);
     let outcome = run(plan, Logger::root(slog::Discard, slog::o!()), trace);
@@ -61,7 +61,7 @@ impl Core for Shard {
         view.groups.clear();
         view.led.clear();
         view.awaited_markers = self.awaited_markers();
-        // A core that still recovers shows nothing.
+        // A core cannot be inspected during recovery.
         let Some(Inspection {
             groups,
             entry_bytes,

@@ -11,7 +11,7 @@ pub struct Failure {
     pub checker: &'static str,
     /// None if it was found after the run.
     pub at: Option<Instant>,
-    /// The shortest explanation there is.
+    /// A short description of the violation.
     pub explanation: String,
 }
 

@@ -1,7 +1,7 @@
-//! What clients did and saw.
+//! The history of a run: all client operations and their results.
 //!
-//! Invariant: entries are only added, and an outcome once known does not change, but for disasters. An operation without an
-//! answer keeps the outcome unknown for ever: it may have happened, it may still happen.
+//! Invariant: entries are only added, and a known outcome changes only in a disaster. An operation without a response
+//! stays unknown: it may have taken effect, or may still do so.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,11 +15,11 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// A partition of the workload, counted over all topics of the plan.
+/// A partition of the workload, numbered across all topics of the plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Partition(pub u32);
 
-/// A value that no two sends share: the producer and the number of the record.
+/// A unique record value: the producer and its record number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Value {
     pub producer: u32,
@@ -28,7 +28,7 @@ pub struct Value {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No answer yet, or none that says what happened.
+    /// No response yet, or an inconclusive one.
     Unknown,
     Acknowledged {
         offset: Offset,
@@ -60,7 +60,7 @@ impl Send {
     }
 }
 
-/// The records of one answer to one consumer, in the order in which it gave them out.
+/// The records that one consumer received in one response, in delivery order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {
     pub consumer: u32,
@@ -71,23 +71,23 @@ pub struct Read {
     pub source: Source,
 }
 
-/// Consumers with numbers from here on read everything once more when the chaos is over.
+/// Consumers numbered from here up re-read all partitions after the chaos.
 pub const READS_AGAIN: u32 = 1_000;
 
-/// Who answered a read, as far as the consumer could know.
+/// The source of a fetch response, as far as the consumer knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// A client that never goes back to an older leader epoch (KIP-320).
+    /// A leader, read by a client that never returns to an older leader epoch (KIP-320).
     Followed,
     /// The leader of exactly this epoch: the request named it.
     Leader { epoch: i32 },
-    /// A node that took itself for the leader; the client's version of the protocol knows no epochs.
+    /// A node that considered itself the leader. The client's protocol version has no epochs.
     Node(usize),
     /// A node that may have served as a follower: the request named a rack.
     Replica(usize),
 }
 
-/// One question for the latest offset, asked with a linearizable read.
+/// A ListOffsets request for the latest offset, which must be linearizable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Probe {
     pub partition: Partition,
@@ -95,22 +95,22 @@ pub struct Probe {
     pub answer: Option<(Instant, Offset)>,
 }
 
-/// One question for a record by its time.
+/// A ListOffsets request by timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Search {
     pub partition: Partition,
     pub invoked: Instant,
     pub sought: Sought,
-    /// When the answer came, and what was found.
+    /// The time and result of the response.
     pub answer: Option<(Instant, Option<Found>)>,
 }
 
-/// What a [`Search`] is for. Times are those that producers give their records: milliseconds since the run began.
+/// The target of a [`Search`]. Timestamps are set by producers, in milliseconds since the run began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sought {
-    /// The first record of this time or a later one.
+    /// The first record at or after this timestamp.
     Since(i64),
-    /// A record than which none is later.
+    /// A record with the maximum timestamp.
     Latest,
 }
 
@@ -118,23 +118,23 @@ pub enum Sought {
 pub struct Found {
     pub offset: Offset,
     pub timestamp: i64,
-    /// Of the leader that took the record, if the client's version of the protocol knows epochs.
+    /// The epoch in which the record was appended, if the client's protocol version has epochs.
     pub leader_epoch: Option<i32>,
 }
 
-/// Names a send, for its outcome.
+/// Identifies a send, to record its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SendNumber(usize);
 
-/// Names a probe, for its answer.
+/// Identifies a probe, to record its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProbeNumber(usize);
 
-/// Names a search, for its answer.
+/// Identifies a search, to record its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SearchNumber(usize);
 
-/// A member of a group said up to where it has come.
+/// An offset commit by a member of a consumer group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Commit {
     pub partition: Partition,
@@ -143,7 +143,7 @@ pub struct Commit {
     pub acknowledged: Option<Instant>,
 }
 
-/// A member was told what its group has committed; -1: nothing.
+/// A committed offset that a member fetched; -1 if there was none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fetched {
     pub partition: Partition,
@@ -152,27 +152,27 @@ pub struct Fetched {
     pub at: Instant,
 }
 
-/// A member was told that partitions are its own in a generation of its group.
+/// A member's assignment in one generation of its consumer group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ownership {
     pub group: String,
     pub generation: i32,
     pub member: String,
     pub partitions: BTreeSet<Partition>,
-    /// When it was told.
+    /// When the member received the assignment.
     pub at: Instant,
 }
 
-/// What a group has processed of a partition.
+/// The records of a partition that a consumer group has processed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Processed {
-    /// Everything before this offset.
+    /// All records before this offset are processed.
     end: Offset,
-    /// Each record as it was when it was processed first.
+    /// The value that was first processed at each offset.
     records: BTreeMap<Offset, Value>,
 }
 
-/// Names a commit, for its outcome.
+/// Identifies a commit, to record its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CommitNumber(usize);
 
@@ -180,20 +180,20 @@ pub struct CommitNumber(usize);
 pub struct History {
     sends: Vec<Send>,
     reads: Vec<Read>,
-    /// How many responses without an error a node has given about a partition, to consumers that were redirected to it.
+    /// Successful responses to redirected consumers, per node and partition.
     follower_responses: BTreeMap<(usize, Partition), u64>,
     probes: Vec<Probe>,
     searches: Vec<Search>,
     commits: Vec<Commit>,
     fetched: Vec<Fetched>,
     ownerships: Vec<Ownership>,
-    /// Members that left their groups, and when they said so.
+    /// When each departed member asked to leave its consumer group.
     departures: BTreeMap<String, Instant>,
-    /// Groups of which somebody was told that something is committed, and when first. Such a group is never forgotten.
+    /// When each consumer group was first seen to have committed offsets. Such a group is never deleted.
     lasting: BTreeMap<String, Instant>,
-    /// Members that committed something.
+    /// Members with an accepted offset commit.
     committers: BTreeSet<String>,
-    /// Up to where members of groups knew their partitions to be committed: in which generation, and since when.
+    /// The committed offsets that members observed, as generation, offset and time.
     known_commits: BTreeMap<Partition, Vec<(i32, i64, Instant)>>,
     processed: BTreeMap<Partition, Processed>,
     /// Records that their clients sent once more although they may have been stored.
@@ -201,18 +201,18 @@ pub struct History {
     refusals: Vec<String>,
     breaches: Vec<String>,
     acknowledged_ends: BTreeMap<Partition, Offset>,
-    /// What must have survived a disaster, with the offset at which it was.
+    /// The records that must survive a disaster, with their offsets.
     kept: BTreeSet<(Partition, Offset, Value)>,
-    /// After this time without a batch a partition may forget a producer, and store again what it repeats.
+    /// The idle time after which a partition may expire a producer and store its retries as duplicates.
     producers_expire: Option<Span>,
     /// When a node last joined or left the cluster, or the voters of the metadata changed.
     nodes_changed: Option<Instant>,
-    /// For a trace, if someone listens. No part of what is judged.
+    /// Pending trace events, if tracing is on. The checks ignore them.
     told: Option<Vec<Event>>,
 }
 
 impl Value {
-    /// How a value stands in a record: these bytes, and behind them as many as the workload likes.
+    /// The size of an encoded value. Workloads may append any padding.
     pub const BYTES: usize = 8;
 
     pub fn encode(self) -> [u8; Self::BYTES] {
@@ -238,7 +238,7 @@ impl fmt::Display for Partition {
 }
 
 impl History {
-    /// Of a run in which partitions forget producers that are idle for so long.
+    /// The history of a run in which idle producers expire after `producers_expire`.
     pub fn with_expiry(producers_expire: Option<Span>) -> Self {
         Self { producers_expire, ..Self::default() }
     }
@@ -268,7 +268,7 @@ impl History {
         self.conclude(send, Outcome::Delivered);
     }
 
-    /// These records may be stored twice, because their client took that risk.
+    /// Allows duplicates of these records, because their client resent them without deduplication.
     pub fn may_repeat(&mut self, values: impl IntoIterator<Item = Value>) {
         self.repeatable.extend(values);
     }
@@ -277,8 +277,7 @@ impl History {
         self.repeatable.contains(&value)
     }
 
-    /// The topic of a partition was deleted with all its records. If there is another one of this name, the partition
-    /// begins anew.
+    /// Records that a partition's topic was deleted. If the topic is recreated, the partition starts empty.
     pub fn delete(&mut self, partition: Partition) {
         self.note(|| format!("{partition} was deleted"));
         self.acknowledged_ends.remove(&partition);
@@ -375,7 +374,7 @@ impl History {
         self.ownerships.push(Ownership { group, generation, member, partitions, at });
     }
 
-    /// A member says that it leaves its group.
+    /// Records that a member asked to leave its consumer group.
     pub fn leave(&mut self, member: &str, at: Instant) {
         self.tell_group(|| GroupEvent::Left { member: member.to_owned() });
         self.departures.insert(member.to_owned(), at);
@@ -386,7 +385,7 @@ impl History {
         self.departures.get(member).copied()
     }
 
-    /// Somebody was told that something is committed in a group.
+    /// Records that a consumer group was seen to have committed offsets.
     pub fn know_lasting(&mut self, group: &str, at: Instant) {
         if self.lasts_since(group).is_none() {
             self.tell_group(|| GroupEvent::Lasts { group: group.to_owned() });
@@ -394,12 +393,12 @@ impl History {
         }
     }
 
-    /// Since when a group is known to have committed something.
+    /// When a consumer group was first seen to have committed offsets.
     pub fn lasts_since(&self, group: &str) -> Option<Instant> {
         self.lasting.get(group).copied()
     }
 
-    /// A commit of this member was taken by its group.
+    /// Records that an offset commit of this member was accepted.
     pub fn know_committer(&mut self, group: &str, member: &str, at: Instant) {
         self.know_lasting(group, at);
         if !self.is_committer(member) {
@@ -412,7 +411,7 @@ impl History {
         self.committers.contains(member)
     }
 
-    /// A member knows in a generation of its group that a partition is committed up to here.
+    /// Records a committed offset that a member observed in `generation`.
     pub fn know_committed(&mut self, partition: Partition, generation: i32, position: i64, at: Instant) {
         let known = self.known_commits.entry(partition).or_default();
         if known.last().is_none_or(|last| (last.0, last.1) != (generation, position)) {
@@ -420,14 +419,14 @@ impl History {
         }
     }
 
-    /// The largest position that anybody knew to be committed in an earlier generation, or before `asked` in any: a group
-    /// that lost everything counts its generations anew.
+    /// The highest committed offset observed in an earlier generation, or in any generation before `asked`. The time
+    /// matters because a group that lost its state restarts its generations.
     pub fn known_committed_before(&self, partition: Partition, generation: i32, asked: Instant) -> Option<i64> {
         let known = self.known_commits.get(&partition)?.iter();
         known.filter(|(of, _, at)| *of < generation || *at < asked).map(|(_, position, _)| *position).max()
     }
 
-    /// A member of a group has done what it does with a record.
+    /// Records that a member of a consumer group has processed a record.
     pub fn process(&mut self, partition: Partition, offset: Offset, value: Value) {
         self.tell_group(|| GroupEvent::Processed { partition, offset, value });
         let Processed { end, records } = self.processed.entry(partition).or_default();
@@ -440,12 +439,12 @@ impl History {
         }
     }
 
-    /// Everything before this offset was processed by some member of a group.
+    /// The offset before which group members have processed every record.
     pub fn processed_end(&self, partition: Partition) -> Offset {
         self.processed.get(&partition).map(|processed| processed.end).unwrap_or_default()
     }
 
-    /// What was processed, and as what.
+    /// All processed records, with their offsets.
     pub fn processed(&self) -> impl Iterator<Item = (Partition, Offset, Value)> + '_ {
         let records = |(partition, processed): (&Partition, &Processed)| {
             let partition = *partition;
@@ -466,13 +465,13 @@ impl History {
         &self.ownerships
     }
 
-    /// Treats answers to searches as if they had never come.
+    /// Discards the responses to the selected searches.
     pub(crate) fn disregard(&mut self, is_meant: impl Fn(&Search) -> bool) {
         self.searches.iter_mut().filter(|search| is_meant(search)).for_each(|search| search.answer = None);
     }
 
-    /// A disaster left `survivors` and nothing else. Everybody who read or asked before is gone; what was acknowledged and
-    /// is no survivor counts as if nobody had heard of it.
+    /// Restarts the history after a disaster. Drops all earlier reads and offset queries, and resets acknowledged
+    /// records outside `survivors` to an unknown outcome.
     pub(crate) fn begin_again(&mut self, survivors: &BTreeSet<Value>) {
         let read =
             self.reads.iter().flat_map(|read| read.records.iter().map(|(at, value)| (read.partition, *at, *value)));
@@ -497,12 +496,12 @@ impl History {
         }
     }
 
-    /// See [`History::begin_again`].
+    /// The records that must survive a disaster, with their offsets.
     pub fn kept(&self) -> &BTreeSet<(Partition, Offset, Value)> {
         &self.kept
     }
 
-    /// From now on what clients do is told.
+    /// Starts collecting trace events.
     pub(crate) fn listen(&mut self) {
         self.told = Some(Vec::new());
     }
@@ -517,7 +516,7 @@ impl History {
         self.tell(|| Event::Group(event()));
     }
 
-    /// A line for the trace, made only if someone listens.
+    /// Adds a line to the trace. `line` is called only if tracing is on.
     pub(crate) fn note(&mut self, line: impl FnOnce() -> String) {
         self.tell(|| Event::Said { text: line() });
     }
@@ -535,7 +534,7 @@ impl History {
         self.nodes_changed
     }
 
-    /// A client was told something that no correct client should be told.
+    /// Records a response that a correct client should never get.
     pub fn refuse(&mut self, what: String) {
         self.tell(|| Event::Refused { what: what.clone() });
         self.refusals.push(what);
@@ -555,7 +554,7 @@ impl History {
         &self.refusals
     }
 
-    /// The offset behind the last acknowledged record of a partition.
+    /// The offset after the last acknowledged record of a partition.
     pub fn acknowledged_end(&self, partition: Partition) -> Offset {
         self.acknowledged_ends.get(&partition).copied().unwrap_or_default()
     }

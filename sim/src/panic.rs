@@ -1,7 +1,7 @@
-//! Panics: caught, kept as a message, and told as a failure of the run in which they came.
+//! Catches panics, so that they are reported as failures of their run.
 //!
-//! Invariant: what panics outside of [`catch`] is printed and goes on as ever. Catches may lie in each other: a run
-//! catches what its clients do, and in it every turn of a process is caught.
+//! Invariant: panics outside of [`catch`] behave as usual. Catches may nest: a whole run is caught, and so is each turn
+//! of a process within it.
 
 use std::{
     cell::RefCell,
@@ -14,7 +14,7 @@ thread_local! {
     static MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Calls something that may panic. What it says then is the error.
+/// Calls `may_panic`, and returns the panic message as the error.
 pub(crate) fn catch<R>(may_panic: impl FnOnce() -> R) -> Result<R, String> {
     install_hook();
     let around = MESSAGE.replace(Some(String::new()));
@@ -45,14 +45,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_panics_is_quoted_and_the_next_one_runs() {
+    fn catch_returns_the_panic_message_and_can_be_reused() {
         let said = catch(|| panic!("the log is {}", "gone")).unwrap_err();
         assert!(said.contains("the log is gone") && said.contains("panic.rs"), "{said}");
         assert_eq!(catch(|| 7), Ok(7));
     }
 
     #[test]
-    fn what_panics_after_a_catch_is_quoted_by_the_one_around_it() {
+    fn catches_can_be_nested() {
         let said = catch(|| {
             catch(|| panic!("a node")).unwrap_err();
             panic!("a client");

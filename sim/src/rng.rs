@@ -1,7 +1,7 @@
 //! Draws from the named random streams of a run.
 //!
-//! Invariant: whoever draws owns the stream of its own name, so that removing one fault, node or client from a plan
-//! leaves every other draw as it was. Whole numbers only: no draw depends on a platform's floating point.
+//! Invariant: each component draws from its own named stream, so that removing one fault, node or client from a plan
+//! leaves every other draw as it was. It uses only integers: no draw depends on a platform's floating point.
 
 use std::fmt;
 
@@ -53,7 +53,7 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// An index into something of `length` elements.
+    /// A random index below `length`.
     pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("below a usize")
     }
@@ -67,7 +67,7 @@ impl Rng {
     }
 
     pub fn chance(&mut self, chance: Chance) -> bool {
-        // An event that cannot happen draws nothing, which keeps fault-free runs cheap; the stream is its own.
+        // A zero chance draws nothing, which keeps fault-free runs cheap. Other streams are unaffected.
         chance.0 > 0 && self.below(1_000_000) < u64::from(chance.0)
     }
 
@@ -75,10 +75,10 @@ impl Rng {
         Span(self.range(low.0, high.0))
     }
 
-    /// Exponentially distributed around `mean`, cut at 20 times the mean.
+    /// Exponentially distributed with mean `mean`, capped at 20 times the mean.
     pub fn exponential(&mut self, mean: Span) -> Span {
-        // -ln(u) for u in (0, 1] in fixed point with 16 bits behind the point: the position of the highest bit gives
-        // the whole number of halvings, the bits behind it are interpolated linearly (error below 9 % of a halving).
+        // Computes -ln(u) for u in (0, 1] with 16 fractional bits. The highest set bit gives the integer part of
+        // -log2(u), and the lower bits are interpolated linearly (error below 0.09).
         let draw = self.next_u64() | 1;
         let halvings = u64::from(draw.leading_zeros());
         let fraction = if halvings >= 63 { 0 } else { (draw << (halvings + 1)) >> 48 };
@@ -88,8 +88,8 @@ impl Rng {
         Span(u64::try_from(scaled).unwrap_or(u64::MAX).min(mean.0.saturating_mul(20)))
     }
 
-    /// Pareto distributed with exponent 1 from `low` on, cut at `high`: half of the draws below twice `low`, one in a
-    /// hundred above a hundred times `low`.
+    /// Pareto distributed with exponent 1 and minimum `low`, capped at `high`. Half of the draws are below twice `low`,
+    /// and 1% exceed 100 times `low`.
     pub fn heavy_tail(&mut self, low: Span, high: Span) -> Span {
         let draw = self.below(1 << 32) + 1;
         let scaled = (u128::from(low.0) << 32) / u128::from(draw);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_heavy_tail_is_cut_at_both_ends_and_reaches_far() {
+    fn a_heavy_tail_stays_within_its_bounds_and_has_outliers() {
         let mut rng = Rng::new(1, "test", 0, 1);
         let (low, high) = (Span::microseconds(100), Span::seconds(1));
         let draws: Vec<Span> = (0..10_000).map(|_| rng.heavy_tail(low, high)).collect();
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_happens_draws_nothing() {
+    fn a_zero_chance_consumes_no_randomness() {
         let mut rng = Rng::new(1, "test", 0, 2);
         let mut untouched = rng.clone();
         assert!(!rng.chance(Chance::NEVER));

@@ -18,16 +18,16 @@ use crate::{
     world::{World, core::Core, elastic},
 };
 
-/// How often is asked, after the chaos, whether all clients are done.
+/// How often the healing phase checks whether all clients are done.
 const HEAL_STEP: Span = Span::milliseconds(500);
 /// Time for replicas to apply and write what clients have seen.
 const SETTLE: Span = Span::seconds(2);
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     pub seed: u64,
-    /// Over every event.
+    /// The hash of all events.
     pub digest: u64,
     pub failure: Option<Failure>,
     pub simulated: Span,
@@ -35,13 +35,13 @@ pub struct Outcome {
     pub failed: u64,
     pub unknown: u64,
     pub fault_effects: FaultEffects,
-    /// Faults of the plan of whose kind none changed anything.
+    /// The plan's faults whose kind never had an effect.
     pub idle: Vec<TimedFault>,
     /// Progress was made after the chaos.
     pub healed: bool,
     pub events: u64,
     pub turns: u64,
-    /// What the core came to in this run.
+    /// The coverage marks that the core reached.
     pub marks: Marks,
 }
 
@@ -88,7 +88,7 @@ pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, 
     Outcome::of(&world, verdict.err(), healed)
 }
 
-/// Whether all segments are what they are to be, once damage had time to be found and repaired.
+/// Checks that all segments are intact and equal across replicas. Call once repairs have had time to finish.
 fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure> {
     let is_gone = |node, group, before| world.is_let_go(node, group, before);
     check::equal_segment_bytes::check(world.unhurt().map(|node| (node, world.disk(node))), &is_gone)?;
@@ -125,19 +125,19 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
         world.run_until(until)?;
     }
     let mut segments = check_segments(world, *healed);
-    // Replicas whose copies are damaged in the same chunk wait for each other, up to ten seconds at a time. And what was
-    // written a moment ago not everybody has read yet.
+    // Allow more time: replicas with damage in the same chunk wait for each other, up to ten seconds per attempt, and
+    // consumers may not have read the newest records.
     while *healed && (segments.is_err() || !is_quiet(world)) && has_time(world) {
         until = until + HEAL_STEP;
         world.run_until(until)?;
         segments = check_segments(world, *healed);
     }
-    // What is wrong with the records explains more than that nothing moves any more.
+    // Check safety before liveness, because a safety failure is more informative.
     world.look_into_all()?;
     segments?;
     check::history(world.history(), *healed)?;
     if world.is_over_budget() {
-        // How much such a run does, the damage decides.
+        // Damage may legitimately block progress, so skip the liveness checks.
         return check::may_stop::over_budget(&world.stopped());
     }
     check::may_stop::within_budget(&world.stopped())?;
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_panics_fails_its_run_and_no_more() {
+    fn a_client_panic_fails_only_its_run() {
         let plan = Plan::draw(1);
         let mut clients = workload::clients(&plan);
         clients[0] = Box::new(Careless);

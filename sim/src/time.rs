@@ -1,6 +1,7 @@
-//! The world's own time, which no node ever sees.
+//! True simulated time, which nodes never see directly.
 //!
-//! Invariant: [`Instant`] only grows during a run. Nodes are told the clocks of [`crate::world::clock`], which may be wrong.
+//! Invariant: [`Instant`] only grows during a run. Nodes are told the clocks of [`crate::world::clock`], which may be
+//! wrong.
 
 use std::{
     fmt,
@@ -33,7 +34,7 @@ impl Span {
 }
 
 impl Instant {
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// How long ago `earlier` was; zero if it is in the future.
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
     }
@@ -91,13 +92,13 @@ impl fmt::Display for Span {
 }
 
 impl fmt::Display for Instant {
-    /// Seconds with six digits behind the point, as traces show it.
+    /// Seconds with six decimals, as traces show it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:06}", self.0 / 1_000_000_000, self.0 % 1_000_000_000 / 1_000)
     }
 }
 
-/// Why a text is no [`Span`].
+/// The error from parsing a [`Span`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is not a length of time such as 250us, 10ms or 3s")]
 pub struct SpanError(String);

@@ -1,4 +1,4 @@
-//! `kauri-sim real` leaves no process behind, whatever ends it.
+//! `kauri-sim real` leaves no process behind, however it is terminated.
 #![cfg(target_os = "linux")]
 
 use std::{
@@ -12,7 +12,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Runs as long as it may, and says which process it is. It is started as `NODE server --config FILE`.
+/// A fake node that writes its process id to a file and sleeps. It is started as `NODE server --config FILE`.
 const NODE: &str = "#!/bin/sh\necho $$ >\"$3.process\"\nexec sleep 600\n";
 const NODES: usize = 3;
 
@@ -44,20 +44,20 @@ fn nodes_end_with_the_run_even_if_they_are_stopped() {
     }
 }
 
-/// The nodes that have said who they are, in the directories of all runs below this one.
+/// The process ids that the fake nodes of all runs below `directory` have written.
 fn processes(directory: &Path) -> Vec<Pid> {
     let files = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let said = files(directory.to_owned()).flat_map(files).filter(|file| file.extension() == Some("process".as_ref()));
     said.filter_map(|file| Pid::from_raw(fs::read_to_string(file).ok()?.trim().parse().ok()?)).collect()
 }
 
-/// Whether a process does not run any more. What is left of it may wait for somebody who asks how it ended.
+/// Whether a process has exited. A zombie counts as exited.
 fn has_ended(process: Pid) -> bool {
     let state = fs::read_to_string(format!("/proc/{}/stat", process.as_raw_nonzero()));
     state.map_or(true, |state| state.rsplit(") ").next().is_some_and(|state| state.starts_with(['Z', 'X'])))
 }
 
-/// Asks again and again, for half a minute.
+/// Polls until the closure returns a value, for up to 30 seconds.
 fn until<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
     for _ in 0..3_000 {
         if let Some(answer) = ask() {

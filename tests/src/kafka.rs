@@ -1,4 +1,4 @@
-//! A small blocking Kafka client, for tests that need one without anybody's retries in between.
+//! A small blocking Kafka client, for tests that must control every request and retry.
 
 use std::{
     collections::BTreeMap,
@@ -24,12 +24,11 @@ use kauri_protocol::{
 
 use crate::patience::until;
 
-/// No answer may take longer.
 const RESPONSE_PATIENCE: Duration = Duration::from_secs(20);
 const DIAL_PATIENCE: Duration = Duration::from_secs(5);
 const CLIENT_ID: &str = "kauri-tests";
 
-/// One connection; requests are answered one by one.
+/// A connection with one request in flight at a time.
 #[derive(Debug)]
 pub struct Connection {
     pub stream: TcpStream,
@@ -46,7 +45,7 @@ impl Connection {
         Ok(Self { stream, correlation: 0 })
     }
 
-    /// Sends a request and reads its answer to the last byte.
+    /// Sends a request and decodes its response. Trailing bytes are an error.
     pub fn call<M: RequestMessage>(&mut self, request: &M, version: i16) -> io::Result<M::Response> {
         self.correlation += 1;
         let frame =
@@ -71,7 +70,7 @@ impl Connection {
     }
 }
 
-/// Asks for brokers and these topics, creating none.
+/// Requests the metadata of these topics, without creating them.
 pub fn metadata(connection: &mut Connection, topics: &[&str]) -> io::Result<MetadataResponse> {
     let topics = topics.iter().map(|name| MetadataRequestTopic { name: Some((*name).into()), ..Default::default() });
     let request = MetadataRequest {
@@ -82,7 +81,7 @@ pub fn metadata(connection: &mut Connection, topics: &[&str]) -> io::Result<Meta
     connection.call(&request, 12)
 }
 
-/// Finds leaders and asks again when they move. Every call succeeds within the patience it was made with, or panics.
+/// A client that finds leaders and retries when they move. Every call succeeds within the timeout, or panics.
 #[derive(Debug)]
 pub struct Client {
     bootstrap: Vec<String>,
@@ -102,7 +101,7 @@ impl Client {
         self.create_topic_with(topic, partitions, replicas, &[]);
     }
 
-    /// The same with these configurations.
+    /// Like [`Self::create_topic`], with topic configuration.
     pub fn create_topic_with(&mut self, topic: &str, partitions: i32, replicas: i16, configs: &[(&str, &str)]) {
         let configs = configs
             .iter()
@@ -130,7 +129,7 @@ impl Client {
         }
     }
 
-    /// The id of the node that leads a partition now, asked anew.
+    /// The partition's leader, from fresh metadata.
     pub fn leader_id(&mut self, topic: &str, partition: i32) -> i32 {
         until(&format!("a leader of {topic}-{partition}"), self.patience, || {
             let metadata = self.any(|connection| metadata(connection, &[topic]))?;
@@ -139,7 +138,7 @@ impl Client {
         })
     }
 
-    /// The id of the node that coordinates a group now, asked anew.
+    /// The group's coordinator, from a new FindCoordinator request.
     pub fn coordinator_id(&mut self, group: &str) -> i32 {
         let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
         until(&format!("a coordinator of {group}"), self.patience, || {
@@ -148,7 +147,7 @@ impl Client {
         })
     }
 
-    /// Appends one batch; the offset of its first record.
+    /// Appends one batch and returns its base offset.
     pub fn produce(&mut self, topic: &str, partition: i32, batch: &Bytes) -> i64 {
         let result = self.try_produce(topic, partition, batch);
         result.unwrap_or_else(|code| panic!("a batch for {topic}-{partition} is refused: {}", code.name()))
@@ -234,7 +233,7 @@ impl Client {
         }
         until(&format!("a leader of {topic}-{partition}"), self.patience, || {
             let metadata = self.any(|connection| metadata(connection, &[topic]))?;
-            // The answer is about all partitions; what is known already is asked for again only when it turns out wrong.
+            // Cache the leaders of all partitions. An entry is refreshed only when it turns out to be stale.
             for found in &metadata.topics.first()?.partitions {
                 if let Some(broker) = metadata.brokers.iter().find(|broker| broker.node_id == found.leader_id) {
                     let address = format!("{}:{}", broker.host, broker.port);
@@ -259,12 +258,12 @@ impl Client {
         answer
     }
 
-    /// A call at the first node that answers it.
+    /// Tries the bootstrap nodes in turn until one responds.
     fn any<T>(&mut self, call: impl Fn(&mut Connection) -> io::Result<T>) -> Option<T> {
         self.bootstrap.clone().iter().find_map(|address| self.at(address, &call))
     }
 
-    /// A call at one node; a connection on which it fails is given up.
+    /// Calls one node, and drops the connection if the call fails.
     fn at<T>(&mut self, address: &str, call: impl FnOnce(&mut Connection) -> io::Result<T>) -> Option<T> {
         let mut connection = match self.connections.remove(address) {
             Some(connection) => connection,

@@ -1,4 +1,4 @@
-//! Waiting for processes, which nobody tells us about.
+//! Polling for conditions in other processes.
 
 use std::{
     thread,
@@ -7,7 +7,7 @@ use std::{
 
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Asks again and again until there is an answer. Panics if that takes longer than `patience`.
+/// Polls until the closure returns a value. Panics after the timeout.
 pub fn until<T>(what: &str, patience: Duration, mut ask: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! How fast something was.
+//! Throughput measurements.
 
 use std::{fmt, time::Instant};
 

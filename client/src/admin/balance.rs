@@ -22,14 +22,15 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// What an operator wants of a node. Only an active node gets new replicas, and only [`Self::Active`] ends a cordon or a removal.
+/// The state that an operator has requested for a node. Only an active node gets new replicas, and only
+/// [`Self::Active`] ends a cordon or a removal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeIntent {
     Active,
     Cordoned,
-    /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
+    /// The node hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
     Maintenance,
-    /// Its replicas move to other nodes. Then it is removed, and its process ends.
+    /// The node's replicas move to other nodes. Then the node is removed, and its process ends.
     Leaving,
 }
 
@@ -38,14 +39,14 @@ pub enum NodeIntent {
 pub struct NodeChange {
     pub nodes: Vec<i32>,
     pub intent: NodeIntent,
-    /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
+    /// Lets nodes leave even if fewer nodes remain than a partition has replicas. Such partitions lose replicas.
     pub lower_replicas: bool,
     pub validate_only: bool,
-    /// With one leaving node: the node that gets its replicas. If that is no member yet, the node leaves when it joins.
+    /// The node that gets the replicas of the single leaving node. If it has not joined yet, the removal waits for it.
     pub successor: Option<i32>,
 }
 
-/// What the controller knows about nodes and moves.
+/// The controller's view of nodes and moves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Balance {
     pub controller: i32,
@@ -55,41 +56,41 @@ pub struct Balance {
     pub pinned_partitions: u64,
     /// The cluster's `kauri.version`.
     pub feature_level: i16,
-    /// For how long every node has known a higher level. `None`: one does not.
+    /// How long all nodes have supported a higher feature level; `None` if some node does not.
     pub upgraded_for: Option<Duration>,
     pub nodes: BTreeMap<i32, NodeStatus>,
-    /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
+    /// Running moves, then planned moves in starting order, then moves that cannot be planned.
     pub moves: Vec<Move>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// `None`: one that this client does not know.
+    /// `None` if this client does not know the intent.
     pub intent: Option<NodeIntent>,
     /// Also true for a node in maintenance whose `intent` is to be cordoned or to leave.
     pub is_in_maintenance: bool,
     /// See [`NodeChange::successor`].
     pub successor: Option<i32>,
-    /// `None` while it is up. A new controller counts from its election.
+    /// `None` while the node is up. A new controller counts from its election.
     pub down_for: Option<Duration>,
-    /// It votes in the metadata group.
+    /// Whether the node is a voter in the metadata group.
     pub is_voter: bool,
     pub rack: Option<String>,
-    /// Empty if it never started.
+    /// Empty if the node has never started.
     pub peer_address: String,
-    /// The highest `kauri.version` that the build of its last start knows.
+    /// The highest `kauri.version` that the node supported at its last start.
     pub newest_level: i16,
-    /// Including those that are coming or leaving.
+    /// Includes replicas that are being added or removed.
     pub replicas: u64,
     pub leaders: u64,
     /// Partitions that have no other replica.
     pub sole_replicas: u64,
     pub bytes: u64,
-    /// Of its file system.
+    /// The size of the node's file system.
     pub total_bytes: Option<u64>,
     pub usable_bytes: Option<u64>,
-    /// Bytes of records per second that it receives and sends with the preferred leaders in place. `None`: the controller has
-    /// not measured it yet.
+    /// Bytes of records per second that the node receives and sends with the preferred leaders in place. `None`: the
+    /// controller has not measured it yet.
     pub traffic: Option<u64>,
 }
 
@@ -98,25 +99,26 @@ pub struct Move {
     pub topic: String,
     pub partition: i32,
     pub from: Vec<i32>,
-    /// If no move can be planned: the nodes that can stay.
+    /// The target nodes or, if no move can be planned, the nodes that can stay.
     pub to: Vec<i32>,
-    /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
+    /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or
+    /// `leaders`.
     pub cause: String,
-    /// `None`: it has not started.
+    /// `None` if the move has not started.
     pub running_for: Option<Duration>,
-    /// To be copied to all new nodes together.
+    /// The bytes to copy, summed over all new replicas.
     pub bytes: u64,
     pub bytes_left: u64,
-    /// Why it cannot begin or continue, and what to do.
+    /// Why the move is blocked, and how to unblock it.
     pub obstacle: Option<String>,
 }
 
 /// The Raft groups that would have no majority if some nodes stopped. See [`Admin::check_stop`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
-    /// The metadata group is one of them.
+    /// Whether the metadata group would lose its majority.
     pub includes_metadata: bool,
-    /// Topics and partitions.
+    /// The partitions that would lose their majority, as topic and index.
     pub partitions: Vec<(Str, i32)>,
     /// Other nodes of these groups that are down, behind or in maintenance.
     pub missing_nodes: Vec<i32>,
@@ -124,16 +126,16 @@ pub struct Outage {
     pub has_too_few_replicas: bool,
 }
 
-/// A move under way.
+/// A move in progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reassignment {
-    /// The target, then the nodes that leave.
+    /// The target replicas, followed by the replicas being removed.
     pub replicas: Vec<i32>,
     pub adding: Vec<i32>,
     pub removing: Vec<i32>,
 }
 
-/// By topic and partition.
+/// The moves in progress, by topic and partition.
 pub type Reassignments = BTreeMap<(Str, i32), Reassignment>;
 /// A result for each topic and partition.
 pub type Reassigned = BTreeMap<(Str, i32), Result<()>>;
@@ -219,14 +221,14 @@ impl Admin {
 
     /// The Raft groups that a stop of these nodes would make unavailable. It changes nothing.
     ///
-    /// Before a stop, check, set [`NodeIntent::Maintenance`], and check again. The first check finds replicas that are behind:
-    /// the maintenance moves leaders, and a new leader needs up to 2 s to notice them. The second check finds nodes whose
-    /// maintenance began meanwhile, which count as stopped.
+    /// Before a stop, check, set [`NodeIntent::Maintenance`], and check again. The first check finds replicas that are
+    /// behind: the maintenance moves leaders, and a new leader needs up to 2 s to notice them. The second check finds
+    /// nodes whose maintenance began meanwhile, which count as stopped.
     ///
     /// A partition counts as unavailable during an election, so repeat a check that finds an outage, up to a deadline.
     /// That does not help with [`Outage::has_too_few_replicas`].
     ///
-    /// A node that is no member is refused with BROKER_ID_NOT_REGISTERED.
+    /// An unknown node is refused with BROKER_ID_NOT_REGISTERED.
     pub async fn check_stop(&self, nodes: &[i32]) -> Result<Outage> {
         self.call(Route::Any, CheckStopRequest { node_ids: nodes.to_vec() }, |response| {
             check(response.error_code, response.error_message.as_ref())?;

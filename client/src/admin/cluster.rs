@@ -23,7 +23,7 @@ pub struct LogDirectory {
     pub path: Str,
     /// Bytes on disk, by topic and partition.
     pub partitions: BTreeMap<(Str, i32), u64>,
-    /// Bytes that can still be written there, if the broker says so. Kauri says 0 when its writes fail for lack of space.
+    /// Free bytes, if the broker reports them. Kauri reports 0 while its writes fail for lack of space.
     pub usable_bytes: Option<u64>,
 }
 

@@ -25,12 +25,12 @@ const DELETE: i8 = 1;
 /// Kafka's `config_source` of a default value.
 const SOURCE_DEFAULT: i8 = 5;
 
-/// What has a configuration.
+/// The topic or broker that a configuration belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigResource {
     Topic(String),
     Broker(i32),
-    /// What is set for every broker of the cluster.
+    /// The cluster-wide defaults for all brokers.
     AllBrokers,
 }
 
@@ -53,7 +53,7 @@ impl ConfigResource {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// Not told if it is sensitive.
+    /// `None` if the key is unset or sensitive.
     pub value: Option<Str>,
     pub is_default: bool,
     pub is_read_only: bool,

@@ -21,13 +21,13 @@ use crate::{
     group::{commit_topics, decode_assignment, fetch_request, fetched_offsets},
 };
 
-/// A group, as the broker that coordinates it lists it.
+/// A consumer group, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupListing {
     pub group: Str,
-    /// `consumer` for consumer groups; empty if it only keeps offsets.
+    /// `consumer` for consumer groups; empty if the group only stores offsets.
     pub protocol_type: Str,
-    /// Empty if the broker does not say.
+    /// Empty if the broker does not report group states.
     pub state: Str,
 }
 
@@ -37,7 +37,7 @@ pub struct GroupDescription {
     /// `Stable`, `Empty`, `PreparingRebalance` or `CompletingRebalance`.
     pub state: Str,
     pub protocol_type: Str,
-    /// How partitions are shared out, of a stable group.
+    /// The name of the partition assignor, if the group is stable.
     pub assignor: Str,
     pub members: Vec<GroupMember>,
 }
@@ -45,11 +45,11 @@ pub struct GroupDescription {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMember {
     pub id: Str,
-    /// Of a static member.
+    /// Set for a static member.
     pub instance_id: Option<Str>,
     pub client_id: Str,
     pub host: Str,
-    /// Topic and partition; empty for members that are no consumers.
+    /// The assigned partitions; empty unless the member is a consumer.
     pub assignment: BTreeSet<(Str, i32)>,
 }
 
@@ -106,7 +106,7 @@ impl Admin {
         .await
     }
 
-    /// What a consumer group has committed, by topic and partition.
+    /// A consumer group's committed offsets, by topic and partition.
     pub async fn group_offsets(&self, group: &str) -> Result<GroupOffsets> {
         self.call(Route::group(group), fetch_request(group.into(), None), |response| {
             let (offsets, errors) = fetched_offsets(response);
@@ -146,7 +146,7 @@ fn description(group: DescribedGroup) -> GroupDescription {
         instance_id: member.group_instance_id.as_ref().map(Str::detached),
         client_id: member.client_id.detached(),
         host: member.client_host.detached(),
-        // What other kinds of members are assigned only they can read.
+        // Other protocol types have their own assignment formats.
         assignment: if is_consumer {
             decode_assignment(member.member_assignment).unwrap_or_default()
         } else {

@@ -80,7 +80,7 @@ impl fmt::Debug for Admin {
 /// The details of [`Error::Admin`](crate::Error::Admin).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError {
-    /// The broker's own sentence says more than the one that every error of its code has.
+    /// The broker returned an error code. Its message, if any, replaces the generic description of the code.
     #[error("{}", match .message { Some(message) => format!("{} ({}): {message}", error.name(), error.code()), None => error.to_string() })]
     Refused { error: ErrorCode, message: Option<Str> },
     #[error("not done in time: {last}")]

@@ -1,4 +1,4 @@
-//! Access rules, SCRAM users and client quotas. Each operation is one request that any broker takes.
+//! ACLs, SCRAM users and client quotas. Each operation is one request to any broker.
 //!
 //! Invariant: every change states its result and not a difference, so it is safe to repeat after a timeout.
 
@@ -49,7 +49,7 @@ pub struct Acl {
 }
 
 impl Acl {
-    /// For one resource, from all hosts.
+    /// Allows an operation on one resource, from all hosts.
     pub fn allow(principal: &str, operation: Operation, resource: Resource, name: &str) -> Self {
         let (pattern, permission, host) = (Pattern::Literal, Permission::Allow, acl::WILDCARD.into());
         Self { principal: principal.into(), resource, name: name.into(), pattern, operation, permission, host }
@@ -60,7 +60,7 @@ impl Acl {
         Self::allow(principal, Operation::All, Resource::Cluster, acl::SUPER_USERS_NAME)
     }
 
-    /// From resource type, pattern type, operation and permission as numbers.
+    /// `codes` are the resource type, pattern type, operation and permission.
     fn decode(principal: &Str, name: &Str, host: &Str, codes: [i8; 4]) -> Result<Self, AdminError> {
         let known = || {
             Some(Self {
@@ -128,11 +128,11 @@ impl AclFilter {
 /// A change that was made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
-    /// What the broker wants people to know, for example that a node is down and applies the change later.
+    /// A message from the broker, for example that a node is down and applies the change later.
     pub note: Option<Str>,
 }
 
-/// A password as brokers take it. It is as good as the password for a login by SCRAM.
+/// A salted password, as sent to brokers. Keep it secret: it is sufficient for a SCRAM login.
 #[derive(Clone, Debug)]
 pub struct ScramCredential {
     hash: Hash,
@@ -142,7 +142,8 @@ pub struct ScramCredential {
 }
 
 impl ScramCredential {
-    /// Takes milliseconds. The salt must be new and unpredictable; brokers accept 4096 to 16384 iterations.
+    /// Salts the password, which takes some milliseconds. The salt must be new and unpredictable; brokers accept 4096
+    /// to 16384 iterations.
     pub fn new(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Self {
         let salted_password = hash.salt_password(password, salt, iterations);
         Self { hash, iterations, salt: Bytes::copy_from_slice(salt), salted_password }
@@ -155,12 +156,12 @@ pub type Users = BTreeMap<Str, BTreeMap<Hash, i32>>;
 /// The user or the client id of a quota.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum QuotaName {
-    /// Each one that has no quota of its own.
+    /// Every user or client id without a quota of its own.
     Default,
     Named(Str),
 }
 
-/// Whom a quota limits: a user, a client id, or a client id of a user.
+/// The entity that a quota limits: a user, a client id, or a client id of a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QuotaTarget {
     pub user: Option<QuotaName>,

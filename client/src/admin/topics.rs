@@ -37,7 +37,7 @@ pub struct NewTopic {
     pub partitions: Option<i32>,
     /// The broker's default if not given.
     pub replication_factor: Option<i16>,
-    /// The brokers of each partition, instead of the two numbers; the broker chooses if empty.
+    /// The replicas of each partition, instead of `partitions` and `replication_factor`. If empty, the broker chooses.
     pub assignments: BTreeMap<i32, Vec<i32>>,
     pub configs: BTreeMap<String, String>,
 }
@@ -74,7 +74,7 @@ impl From<&str> for NewTopic {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CreatedTopic {
     pub name: Str,
-    /// Zero if the broker does not say.
+    /// Zero if the broker does not report topic ids.
     pub id: Uuid,
     pub partitions: Option<i32>,
     pub replication_factor: Option<i16>,
@@ -83,7 +83,7 @@ pub struct CreatedTopic {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDescription {
     pub name: Str,
-    /// Zero if the broker does not say.
+    /// Zero if the broker does not report topic ids.
     pub id: Uuid,
     pub is_internal: bool,
     pub partitions: BTreeMap<i32, PartitionDescription>,
@@ -92,7 +92,7 @@ pub struct TopicDescription {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionDescription {
     pub leader: Option<i32>,
-    /// -1 if the broker does not say.
+    /// -1 if the broker does not report leader epochs.
     pub leader_epoch: i32,
     pub replicas: Vec<i32>,
     pub in_sync: Vec<i32>,
@@ -108,7 +108,7 @@ impl Admin {
         take_topic(&name, &mut self.create_topics([topic], false).await?).map(drop)
     }
 
-    /// Creates a topic unless it exists. One that exists keeps its settings.
+    /// Creates a topic unless it exists. An existing topic keeps its settings.
     pub async fn ensure_topic(&self, topic: impl Into<NewTopic>) -> Result<()> {
         match self.create_topic(topic).await {
             Err(error) if error.code() == Some(ErrorCode::TopicAlreadyExists) => Ok(()),
@@ -144,7 +144,8 @@ impl Admin {
         grown.await.map_err(|error| topic_error(topic, error))
     }
 
-    /// Creates several topics in one request; with `validate_only` it only checks them. A timeout is reported per topic.
+    /// Creates several topics in one request; with `validate_only` it only checks them. A timeout is reported per
+    /// topic.
     pub async fn create_topics(
         &self,
         topics: impl IntoIterator<Item = NewTopic>,

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::Result;
 
-/// A transactional id, as the broker that coordinates it lists it.
+/// A transactional id, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TransactionListing {
     pub id: Str,
@@ -32,9 +32,9 @@ pub struct TransactionDescription {
     pub producer_id: i64,
     pub producer_epoch: i16,
     pub timeout: Duration,
-    /// Milliseconds since 1970.
+    /// The start time in milliseconds since 1970.
     pub started: Option<i64>,
-    /// Topic and partition, until the transaction is complete.
+    /// The partitions in the transaction, until it is complete.
     pub partitions: BTreeSet<(Str, i32)>,
 }
 

@@ -1,7 +1,7 @@
-//! Logins of a cluster's connections, brokers that do not let this client in, and brokers that throttle it.
+//! Logins on the cluster's connections, and rejections and throttling by brokers.
 //!
-//! Invariant: no call is sent on a connection while it logs in, or after its next login is due. A rejection holds for one
-//! pause: calls for that broker fail at once until then, and the next attempt to connect decides anew.
+//! Invariant: no call is sent on a connection during a login, or once re-authentication is due. A rejection is cached
+//! for one backoff period: calls to that broker fail at once until then, and the next connection tries again.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::{
     security::AccessError,
 };
 
-/// Metadata that denies a topic is believed for this long, so that a permission that is granted later takes effect.
+/// How long a topic's authorization error is cached, so that a permission granted later takes effect.
 const DENIAL_AGE_MAX: Duration = Duration::from_secs(1);
 /// The longest pause that a broker can impose with one response.
 const THROTTLE_MAX: Duration = Duration::from_secs(300);
@@ -24,14 +24,14 @@ impl Link {
         self.give_up.is_none() && self.exchange.is_none() && self.login_due.is_none_or(|at| now < at)
     }
 
-    /// Calls that were sent before a login have their own deadlines, so its time runs only when they are answered.
+    /// Starts the login's timeout once all earlier calls have responses. Those calls have their own deadlines.
     pub(super) fn watch_login(&mut self, deadline: Monotonic) {
         self.login_deadline = (self.exchange.is_some() && self.connection.oldest().is_none()).then_some(deadline);
     }
 }
 
 impl Cluster {
-    /// Why this client is not let in, if a broker has just rejected it and no other is connected.
+    /// The access error, if a broker has just rejected this client and no other broker is connected.
     pub fn rejection(&self) -> Option<&AccessError> {
         let rejection = self.retries.keys().find_map(|place| self.rejection_at(*place))?;
         self.links.values().all(|link| link.give_up.is_some()).then_some(rejection)
@@ -65,7 +65,7 @@ impl Cluster {
         self.throttles.get(&node).is_some_and(|until| *until > self.polled)
     }
 
-    /// What is in flight behind a throttled response is held by the broker, and gets that much more time.
+    /// Records a throttle, and extends the deadlines of the calls in flight on the connection, which the broker delays.
     pub(super) fn note_throttle(&mut self, now: Now, id: ConnectionId, response: &Response) {
         let pause = throttle(response);
         if pause.is_zero() || !matches!(response, Response::Produce(_) | Response::Fetch(_)) {
@@ -81,7 +81,7 @@ impl Cluster {
         }
     }
 
-    /// Whether an established connection takes calls. If its login is due, that begins, behind what is in flight.
+    /// Whether the connection can take calls. Starts re-authentication if that is due.
     pub(super) fn is_logged_in(&mut self, now: Now, id: ConnectionId) -> bool {
         let link = &self.links[&id];
         if link.takes_calls(now.monotonic) {
@@ -93,7 +93,7 @@ impl Cluster {
         false
     }
 
-    /// Begins a login; without one the connection is ready at once.
+    /// Begins a login. Without configured credentials the connection is ready at once.
     pub(super) fn log_in(&mut self, now: Now, id: ConnectionId) {
         let step = self.authenticator.as_ref().map_or(Step::Done(None), |authenticator| authenticator.start());
         self.take_step(now, id, step);
@@ -145,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// The other side closed the connection. That is all that a broker tells a client that lacks TLS or a login.
+    /// Handles a close by the broker, which is the only sign that a client gets of missing TLS or a missing login.
     pub(super) fn hang_up(&mut self, now: Now, id: ConnectionId) {
         let link = self.links.get(&id).filter(|link| !self.was_answered && link.connection.in_flight() > 0);
         match link.map(|link| link.connection.is_ready()) {
@@ -174,7 +174,7 @@ impl Cluster {
     }
 }
 
-/// The pause that a response asks for, of the APIs that quotas count.
+/// The throttle time of a response, for the APIs that have quotas.
 pub(crate) fn throttle(response: &Response) -> Duration {
     let milliseconds = match response {
         Response::Produce(response) => response.throttle_time_ms,

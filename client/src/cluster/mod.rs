@@ -1,9 +1,9 @@
-//! Calls to a cluster: which broker a request goes to, over which connection, and what becomes of it.
+//! Routes requests to brokers and reports their outcomes. A *call* is one request with its response.
 //!
-//! Owns the connections (one per broker, dialled when first needed and again with growing pauses), the metadata and
-//! its refreshes, and the time a call may take. Invariant: every call is answered exactly once. A call that was sent
-//! and not answered ends as [`CallError::Disconnected`] or [`CallError::TimedOut`]: whether the broker acted on it is
-//! unknown. Does not repeat calls: whoever made one knows whether that is safe.
+//! Owns the connections (one per broker, opened on demand and reopened with backoff), the metadata and its refreshes,
+//! and the deadlines of calls. Invariant: every call has exactly one outcome. A call that was sent and got no response
+//! ends as [`CallError::Disconnected`] or [`CallError::TimedOut`], and the broker may have executed it. Calls are never
+//! retried here: only the caller knows whether that is safe.
 
 mod access;
 mod probe;
@@ -41,24 +41,24 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// Who shall answer a call.
+/// The broker that a call goes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
-    /// Any broker that answers.
+    /// Any reachable broker.
     Any,
     Node(i32),
-    /// The same broker over a connection of its own. Brokers answer in order, and what is asked of a group's coordinator
-    /// must not wait behind fetches that wait for records.
+    /// A broker, over a separate connection. Responses come in order, and coordinator requests must not queue behind
+    /// long-polling fetches.
     Coordinator(i32),
 }
 
-/// Why a call has no answer.
+/// Why a call got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The connection broke after the request was sent: it may or may not have been carried out.
     #[error("the connection to the broker was lost before it answered")]
     Disconnected,
-    /// As `Disconnected` if it was sent; nobody knows.
+    /// The request was sent and timed out. The broker may have executed it.
     #[error("the broker did not answer in time")]
     TimedOut,
     /// Nothing was sent.
@@ -71,7 +71,7 @@ pub enum CallError {
 
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Where to start, host and port each.
+    /// The bootstrap addresses, as host and port.
     pub bootstrap: Vec<(String, u16)>,
     pub client_id: Str,
     /// How long a call may take, including finding a connection.
@@ -81,15 +81,16 @@ pub struct ClusterConfig {
     /// Pause after a failed attempt to connect; doubles up to `reconnect_pause_max`.
     pub reconnect_pause: Duration,
     pub reconnect_pause_max: Duration,
-    /// Age at which metadata is refreshed although nothing seems wrong.
+    /// Age at which metadata is refreshed even without an error.
     pub metadata_age_max: Duration,
-    /// Shortest time between two refreshes that ask for the same.
+    /// The minimum interval between metadata refreshes for the same topics.
     pub metadata_pause: Duration,
-    /// The driver must carry this out: passwords and tokens are sent in the belief that it does.
+    /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
-    /// Brokers close connections that lack TLS or a login, as they do when they stop. If they have done nothing else for this
-    /// long, calls fail with [a guess](AccessError::is_guess). With `None` calls wait, and their timeouts name the guess.
+    /// Brokers close connections that lack TLS or a login, as they do when they stop. If every connection has ended
+    /// that way for this long, calls fail with [a guess](AccessError::is_guess). With `None` calls wait, and their
+    /// timeouts name the guess.
     pub hang_up_patience: Option<Duration>,
 }
 
@@ -120,7 +121,7 @@ enum Place {
 }
 
 impl Place {
-    /// The broker, unless only its address is known.
+    /// The node id; `None` for a bootstrap address.
     const fn node(self) -> Option<i32> {
         match self {
             Self::Bootstrap(_) => None,
@@ -135,14 +136,14 @@ struct Link {
     host: String,
     port: u16,
     connection: Connection,
-    /// No new calls go here, because the broker is reached elsewhere now or is gone; closed with its last answer.
+    /// The broker has moved or left. The connection takes no new calls and closes after its last response.
     retired: bool,
-    /// When the attempt to connect, handshake and login included, is given up; `None` once that is done.
+    /// The deadline for connecting, including handshake and login; `None` once the connection is ready.
     give_up: Option<Monotonic>,
-    /// The login in progress, and when it is given up.
+    /// The login in progress.
     exchange: Option<Exchange>,
     login_deadline: Option<Monotonic>,
-    /// From then on another login precedes the next call.
+    /// When the connection must re-authenticate before its next call.
     login_due: Option<Monotonic>,
     last_answered: Option<CallId>,
     /// See [`Cluster::avoid_broker_of`].
@@ -151,7 +152,7 @@ struct Link {
 }
 
 impl Link {
-    /// Whether calls to any broker may go here.
+    /// Whether calls to [`Target::Any`] may use this connection.
     fn is_general(&self) -> bool {
         !self.retired && !matches!(self.place, Place::Coordinator(_))
     }
@@ -161,7 +162,7 @@ impl Link {
 struct Retry {
     pause: Duration,
     not_before: Monotonic,
-    /// Holds until `not_before`.
+    /// The cached access error, valid until `not_before`.
     rejection: Option<AccessError>,
 }
 
@@ -193,7 +194,7 @@ impl From<Target> for Route {
     }
 }
 
-/// See the module head.
+/// The connections, metadata and calls of one client state machine.
 #[derive(Debug)]
 pub struct Cluster {
     config: ClusterConfig,
@@ -201,11 +202,11 @@ pub struct Cluster {
     links: BTreeMap<ConnectionId, Link>,
     by_place: BTreeMap<Place, ConnectionId>,
     retries: BTreeMap<Place, Retry>,
-    /// Brokers that someone is about to call, see [`Cluster::prepare`].
+    /// Brokers to connect to in the next poll; see [`Cluster::prepare`].
     wanted: BTreeSet<Place>,
-    /// Whether there were such brokers at the last `poll`.
+    /// Whether `wanted` had any brokers at the last poll.
     reaches_out: bool,
-    /// Advances with every refresh and every dial to just any broker, so that no broker is asked forever.
+    /// The round-robin position for metadata refreshes and for connections to any broker.
     rotation: usize,
     next_connection: u64,
     calls: BTreeMap<CallId, Call>,
@@ -214,9 +215,9 @@ pub struct Cluster {
     deadlines: BTreeSet<(Monotonic, CallId)>,
     next_call: u64,
     answers: VecDeque<(CallId, Result<Response, CallError>)>,
-    /// Topics that metadata is kept of, and whether they were ever seen to exist.
+    /// The tracked topics, and whether each has ever existed.
     topics: BTreeMap<Str, bool>,
-    /// Whether asking for a topic may create it, if the broker allows that too.
+    /// Whether metadata requests allow automatic topic creation.
     creates_topics: bool,
     refresh: Refresh,
     closes: Vec<ConnectionId>,
@@ -226,23 +227,23 @@ pub struct Cluster {
     /// Whether any call ever had a response.
     was_answered: bool,
     first_hang_up: Option<Monotonic>,
-    /// Until when brokers hold a Produce or Fetch of this client.
+    /// When each broker's throttle of Produce and Fetch ends.
     throttles: BTreeMap<i32, Monotonic>,
-    /// When `poll` was called last: what was due then is done or waits for something else.
+    /// The time of the last poll. Earlier deadlines are handled already or blocked on another event.
     polled: Monotonic,
 }
 
 #[derive(Debug, Default)]
 struct Refresh {
     wanted: bool,
-    /// There is a topic that no request has named yet: somebody waits for it, and no pause is due.
+    /// A topic was added since the last request, so the next refresh does not wait for `not_before`.
     has_new_topic: bool,
     /// The last request named all topics.
     named_all: bool,
     call: Option<CallId>,
     not_before: Monotonic,
     done_at: Option<Monotonic>,
-    /// Counts answers, so that whoever waits for news can tell.
+    /// Counts metadata responses, so that callers can detect a refresh.
     generation: u64,
 }
 
@@ -277,8 +278,7 @@ impl Cluster {
         }
     }
 
-    /// Topics that are wanted and were never there are created, if the broker allows that. One that was deleted does not come
-    /// back because somebody still has its name.
+    /// Enables automatic creation of tracked topics that were never seen. A deleted topic is not created again.
     pub(crate) fn create_topics(&mut self) {
         self.creates_topics = true;
     }
@@ -291,7 +291,7 @@ impl Cluster {
         &self.metadata
     }
 
-    /// How many answers to metadata requests there were.
+    /// The number of metadata responses so far.
     pub fn metadata_generation(&self) -> u64 {
         self.refresh.generation
     }
@@ -305,15 +305,16 @@ impl Cluster {
         }
     }
 
-    /// Metadata is believed to be outdated.
+    /// Schedules a metadata refresh.
     pub fn refresh_metadata(&mut self) {
         self.refresh.wanted = true;
     }
 
-    /// The response to this call was a retriable error, so calls to [`Target::Any`] prefer other brokers from now on, and
-    /// metadata is refreshed. A broker that is cut off from its cluster keeps its connections, and would get every retry.
+    /// The response to this call was a retriable error, so calls to [`Target::Any`] prefer other brokers from now on,
+    /// and metadata is refreshed. A broker that is cut off from its cluster keeps its connections, and would get every
+    /// retry.
     pub(crate) fn avoid_broker_of(&mut self, call: CallId) {
-        // Refreshes go to the brokers in turn, which connects to them.
+        // Refreshes go round-robin, so this also opens connections to other brokers.
         self.refresh.wanted = true;
         let has_answered = |link: &Link| link.last_answered == Some(call);
         let has_other = self.links.values().any(|link| link.is_general() && !link.is_avoided && !has_answered(link));
@@ -322,7 +323,7 @@ impl Cluster {
         }
     }
 
-    /// An error named the current leader (KIP-951) and where brokers are. Returns whether that was news.
+    /// Applies the leader and endpoints from an error response (KIP-951). Returns whether the leader epoch was newer.
     pub fn learn_leader(
         &mut self,
         topic: &str,
@@ -334,13 +335,13 @@ impl Cluster {
         self.metadata.learn_leader(topic, partition, leader.leader_id, leader.leader_epoch)
     }
 
-    /// Whether a call to the broker would be sent by the next `poll`, or fail there because the broker rejects this client. If
-    /// not, that one `poll` tries to connect or to log in.
+    /// Whether a call to the broker would be sent by the next `poll`, or fail there because the broker rejects this
+    /// client. If not, that one `poll` tries to connect or to log in.
     pub fn prepare(&mut self, node: i32) -> bool {
         self.prepare_place(Place::Node(node))
     }
 
-    /// The same for [`Target::Coordinator`].
+    /// As [`Cluster::prepare`], for [`Target::Coordinator`].
     pub fn prepare_coordinator(&mut self, node: i32) -> bool {
         self.prepare_place(Place::Coordinator(node))
     }
@@ -354,23 +355,23 @@ impl Cluster {
         ready
     }
 
-    /// The version in which a request would go to a broker that is connected.
+    /// The API version negotiated with a connected broker.
     pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
         let Route::To(place) = target.into() else { return None };
         self.links[self.by_place.get(&place)?].connection.version(api)
     }
 
-    /// Learns where a broker is that metadata may not name yet.
+    /// Adds a broker's address that the metadata may lack.
     pub(crate) fn learn_node(&mut self, endpoint: NodeEndpoint) {
         self.metadata.learn_nodes(&[endpoint]);
     }
 
-    /// Whether [`Cluster::next_answer`] has one.
+    /// Whether [`Cluster::next_answer`] would return an outcome.
     pub(crate) fn has_answers(&self) -> bool {
         !self.answers.is_empty()
     }
 
-    /// Where and why the last attempt to reach a broker failed, for people.
+    /// The address and reason of the last connection failure, for error messages.
     pub fn last_failure(&self) -> &str {
         &self.last_failure
     }
@@ -396,8 +397,8 @@ impl Cluster {
         id
     }
 
-    /// A call that ended, in the order in which they ended. Calls without an answer end when they were sent, without
-    /// appearing here.
+    /// The next finished call, in completion order. Produce requests with `acks=0` do not appear here once they are
+    /// sent.
     pub fn next_answer(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
         self.answers.pop_front()
     }
@@ -422,7 +423,7 @@ impl Cluster {
         }
     }
 
-    /// To be called after every other call that changes something, and at [`Cluster::next_deadline`].
+    /// Must be called after every mutating method, and at [`Cluster::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         let is_again = self.polled == now.monotonic;
         self.polled = now.monotonic;
@@ -432,7 +433,7 @@ impl Cluster {
         self.send_greetings(effects);
         self.send_queued(now, effects);
         let wanted = std::mem::take(&mut self.wanted);
-        // Several may poll in one turn, and not all of them want the same.
+        // The cluster may be polled several times in one turn, each time with different wanted brokers.
         self.reaches_out = !wanted.is_empty() || is_again && self.reaches_out;
         for place in wanted {
             if place.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
@@ -441,7 +442,7 @@ impl Cluster {
                 self.refresh.wanted = true;
             }
         }
-        // Logins that became due in this turn.
+        // Send the logins that became due in this turn.
         self.send_greetings(effects);
         effects.closes.append(&mut self.closes);
     }
@@ -456,12 +457,12 @@ impl Cluster {
             .min();
         let throttles = self.throttles.values().copied().filter(|until| *until > self.polled).min();
         let waiting = !self.queued.is_empty() || self.reaches_out || self.refresh.wanted;
-        // A pause that is over was made use of, or nobody needs that place.
+        // An expired backoff needs no timer: the broker was dialled again, or no call needs it.
         let retries =
             self.retries.values().map(|retry| retry.not_before).filter(|at| waiting && *at > self.polled).min();
         let refresh = match (self.refresh.call, self.refresh.wanted) {
             (Some(_), _) => None,
-            // Once that has passed, only a pause between two attempts to connect is in the way.
+            // After `not_before`, only a reconnect backoff can delay the refresh.
             (None, true) => Some(self.refresh.not_before).filter(|at| *at > self.polled),
             (None, false) => self.refresh.done_at.map(|at| at + self.config.metadata_age_max),
         };
@@ -498,7 +499,7 @@ impl Cluster {
     }
 
     fn answer(&mut self, now: Now, id: CallId, outcome: Result<Response, CallError>) {
-        // A call that timed out is not there any more; its late answer is of no use.
+        // Ignore a late response to a call that has timed out.
         let Some(call) = self.calls.remove(&id) else { return };
         self.deadlines.remove(&(call.deadline, id));
         if self.refresh.call == Some(id) {
@@ -524,7 +525,7 @@ impl Cluster {
         self.answers.push_back((id, outcome));
     }
 
-    /// A broker whose address changed is dialled anew. What was sent to the old address is still waited for.
+    /// Retires the connections to brokers that have moved or left. Their calls in flight can still complete.
     fn forget_moved_nodes(&mut self) {
         let nodes = &self.metadata.nodes;
         let has_moved = |place: &Place, link: &Link| {
@@ -575,11 +576,11 @@ impl Cluster {
             && let CallState::Queued { route: Route::To(place), .. } = self.calls[&call].state
             && place == link.place
         {
-            // Another broker is asked instead of waiting for this one.
+            // Refresh from another broker instead of waiting for this one.
             self.queued.retain(|queued| *queued != call);
             self.answer(now, call, Err(CallError::Unreachable(self.last_failure.clone())));
         }
-        // A broker that is gone probably leads nothing any more.
+        // The lost broker's partitions probably have new leaders.
         self.refresh.wanted = true;
     }
 
@@ -593,7 +594,8 @@ impl Cluster {
                     self.answer(now, id, Err(CallError::Unreachable(self.last_failure.clone())));
                 }
                 CallState::Sent(connection) => {
-                    // A refresh has little time, and whatever is ahead of it on the connection may have more.
+                    // A refresh has a short timeout and may be queued behind a slower request, which does not mean the
+                    // connection is stuck.
                     let link = &self.links[&connection];
                     let stuck = self.refresh.call != Some(id) || link.connection.oldest() == Some(id);
                     self.answer(now, id, Err(CallError::TimedOut));
@@ -619,7 +621,7 @@ impl Cluster {
     fn refresh_if_due(&mut self, now: Now) {
         if let Some(id) = self.refresh.call {
             if self.refresh.has_new_topic && self.queued.contains(&id) {
-                // There is no connection yet: the request that waits for one names the topic as well.
+                // The queued request is not sent yet, so add the new topic to it.
                 let request = self.metadata_request();
                 let call = self.calls.get_mut(&id).expect("a queued call is not answered");
                 if let CallState::Queued { request: queued, .. } = &mut call.state {
@@ -635,12 +637,12 @@ impl Cluster {
         }
         let Some(place) = self.next_place(now) else { return };
         let request = self.metadata_request();
-        // A broker that accepts and then keeps silent must not hold up the search for another.
+        // An unresponsive broker must not delay a refresh from another one.
         let timeout = self.config.request_timeout.min(self.config.connect_timeout);
         self.refresh.call = Some(self.enqueue(now, Route::To(place), request.into(), timeout));
     }
 
-    /// The next request: for all topics, or only for those that it may create, because others may have been deleted.
+    /// Names all topics, or only the topics to create automatically, so that deleted topics are not created again.
     fn metadata_request(&mut self) -> MetadataRequest {
         let is_turn = self.refresh.has_new_topic || self.refresh.named_all;
         let creates = self.creates_topics && is_turn && self.topics.values().any(|was_seen| !was_seen);
@@ -690,7 +692,7 @@ impl Cluster {
         }
     }
 
-    /// An established connection to the target; dials if there is none and it may be tried.
+    /// A ready connection for the route. Dials if there is none and the backoff has expired.
     fn connection_for(&mut self, now: Now, route: Route, effects: &mut Effects) -> Option<ConnectionId> {
         match route {
             Route::To(place) if place.node().is_some_and(|id| !self.metadata.nodes.contains_key(&id)) => {
@@ -700,12 +702,12 @@ impl Cluster {
             Route::To(place) => self.reach(now, place, effects),
             Route::Any => {
                 let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && link.is_general());
-                // The least busy one; among equals the oldest.
+                // Prefer the least busy connection, then the oldest.
                 let cost = |link: &Link| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
                 if let Some((&id, _)) = ready.min_by_key(|(_, link)| cost(link)) {
                     return self.is_logged_in(now, id).then_some(id);
                 }
-                // One attempt at a time.
+                // Dial one broker at a time.
                 if self.links.values().any(Link::is_general) {
                     return None;
                 }
@@ -715,7 +717,7 @@ impl Cluster {
         }
     }
 
-    /// The next broker in turn that may be tried; those given at the start only if there is no other.
+    /// The next broker that is not in backoff, round-robin. Bootstrap addresses are the last resort.
     fn next_place(&mut self, now: Now) -> Option<Place> {
         let may_be_tried = |place: &Place| {
             self.by_place.contains_key(place)

@@ -1,7 +1,7 @@
 //! Finds out whether a cluster can be used: a bootstrap address responds, and so does a broker that it advertises.
 //!
-//! Invariant: it has a result as soon as every address has failed once and its patience is over, or a broker has rejected
-//! the client. It waits for no timeout that a refused connection makes needless.
+//! Invariant: the probe fails as soon as a broker rejects the client, or every address has failed once and the retry
+//! period is over. It does not wait for a timeout after connections were refused.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) enum ProbeError {
     Rejected(AccessError),
-    /// No bootstrap address responds; with what happened last.
+    /// No bootstrap address responds. Holds the last failure.
     Bootstrap(String),
     /// No advertised address responds.
     Advertised(String),
@@ -24,9 +24,9 @@ pub(crate) enum ProbeError {
 #[derive(Debug)]
 pub(crate) struct Probe {
     cluster: Cluster,
-    /// Failures do not count before.
+    /// Failed connections are retried until this time.
     patient_until: Monotonic,
-    /// For brokers that respond and never name another.
+    /// Ends the probe if bootstrap brokers respond but advertise no broker.
     deadline: Monotonic,
     result: Option<Result<(), ProbeError>>,
 }

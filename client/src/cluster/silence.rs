@@ -1,10 +1,11 @@
 //! Finds dead connections before their calls time out.
 //!
-//! A machine that loses power closes no connection, and a client that only waits for a response never finds that out. So a
-//! silent connection gets an ApiVersions request, to which a restarted machine responds with a TCP reset. For a machine that
-//! stays away, the other brokers are asked whether its work has moved.
+//! A machine that loses power closes no connection, and a client that only waits for a response never finds that out.
+//! So a silent connection gets an ApiVersions request, to which a restarted machine responds with a TCP reset. If the
+//! machine stays down, other brokers report that its leaderships have moved.
 //!
-//! Invariant: silence alone ends no call before its timeout, because brokers may hold requests and networks may be slow.
+//! Invariant: silence alone ends no call before its timeout, because brokers may hold requests and networks may be
+//! slow.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,15 +16,15 @@ use crate::{
     metadata::Metadata,
 };
 
-/// A connection is checked whenever it has owed a response for this much longer.
+/// The interval between checks of a connection that waits for a response.
 pub(crate) const SILENCE_CHECK: Duration = Duration::from_secs(2);
 
-/// What has happened on a connection since its last frame.
+/// The state of a connection since its last received frame.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     since: Monotonic,
     checked: Option<Monotonic>,
-    /// Other brokers have taken over the work of this one.
+    /// Other brokers have taken over this broker's partitions or coordinator role.
     is_replaced: bool,
 }
 
@@ -32,14 +33,14 @@ impl Silence {
         Self { since: now, ..Self::default() }
     }
 
-    /// Whether it has lasted for [`SILENCE_CHECK`].
+    /// Whether the connection has been silent for [`SILENCE_CHECK`].
     pub(super) fn is_long(&self) -> bool {
         self.checked.is_some()
     }
 }
 
 impl Link {
-    /// The time in which a connection owes no response does not count.
+    /// Restarts the silence timer of an idle connection.
     pub(super) fn before_request(&mut self, now: Monotonic) {
         if self.connection.in_flight() == 0 {
             self.silence = Silence::starting(now);
@@ -103,7 +104,7 @@ impl Cluster {
             return;
         }
         link.silence.checked = Some(now.monotonic);
-        // The requests of this check have no deadlines of their own.
+        // The ApiVersions probes have no deadlines of their own.
         let is_overdue = link.connection.oldest().is_some_and(|call| !self.calls.contains_key(&call))
             && now.monotonic.since(link.silence.since) >= self.config.request_timeout;
         if link.silence.is_replaced || is_overdue {

@@ -1,4 +1,4 @@
-//! What a consumer can be told. The defaults are meant to stay.
+//! The settings of a consumer. The defaults suit most applications.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::offsets::OffsetAt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
     Earliest,
-    /// Only what is written from now on.
+    /// Only records written from now on.
     Latest,
     Offset(i64),
     /// At the first record whose timestamp is at or after this one, in milliseconds since 1970; at the end if there is
@@ -17,7 +17,7 @@ pub enum Start {
 }
 
 impl Start {
-    /// What has to be found out first.
+    /// The offset lookup that this start needs.
     pub(super) fn search(self) -> Option<OffsetAt> {
         match self {
             Self::Earliest => Some(OffsetAt::Earliest),
@@ -28,10 +28,10 @@ impl Start {
     }
 }
 
-/// What to do when the log has no record at the position any more, or not yet.
+/// The policy for a position that is outside of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OffsetReset {
-    /// Report it and stop the partition.
+    /// Report an error and stop the partition.
     #[default]
     Fail,
     Earliest,
@@ -40,25 +40,25 @@ pub enum OffsetReset {
 
 #[derive(Clone, Debug)]
 pub struct ConsumerConfig {
-    /// How long a broker may wait for records before it answers that there are none.
+    /// How long a broker may hold a fetch while there are no records.
     pub wait_max: Duration,
-    /// A broker answers once it has this many bytes.
+    /// A broker responds to a fetch once it has this many bytes.
     pub bytes_min: i32,
-    /// A broker's answer ends with the batch that brings it to this length, or to less if longer ones did not come in time.
+    /// The size limit of a fetch response; one batch may exceed it. The consumer lowers it after timeouts.
     pub fetch_bytes: usize,
     /// As `fetch_bytes`, for one partition.
     pub partition_bytes: usize,
-    /// Records that were fetched and not taken may take this much memory, one answer more at most.
+    /// The memory for prefetched records, exceeded by one response at most.
     pub prefetch_bytes: usize,
-    /// A batch whose records take more than this uncompressed is an error.
+    /// The size limit of a decompressed batch. A larger batch is an error.
     pub batch_bytes_max: usize,
     pub check_crc: bool,
     /// Whether records of open and aborted transactions are left out.
     pub read_committed: bool,
-    /// Where this consumer runs. Leaders then send it to replicas in that rack (KIP-392).
+    /// The consumer's rack. Leaders redirect it to replicas in that rack (KIP-392).
     pub rack: Option<String>,
     pub reset: OffsetReset,
-    /// Pause after an error that may pass; doubles up to `retry_pause_max`.
+    /// The backoff after a retriable error; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,
     pub retry_pause_max: Duration,
 }

@@ -1,7 +1,8 @@
 //! The followers that leaders have sent this consumer to (KIP-392).
 //!
-//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. A leader cannot know that
-//! this consumer does not reach a follower, so the consumer then names no rack for a while, and leaders serve everything.
+//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. A leader cannot know
+//! that this consumer does not reach a follower, so the consumer then names no rack for a while, and leaders serve
+//! everything.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +11,7 @@ use kauri_protocol::wire::Str;
 use super::{config::ConsumerConfig, session::Place};
 use crate::{cluster::Cluster, io::Monotonic, metadata::Leading};
 
-/// The leader is asked again after this time, as by Kafka's consumer.
+/// A partition returns to its leader after this time, as in Kafka's consumer.
 const REDIRECT_LIFETIME: Duration = Duration::from_secs(300);
 /// A follower that takes no requests for this long is unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
@@ -20,7 +21,7 @@ const SUSPENSION: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Followers {
     redirects: BTreeMap<Place, Redirect>,
-    /// Followers that have taken no request since a redirect or since their connection ended, and since when.
+    /// Followers without a ready connection, and since when.
     connecting: BTreeMap<i32, Monotonic>,
     suspended_until: Monotonic,
 }
@@ -28,7 +29,7 @@ pub(super) struct Followers {
 #[derive(Debug)]
 struct Redirect {
     follower: i32,
-    /// It holds only under this leader.
+    /// The redirect is valid only under this leader.
     leading: Leading,
     until: Monotonic,
 }
@@ -54,7 +55,7 @@ impl Followers {
         self.redirects.contains_key(place)
     }
 
-    /// A response names a preferred read replica.
+    /// Applies the preferred read replica of a response.
     pub(super) fn redirect(&mut self, now: Monotonic, place: &Place, leading: Leading, follower: i32) {
         if follower == leading.node || now < self.suspended_until {
             return self.leave(place);
@@ -62,7 +63,7 @@ impl Followers {
         self.redirects.insert(place.clone(), Redirect { follower, leading, until: now + REDIRECT_LIFETIME });
     }
 
-    /// The partition returns to its leader.
+    /// Fetches the partition from its leader again.
     pub(super) fn leave(&mut self, place: &Place) {
         self.redirects.remove(place);
     }
@@ -72,7 +73,7 @@ impl Followers {
         *self = Self { suspended_until: now + SUSPENSION, ..Self::default() };
     }
 
-    /// Suspends if a follower is not in the metadata, or has had no connection for too long.
+    /// Suspends follower fetching if a follower is not in the metadata, or has had no connection for too long.
     pub(super) fn check_reachable(&mut self, now: Monotonic, cluster: &mut Cluster) {
         let before = std::mem::take(&mut self.connecting);
         let mut is_reachable = true;

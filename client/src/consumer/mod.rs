@@ -1,8 +1,8 @@
 //! Reads assigned partitions: finds where to start, keeps one fetch in flight per broker, and hands out records.
 //!
-//! Owns positions, fetch sessions and what was fetched ahead, which is bounded. Invariant: the records of a partition
-//! are handed out in the order of their offsets, each once, from the position on. Who reads which partition is decided
-//! by the caller, and nothing is committed anywhere: see [`group`](crate::group) for both.
+//! Owns the positions, the fetch sessions and a bounded prefetch buffer. Invariant: each partition's records are
+//! returned once and in offset order, starting at its position. The caller assigns partitions, and nothing is
+//! committed; [`group`](crate::group) does both.
 
 mod config;
 mod followers;
@@ -43,7 +43,7 @@ use crate::{
 struct Broker {
     session: FetchSession,
     fetch: Option<Fetch>,
-    /// Counts the fetches of all brokers: who was asked longest ago is asked first.
+    /// The sequence number of this broker's last fetch. The least recently used broker goes first.
     asked: u64,
     restraint: Restraint,
     not_before: Monotonic,
@@ -51,7 +51,7 @@ struct Broker {
 }
 
 impl Broker {
-    /// Whether it may be asked now.
+    /// Whether a fetch may be sent now.
     fn is_free(&self, now: Now) -> bool {
         self.fetch.is_none() && self.not_before <= now.monotonic
     }
@@ -61,40 +61,40 @@ impl Broker {
 #[derive(Debug)]
 struct Fetch {
     call: CallId,
-    /// What was asked of whom, to recognise answers that nobody wants any more: generation and offset.
+    /// The generation and offset requested for each partition, to detect stale responses.
     asked: BTreeMap<Place, (u64, i64)>,
-    /// Those of them that it was asked for as a follower.
+    /// The partitions fetched from this broker as a follower.
     followed: BTreeSet<Place>,
-    /// Names of the topics that the answer may name by id.
+    /// Maps the response's topic ids to names.
     topics: BTreeMap<Uuid, Str>,
-    /// What the answer may add to the buffer.
+    /// The buffer space reserved for the response.
     bytes: usize,
 }
 
-/// See the module head.
+/// A consumer of manually assigned partitions, without I/O.
 #[derive(Debug)]
 pub struct Consumer {
     config: ConsumerConfig,
     cluster: Cluster,
     offsets: Offsets,
-    /// Searches for start positions; all others are the caller's.
+    /// Offset searches for start positions. The results of other searches go to the caller.
     starts: BTreeMap<SearchId, Place>,
     searched: VecDeque<(SearchId, SearchResult)>,
     partitions: BTreeMap<Place, Partition>,
     brokers: BTreeMap<i32, Broker>,
     followers: Followers,
-    /// Chunks in the order in which they came, by partition and its generation.
+    /// The partition and generation of each buffered chunk, in arrival order.
     arrivals: VecDeque<(Place, u64)>,
     /// The batch that records are being taken from, and its partition's generation.
     current: Option<(ConsumedBatch, u64)>,
     errors: VecDeque<PartitionError>,
-    /// Answers to calls that somebody else made on the same cluster.
+    /// The outcomes of calls made through `cluster_mut`.
     others: VecDeque<(CallId, Result<Response, CallError>)>,
     next_generation: u64,
-    /// Topics whose partitions a group shares out, and whether it was told that they do not exist or are denied.
+    /// The consumer group's topics, and whether each was reported as missing or denied.
     subscribed: BTreeMap<Str, bool>,
     metadata_generation: u64,
-    /// Sent so far.
+    /// The number of fetches sent.
     fetches: u64,
     polled: Monotonic,
     /// See [`Consumer::wants_poll`].
@@ -134,28 +134,28 @@ impl Consumer {
         &self.cluster
     }
 
-    /// Whether there are records that nobody has taken.
+    /// Whether any records are buffered.
     pub(crate) fn has_records(&self) -> bool {
         self.current.is_some() || !self.arrivals.is_empty()
     }
 
-    /// For calls of a group's member, who polls this consumer after them.
+    /// Lets the group consumer make calls. It must poll this consumer afterwards.
     pub(crate) fn cluster_mut(&mut self) -> &mut Cluster {
         &mut self.cluster
     }
 
-    /// An answer to a call that was made by `cluster_mut`.
+    /// The next outcome of a call made through `cluster_mut`.
     pub(crate) fn next_answer(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
         self.others.pop_front()
     }
 
-    /// Has metadata of a topic fetched without reading it, for [`Consumer::cluster`].
+    /// Tracks a topic's metadata in [`Consumer::cluster`] without reading the topic.
     pub fn want_topic(&mut self, topic: &str) {
         self.cluster.want_topic(&Str::from(topic));
         self.changed = true;
     }
 
-    /// What the group reads from now on. Topics that do not exist are told of by [`Consumer::next_error`].
+    /// Sets the consumer group's topics. [`Consumer::next_error`] reports missing ones.
     pub(crate) fn subscribe(&mut self, topics: &BTreeSet<Str>) {
         topics.iter().for_each(|topic| self.cluster.want_topic(topic));
         let told = |topic: &Str| self.subscribed.get(topic).copied().unwrap_or(false);
@@ -163,7 +163,7 @@ impl Consumer {
         self.changed = true;
     }
 
-    /// Reads a partition from `start` on. One that is read already starts over.
+    /// Reads a partition from `start` on. An assigned partition starts over.
     pub fn assign(&mut self, topic: &str, partition: i32, start: Start) {
         let place = (Str::from(topic), partition);
         self.cluster.want_topic(&place.0);
@@ -199,8 +199,7 @@ impl Consumer {
         assigned
     }
 
-    /// Hands out no more records of the partition; what was fetched ahead is fetched again after `resume`. Returns
-    /// whether it is assigned.
+    /// Stops returning the partition's records and drops its prefetched ones. Returns whether it is assigned.
     pub fn pause(&mut self, topic: &str, partition: i32) -> bool {
         let place = (Str::from(topic), partition);
         let generation = self.new_generation();
@@ -223,7 +222,7 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition)).is_some_and(|known| known.paused)
     }
 
-    /// What is assigned.
+    /// The assigned partitions.
     pub fn assignment(&self) -> impl Iterator<Item = (&Str, i32)> {
         self.partitions.keys().map(|(topic, partition)| (topic, *partition))
     }
@@ -234,8 +233,8 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition))?.position
     }
 
-    /// The end of the partition as the last answer told it; old as soon as it is known. With a rack it is the highest that
-    /// any replica has told since the position was set.
+    /// The high watermark of the last fetch response. With a rack, the highest that any replica has reported since the
+    /// position was set.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.partitions.get(&(Str::from(topic), partition))?.high_watermark
     }
@@ -245,7 +244,7 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition))?.last_stable_offset
     }
 
-    /// Why an assigned partition is not read at present although nothing is wrong for good, and since when.
+    /// The retriable failure that currently stalls a partition, if any.
     pub fn failing(&self, topic: &str, partition: i32) -> Option<Failing> {
         let known = self.partitions.get(&(Str::from(topic), partition))?;
         let failing = known.failing.clone()?;
@@ -310,8 +309,8 @@ impl Consumer {
         records
     }
 
-    /// The next batch as a whole, over all partitions; the position is after it at once. A damaged record in it is told
-    /// by the batch only.
+    /// The next whole batch of any partition. The position moves past it at once, and only the batch reports damaged
+    /// records.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         let (batch, _) = self.take_current()?;
         let place = (batch.topic.clone(), batch.partition);
@@ -320,12 +319,12 @@ impl Consumer {
         Some(batch)
     }
 
-    /// What is wrong with a partition; told once.
+    /// The next partition error. Each is reported once.
     pub fn next_error(&mut self) -> Option<PartitionError> {
         self.errors.pop_front()
     }
 
-    /// Starts to find an offset; see [`Consumer::next_found`].
+    /// Starts an offset lookup; [`Consumer::next_found`] returns the result.
     pub fn find_offset(&mut self, now: Now, topic: &str, partition: i32, at: OffsetAt, timeout: Duration) -> SearchId {
         self.changed = true;
         self.offsets.search(now, &Str::from(topic), partition, at, Some(timeout))
@@ -340,8 +339,7 @@ impl Consumer {
         self.cluster.handle(now, input);
     }
 
-    /// To be called after every other call that changes something, after records were taken, and at
-    /// [`Consumer::next_deadline`].
+    /// Must be called after every mutating method, including taking records, and at [`Consumer::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
@@ -355,8 +353,7 @@ impl Consumer {
         self.changed = false;
     }
 
-    /// Whether something was done since the last `poll` that makes another one worth while before
-    /// [`Consumer::next_deadline`].
+    /// Whether a change since the last `poll` needs another one before [`Consumer::next_deadline`].
     pub fn wants_poll(&self) -> bool {
         self.changed
     }
@@ -382,7 +379,7 @@ impl Consumer {
         }
     }
 
-    /// Drops what waits to be handed out.
+    /// Drops the partition's queued chunks and errors.
     fn forget(&mut self, place: &Place) {
         self.arrivals.retain(|(arrived, _)| arrived != place);
         self.errors.retain(|error| (&error.topic, error.partition) != (&place.0, place.1));
@@ -423,7 +420,7 @@ impl Consumer {
         }
     }
 
-    /// Whoever waits for records of a topic that does not exist hears of it, however its start is found.
+    /// Reports missing topics and partitions, and denied topics, after a metadata refresh.
     fn tell_missing(&mut self) {
         if self.metadata_generation == self.cluster.metadata_generation() {
             return;
@@ -462,7 +459,7 @@ impl Consumer {
                 let id = self.offsets.search(now, &place.0, place.1, at, None);
                 *search = Some(id);
                 self.starts.insert(id, place.clone());
-                // Until it is found; why it is not is known by the search.
+                // The partition counts as failing until its start is found. The search supplies the reason.
                 partition.failed(now, String::new());
             }
         }
@@ -477,7 +474,7 @@ impl Consumer {
             let partition = self.partitions.get_mut(&place).expect("the search would be cancelled with it");
             match result {
                 Ok(Some(found)) => partition.read_from(found.offset),
-                // No record is as young as the time that was given: only what comes will be.
+                // All records are older than the timestamp, so start at the end.
                 Ok(None) => partition.state = State::Searching { start: Start::Latest, search: None },
                 Err(error) => self.stop(&place, error.into()),
             }
@@ -488,7 +485,7 @@ impl Consumer {
         let buffered: usize = self.partitions.values().map(|partition| partition.buffered_bytes).sum();
         let coming: usize = self.brokers.values().flat_map(|broker| &broker.fetch).map(|fetch| fetch.bytes).sum();
         let mut free = self.config.prefetch_bytes.saturating_sub(buffered + coming);
-        // No partition takes all of the buffer while others have nothing.
+        // Limit each partition to an equal share of the buffer.
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
         let mut plans: BTreeMap<i32, BTreeMap<Place, Want>> = BTreeMap::new();
         let mut refused = Vec::new();
@@ -514,7 +511,7 @@ impl Consumer {
                 continue;
             };
             let node = self.followers.replica(now.monotonic, place, leading);
-            // One request at a time: what comes meanwhile goes into the next one.
+            // Each broker has one fetch in flight. This partition joins the next one.
             let is_busy = self.brokers.get(&node).is_some_and(|broker| !broker.is_free(now));
             if is_busy || self.cluster.is_throttled(node) {
                 continue;
@@ -528,14 +525,14 @@ impl Consumer {
             plans.entry(node).or_default().insert(place.clone(), want);
         }
         refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
-        // A long poll keeps its part of the buffer for as long as it waits, so there is one for each broker.
+        // A long poll reserves buffer space while it waits, so each broker gets an equal share.
         let brokers = self.brokers.len().max(plans.len()).max(1);
         let bytes = self.config.fetch_bytes.min((self.config.prefetch_bytes / brokers).max(1));
         let mut plans: Vec<_> = plans.into_iter().collect();
         plans.sort_by_key(|(node, _)| self.brokers.get(node).map_or(0, |broker| broker.asked));
         for (node, wants) in plans {
             if free < bytes {
-                // What becomes free is for this one, and not for those that were asked since.
+                // Keep freed space for this broker, which has waited longest.
                 break;
             }
             let broker = self.brokers.entry(node).or_default();
@@ -650,7 +647,7 @@ impl Consumer {
         for topic in response.responses.iter_mut().filter(|topic| topic.topic_id != Uuid::ZERO) {
             topic.topic = fetch.topics.get(&topic.topic_id).cloned().unwrap_or_default();
         }
-        // A session's answer leaves out partitions about which there is nothing to say. Those with errors are not.
+        // An incremental response omits partitions without changes or errors.
         let said: BTreeSet<Place> = response
             .responses
             .iter()
@@ -665,7 +662,7 @@ impl Consumer {
         for topic in response.responses {
             let name = topic.topic;
             for answer in topic.partitions {
-                // An answer to what was not asked, or what is not wanted any more, says nothing.
+                // Ignore partitions that were not requested or have been repositioned.
                 let Some((place, &(generation, offset))) =
                     fetch.asked.get_key_value(&(name.clone(), answer.partition_index))
                 else {
@@ -700,7 +697,7 @@ impl Consumer {
                     Err(error) => self.stop(place, error),
                 }
             }
-            // Only the leader's word counts: a follower of Apache Kafka also says this when it lags.
+            // Trust only the leader: a lagging follower of Apache Kafka also returns this error.
             ErrorCode::OffsetOutOfRange if is_follower => partition.back_off(now, &self.config),
             ErrorCode::OffsetOutOfRange => {
                 let offset = partition.fetch_offset;
@@ -710,10 +707,10 @@ impl Consumer {
                     OffsetReset::Fail => return self.stop(place, ConsumeError::OutOfRange { offset }),
                 };
                 if partition.position == Some(offset) {
-                    // That also drops the batch that was read last, which would set the old position again.
+                    // This also drops the batch that was read last, which would set the old position again.
                     self.assign(&place.0, place.1, start);
                 } else {
-                    // Asked again when what was fetched before is handed out.
+                    // Retry after the buffered records are consumed.
                     partition.back_off(now, &self.config);
                 }
             }

@@ -1,8 +1,7 @@
-//! One assigned partition: where it is read, what was fetched, what is wrong with it.
+//! One assigned partition: its position, prefetched batches and error state.
 //!
-//! Invariant: `position` is the offset after the last record handed out; everything fetched lies between it and
-//! `fetch_offset`. Whatever was asked for before the position was set anew belongs to an older generation and is
-//! ignored.
+//! Invariant: `position` is the offset after the last returned record, and all buffered records are between it and
+//! `fetch_offset`. A seek starts a new generation, and responses for older generations are ignored.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -33,19 +32,19 @@ pub(super) enum State {
         search: Option<SearchId>,
     },
     Reading,
-    /// An error was reported; somebody must decide.
+    /// An error was reported. The application must seek or assign again.
     Stopped,
 }
 
-/// Bytes as fetched: whole batches.
+/// The whole batches of one partition from one fetch response.
 #[derive(Debug)]
 struct Chunk {
     batches: Batches,
     bytes: usize,
     aborted: VecDeque<AbortedTransaction>,
-    /// Producers whose transaction at this place is known to be aborted.
+    /// Producers whose transaction at the current offset is aborted.
     aborted_producers: BTreeSet<i64>,
-    /// What is wrong behind the batches.
+    /// The decoding error that follows the valid batches.
     end: Option<BatchError>,
 }
 
@@ -61,17 +60,17 @@ pub(super) struct Partition {
     pause: Duration,
     /// Whether it was reported that the partition does not exist.
     pub(super) missing_told: bool,
-    /// What may pass and has not yet.
+    /// The current retriable failure.
     pub(super) failing: Option<Failing>,
     pub(super) high_watermark: Option<i64>,
     pub(super) last_stable_offset: Option<i64>,
-    /// Whether these two were told after the position was last set.
+    /// Whether the high watermark and last stable offset were reported after the last seek.
     has_current_ends: bool,
     chunks: VecDeque<Chunk>,
     pub(super) buffered_bytes: usize,
 }
 
-/// What the next bytes of a partition turned out to be.
+/// The result of reading a partition's next buffered batch.
 pub(super) enum Next {
     Batch(ConsumedBatch),
     /// The first chunk is used up.
@@ -112,7 +111,7 @@ impl Partition {
         }
     }
 
-    /// Starts over; returns the search that is of no use any more.
+    /// Starts over, and returns the offset search to cancel.
     pub(super) fn restart(&mut self, generation: u64, start: Start) -> Option<SearchId> {
         self.forget_fetched(generation);
         let search = self.search();
@@ -135,7 +134,7 @@ impl Partition {
         self.failing = None;
     }
 
-    /// Drops what was fetched and not handed out; it is fetched again.
+    /// Drops the buffered records, which are then fetched again.
     pub(super) fn forget_fetched(&mut self, generation: u64) {
         self.generation = generation;
         self.chunks.clear();
@@ -158,7 +157,7 @@ impl Partition {
         self.not_before = now.monotonic + self.pause;
     }
 
-    /// Something went wrong that may pass.
+    /// Records a retriable failure.
     pub(super) fn failed(&mut self, now: Now, last: String) {
         let since = self.failing.take().map_or(now.monotonic, |failing| failing.since);
         self.failing = Some(Failing { since, last });
@@ -170,7 +169,7 @@ impl Partition {
         self.missing_told = false;
     }
 
-    /// Takes the ends of the log from a response. They do not fall when a replica responds that lags behind the last one.
+    /// Updates the high watermark and last stable offset. A lagging follower's response does not lower them.
     pub(super) fn take_ends(&mut self, told: &FetchPartitionData, config: &ConsumerConfig) {
         let keeps_higher = std::mem::replace(&mut self.has_current_ends, true) && config.rack.is_some();
         let newest = |before: Option<i64>, told: Option<i64>| told.max(before.filter(|_| keeps_higher));
@@ -179,7 +178,7 @@ impl Partition {
             newest(self.last_stable_offset, Some(told.last_stable_offset).filter(|offset| *offset >= 0));
     }
 
-    /// Takes fetched bytes. Returns whether there is a new chunk.
+    /// Buffers fetched bytes. Returns whether that added a chunk.
     pub(super) fn push(&mut self, bytes: Bytes, mut aborted: Vec<AbortedTransaction>) -> Result<bool, ConsumeError> {
         if bytes.is_empty() {
             return Ok(false);
@@ -201,7 +200,7 @@ impl Partition {
             return Err(ConsumeError::Damaged { offset: before, error: error.clone() });
         }
         if self.fetch_offset == before {
-            // Not one whole batch at or after the position: the same request would get the same answer.
+            // There is no whole batch at or after the position, and a retry would get the same response.
             return Err(ConsumeError::Incomplete { offset: before });
         }
         aborted.sort_by_key(|aborted| aborted.first_offset);
@@ -217,7 +216,7 @@ impl Partition {
         Ok(true)
     }
 
-    /// The next batch for the user out of the first chunk.
+    /// The next visible batch of the first chunk.
     pub(super) fn next(&mut self, place: &Place, config: &ConsumerConfig) -> Next {
         loop {
             let position = self.position.expect("what was fetched was fetched from a position");
@@ -246,7 +245,7 @@ impl Partition {
 }
 
 impl Chunk {
-    /// The batch's records, or `None` if none of them is for the user.
+    /// The batch's records, or `None` for a control batch or a filtered aborted batch.
     fn open(
         &mut self,
         batch: &BatchView,

@@ -1,4 +1,4 @@
-//! What comes out of a consumer.
+//! The records, batches and errors that a consumer returns.
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -9,13 +9,14 @@ use kauri_protocol::{
 
 use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
 
-/// A record. Key, value and headers are slices of a fetch response and keep it in memory, so copy what you store for long.
+/// A record. Key, value and headers are slices of a fetch response and keep it in memory, so copy what you store for
+/// long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumedRecord {
     pub topic: Str,
     pub partition: i32,
     pub offset: i64,
-    /// -1 if the broker does not say.
+    /// -1 if the batch has no leader epoch.
     pub leader_epoch: i32,
     /// Milliseconds since 1970.
     pub timestamp: i64,
@@ -33,17 +34,17 @@ pub struct ConsumedBatch {
     /// The position after the batch.
     pub next_offset: i64,
     pub(super) records: RecordIter,
-    /// Records before this one were not asked for.
+    /// Records before this offset are skipped.
     pub(super) from: i64,
 }
 
 impl ConsumedBatch {
-    /// The offset from which on its records were asked for.
+    /// The consumer's position before this batch. Earlier records are skipped.
     pub fn position(&self) -> i64 {
         self.from
     }
 
-    /// The next record without what all records of the batch have in common.
+    /// The next record, without topic, partition and leader epoch.
     pub fn next_plain(&mut self) -> Option<Result<Record, BatchError>> {
         let from = self.from;
         self.records.find(|record| !matches!(record, Ok(record) if record.offset < from))
@@ -71,19 +72,19 @@ impl Iterator for ConsumedBatch {
     }
 }
 
-/// Something is wrong with one partition; the others go on.
+/// An error of one partition. Other partitions are not affected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}topic {topic}: {error}", if *.partition < 0 { String::new() } else { format!("partition {partition} of ") })]
 pub struct PartitionError {
     pub topic: Str,
-    /// -1 if there is no such topic: nobody knows its partitions then.
+    /// -1 if the error concerns the whole topic.
     pub partition: i32,
     pub error: ConsumeError,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConsumeError {
-    /// Told once; the consumer goes on trying.
+    /// The topic or partition does not exist. This is reported once, and the consumer keeps retrying.
     #[error("it does not exist; waiting until somebody creates it, for example with `kauri topic`, or writes to it")]
     Missing,
     #[error("offset {offset} is not in the log")]
@@ -100,12 +101,12 @@ pub enum ConsumeError {
     Incomplete { offset: i64 },
 }
 
-/// A partition is not read at present, and the consumer goes on trying.
+/// A retriable failure that stalls a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failing {
-    /// Since then nothing that was asked about the partition was answered well.
+    /// No request for the partition has succeeded since this time.
     pub since: Monotonic,
-    /// What happened last, for people.
+    /// The last failure, for error messages.
     pub last: String,
 }
 

@@ -1,28 +1,27 @@
-//! How long the answers of a broker may be, so that they come in time.
+//! Adapts the size of a broker's fetch responses so that they arrive before the timeout.
 //!
-//! Invariant: a broker whose answers came too late is asked for less each time, until one arrives. Asked for as much as
-//! before it would be too late again, for ever: the path to it may be slow, or crowded. Only answers that could have been
-//! late show that it is not.
+//! Invariant: each timeout halves the size, because on a slow network the same size would time out forever. Only large
+//! responses that arrive in time raise it again.
 
-/// Long answers that came in time, with none too late in between, after which twice as much is tried.
+/// The size doubles after this many large responses without a timeout.
 const TRUSTED_AFTER: u32 = 20;
-/// A broker sends at least one batch, however little it is asked for.
+/// A broker sends at least one batch, so more halvings would not help.
 const HALVINGS_MAX: u32 = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Restraint {
     halvings: u32,
-    /// Long answers in time since the last change.
+    /// Large responses without a timeout since the size last changed.
     in_time: u32,
 }
 
 impl Restraint {
-    /// What an answer may have of so many bytes.
+    /// Scales the configured size down to the current limit.
     pub(super) fn limit(&self, bytes: usize) -> usize {
         (bytes >> self.halvings).max(1)
     }
 
-    /// An answer with so many bytes of records, of the `allowed` ones.
+    /// Records a response with `bytes` of records, out of `allowed`.
     pub(super) fn came_in_time(&mut self, bytes: usize, allowed: usize) {
         if bytes < allowed / 2 {
             return;
@@ -43,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_answers_become_shorter_and_grow_again_slowly() {
+    fn timeouts_halve_the_fetch_size_and_it_recovers_slowly() {
         let mut restraint = Restraint::default();
         assert_eq!(restraint.limit(1 << 20), 1 << 20);
         restraint.was_late();

@@ -1,6 +1,6 @@
 //! The fetch session with one broker (KIP-227): after a first full request only what changed is sent.
 //!
-//! Invariant: `known` is what the broker holds for the session, because a request that was not answered ends it.
+//! Invariant: `known` equals the broker's session state, because a failed request ends the session.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use kauri_protocol::{
 /// Topic and partition.
 pub(super) type Place = (Str, i32);
 
-/// What is fetched from a partition.
+/// The fetch parameters of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Want {
     /// Names the topic where the broker's version of Fetch does so (KIP-516).
@@ -27,15 +27,15 @@ pub(super) struct Want {
 
 #[derive(Debug, Default)]
 pub(super) struct FetchSession {
-    /// 0 as long as the broker has not given one.
+    /// 0 until the broker has created a session.
     id: i32,
-    /// Of the next request; 0 asks for a session.
+    /// The epoch of the next request; 0 requests a new session.
     epoch: i32,
     known: BTreeMap<Place, Want>,
 }
 
 impl FetchSession {
-    /// Fills in what the broker does not know yet.
+    /// Adds the changed and the forgotten partitions to the request.
     pub(super) fn fill(&mut self, request: &mut FetchRequest, wants: &BTreeMap<Place, Want>) {
         request.session_id = self.id;
         request.session_epoch = self.epoch;
@@ -47,7 +47,7 @@ impl FetchSession {
             match self.known.get_mut(place) {
                 Some(known) if known == want => continue,
                 Some(known) if known.topic_id != want.topic_id => {
-                    // The topic was deleted and created again. That is rare enough to begin anew.
+                    // The topic was deleted and created again. That is rare enough to start a new session.
                     self.end();
                     return self.fill(request, wants);
                 }
@@ -82,7 +82,7 @@ impl FetchSession {
         request.forgotten_topics_data = forgotten.collect();
     }
 
-    /// The request was answered without an error.
+    /// Handles a successful response.
     pub(super) fn advance(&mut self, session_id: i32) {
         if session_id == 0 {
             self.end();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_was_created_again_is_another_one() {
+    fn a_recreated_topic_starts_a_new_session() {
         let mut session = FetchSession::default();
         sent(&mut session, &[(0, 5), (1, 5)]);
         session.advance(9);

@@ -1,8 +1,8 @@
-//! Commits on their way to the coordinator.
+//! The queue of offset commits.
 //!
-//! Owns what is not answered yet. Invariant: every commit has exactly one result, at its deadline at the latest; they are
-//! sent one after the other, so that an older one never overtakes a younger one. If an answer is lost the commit is sent
-//! again; should the first one still arrive later, the next commit puts that right.
+//! Invariant: every commit has exactly one result, by its deadline. Commits are sent one at a time, so they stay in
+//! order. A commit whose response is lost is sent again; if the first copy arrives late, the next commit corrects the
+//! offset.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -27,19 +27,19 @@ use crate::{
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// A commit of the application.
+/// Identifies a commit that the application requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommitId(pub u64);
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// The partitions belong to others now, who go on from the last commit before this one.
+    /// Other members own the partitions now, and resume from the previous commit.
     #[error("the group has rebalanced without this member")]
     Lost,
-    /// Others of the same commit may be committed.
+    /// One partition was refused. Other partitions of the same commit may have succeeded.
     #[error("partition {partition} of topic {topic}: {error}")]
     Refused { topic: Str, partition: i32, error: ErrorCode },
-    /// It may count nevertheless.
+    /// The commit may have taken effect nevertheless.
     #[error("not committed in time: {last}")]
     TimedOut { last: String },
     #[error(transparent)]
@@ -49,9 +49,9 @@ pub enum CommitError {
 #[derive(Debug)]
 struct Commit {
     id: CommitId,
-    /// Whether the application made it and waits for the result.
+    /// Whether the application requested this commit and waits for its result.
     is_awaited: bool,
-    /// What is not committed yet.
+    /// The offsets that are not committed yet.
     offsets: BTreeMap<Place, i64>,
     refused: Option<CommitError>,
     deadline: Monotonic,
@@ -64,7 +64,7 @@ struct Call {
     generation: i32,
 }
 
-/// What an answer means for the membership.
+/// The effect of a commit response on the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Member,
@@ -72,21 +72,20 @@ pub(super) enum Standing {
     Gone(ErrorCode),
 }
 
-/// See the module head.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     waiting: VecDeque<Commit>,
     call: Option<Call>,
     not_before: Monotonic,
     done: VecDeque<(CommitId, Result<(), CommitError>)>,
-    /// What is known to be committed since it was last asked for.
+    /// The offsets acknowledged since the last `take_committed`.
     committed: Vec<(Place, i64)>,
     next_id: u64,
     has_last_failed: bool,
 }
 
 impl Commits {
-    /// Commits what nobody asked for.
+    /// Queues an automatic commit.
     pub(super) fn push(&mut self, now: Now, offsets: BTreeMap<Place, i64>, timeout: Duration) {
         self.enqueue(now, false, offsets, timeout);
     }
@@ -100,7 +99,7 @@ impl Commits {
         self.enqueue(now, true, offsets, timeout)
     }
 
-    /// A commit of the application that comes too late.
+    /// Fails a commit of the application with [`CommitError::Lost`].
     pub(super) fn refuse(&mut self) -> CommitId {
         let id = self.mint();
         self.done.push_back((id, Err(CommitError::Lost)));
@@ -132,7 +131,7 @@ impl Commits {
         std::mem::take(&mut self.committed)
     }
 
-    /// Whether nothing is on its way.
+    /// Whether no commit is queued or in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -141,7 +140,7 @@ impl Commits {
         self.has_last_failed
     }
 
-    /// The last commit there was.
+    /// The id of the newest commit.
     pub(super) fn last(&self) -> CommitId {
         CommitId(self.next_id)
     }
@@ -151,7 +150,7 @@ impl Commits {
         self.waiting.front().is_none_or(|commit| commit.id > last)
     }
 
-    /// Ends them all: the coordinator would refuse them.
+    /// Fails all pending commits, because the coordinator would refuse them.
     pub(super) fn give_up(&mut self) {
         self.call = None;
         while let Some(mut commit) = self.waiting.pop_front() {
@@ -160,7 +159,7 @@ impl Commits {
         }
     }
 
-    /// A generation begins: what waits is committed in it, but for partitions that are somebody else's there.
+    /// Carries pending commits into a new generation, without the partitions that this member has lost.
     pub(super) fn keep(&mut self, is_ours: impl Fn(&Place) -> bool) {
         for commit in &mut self.waiting {
             let before = commit.offsets.len();
@@ -175,7 +174,7 @@ impl Commits {
         }
     }
 
-    /// Sends the next one. `identity` is that of the current generation, if there is one.
+    /// Expires overdue commits and sends the next one. `identity` is `None` outside of a generation.
     pub(super) fn advance(
         &mut self,
         now: Now,
@@ -186,7 +185,7 @@ impl Commits {
         while let Some(commit) = self.waiting.front()
             && commit.deadline <= now.monotonic
         {
-            // A late answer is of no use any more.
+            // Ignore a late response.
             self.call = None;
             let mut commit = self.waiting.pop_front().expect("it was just there");
             commit.refused = Some(CommitError::TimedOut { last: std::mem::take(&mut commit.last) });
@@ -211,7 +210,7 @@ impl Commits {
         self.call = Some(Call { id, generation: identity.generation });
     }
 
-    /// The next one after `polled`.
+    /// The earliest deadline after `polled`.
     pub(super) fn next_deadline(&self, polled: Monotonic) -> Option<Monotonic> {
         let deadline = self.waiting.front()?.deadline;
         let pause = self.call.is_none().then_some(self.not_before);
@@ -222,7 +221,7 @@ impl Commits {
         self.call.is_some_and(|asked| asked.id == call)
     }
 
-    /// `generation` is the present one, if it is known.
+    /// `generation` is the current generation, if known.
     pub(super) fn take_answer(
         &mut self,
         now: Now,
@@ -255,7 +254,7 @@ impl Commits {
                     }
                 }
                 ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration | ErrorCode::FencedInstanceId => {
-                    // While the commit was under way another generation may have begun, in which it is sent again.
+                    // If a new generation began while the commit was in flight, the commit is retried in it.
                     if generation == Some(asked.generation) || error == ErrorCode::FencedInstanceId {
                         self.waiting.push_front(commit);
                         return Standing::Gone(error);
@@ -266,7 +265,7 @@ impl Commits {
                     coordinator.forget(error.to_string());
                     again = Some(error);
                 }
-                // Deleted, probably; if not, the next automatic commit says the same.
+                // The topic is probably deleted. If not, the next automatic commit repeats the offset.
                 ErrorCode::UnknownTopicOrPartition if !commit.is_awaited => {
                     commit.offsets.remove(&place);
                 }
@@ -301,7 +300,7 @@ impl Commits {
     }
 }
 
-/// Offsets as OffsetCommit wants them.
+/// Groups offsets by topic for an OffsetCommit request.
 pub(crate) fn commit_topics(offsets: &BTreeMap<Place, i64>) -> Vec<OffsetCommitRequestTopic> {
     let mut topics: BTreeMap<&Str, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
     for ((topic, partition_index), committed_offset) in offsets {

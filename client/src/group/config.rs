@@ -1,4 +1,4 @@
-//! What a member of a group can be told. The defaults are meant to stay.
+//! The settings of a consumer group member. The defaults suit most applications.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,13 +7,13 @@ use kauri_protocol::wire::Str;
 use super::assignor::Assignor;
 use crate::consumer::Start;
 
-/// Who says up to where the group has come.
+/// Whether the consumer or the application commits offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitMode {
-    /// The consumer: a record counts as processed when the next one is asked for. Committed at this interval, and before
-    /// partitions are given back.
+    /// The consumer commits at this interval and before it revokes partitions. A record counts as processed when the
+    /// application requests the next one.
     Automatic { interval: Duration },
-    /// The application, by [`GroupConsumer::commit`](super::GroupConsumer::commit) and
+    /// The application commits, with [`GroupConsumer::commit`](super::GroupConsumer::commit) and
     /// [`GroupConsumer::commit_offsets`](super::GroupConsumer::commit_offsets).
     Manual,
 }
@@ -22,24 +22,23 @@ pub enum CommitMode {
 pub struct GroupConfig {
     /// The group's name.
     pub group: Str,
-    /// What the group reads. Members may read different topics.
+    /// The subscribed topics. Members may subscribe to different topics.
     pub topics: BTreeSet<Str>,
-    /// The name of this member among all that ever run (KIP-345). With one, a member that comes back within
-    /// `session_timeout` finds its partitions as it left them, and nobody else got them meanwhile. If that member leads
-    /// the group, partitions that were added while it was away are assigned only by the next rebalance.
+    /// The unique id of a static member (KIP-345), which keeps its partitions if it restarts within `session_timeout`.
+    /// If it leads the group, partitions added during its absence are assigned only by the next rebalance.
     pub instance_id: Option<Str>,
-    /// How partitions may be shared out, the most liked way first. The group takes one that all members know. Partitions stay
-    /// where they are while the group rebalances if all of these are cooperative.
+    /// The supported assignors, in order of preference. The group picks one that all members support. Rebalances are
+    /// cooperative only if all of these are.
     pub assignors: Vec<Assignor>,
     pub commits: CommitMode,
-    /// Where partitions begin of which the group has committed nothing. Unlike Kafka's consumer, which begins at the end:
-    /// a group that is new would miss what is written before it has come together.
+    /// The start of partitions without a committed offset. The default is the earliest offset, unlike in Kafka's
+    /// consumer, so that a new group misses no record written before its first rebalance.
     pub start: Start,
-    /// The group goes on without a member from which nothing was heard for so long. The cluster has limits for it.
+    /// The coordinator removes a member that sends no heartbeat for this long. The cluster limits the value.
     pub session_timeout: Duration,
     pub heartbeat_interval: Duration,
-    /// How long the application may work on what it was given before it asks for more. If it takes longer, its partitions go
-    /// to others; and for so long the group waits for members to give partitions back.
+    /// How long the application may process records before it requests more (Kafka's `max.poll.interval.ms`). A slower
+    /// member loses its partitions. This is also the rebalance timeout.
     pub processing_time_max: Duration,
 }
 

@@ -1,7 +1,7 @@
-//! Which broker coordinates a group, or a transactional id.
+//! Finds the coordinator of a consumer group or transactional id.
 //!
-//! Asks just any broker, again and again until the coordinator is found and can be reached. What is known is forgotten as
-//! soon as the broker denies it or its connection breaks: then another one has probably taken over.
+//! Repeats FindCoordinator on any broker until the coordinator is known and connected. Callers forget the coordinator
+//! after NOT_COORDINATOR or a broken connection, because it has probably moved.
 
 use std::time::Duration;
 
@@ -19,10 +19,9 @@ use crate::{
 
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long brokers may take to say who it is.
+/// The timeout of FindCoordinator.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// See the module head.
 #[derive(Clone, Debug)]
 pub(crate) struct Coordinator {
     key: Str,
@@ -31,9 +30,9 @@ pub(crate) struct Coordinator {
     call: Option<CallId>,
     not_before: Monotonic,
     pause: Duration,
-    /// Whether somebody waits for it.
+    /// Whether a caller waits for the coordinator.
     sought: bool,
-    /// Why it is not found or not reached, for people.
+    /// Why the coordinator is unknown or unreachable, for error messages.
     last: Option<String>,
 }
 
@@ -63,12 +62,12 @@ impl Coordinator {
         self.node
     }
 
-    /// The coordinator, if it is known and connected. Otherwise it is looked for.
+    /// The coordinator, if it is known and connected. Otherwise starts a lookup.
     pub(crate) fn reach(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
         self.reach_on(now, cluster, Target::Coordinator)
     }
 
-    /// The same over the connection that everything else uses: brokers read nothing behind a join that they hold.
+    /// As `reach`, but over the shared connection, because a pending JoinGroup blocks the coordinator connection.
     pub(super) fn reach_past_join(&mut self, now: Now, cluster: &mut Cluster) -> Option<Target> {
         self.reach_on(now, cluster, Target::Node)
     }
@@ -93,7 +92,7 @@ impl Coordinator {
         None
     }
 
-    /// Asks who it is although nothing seems to be wrong.
+    /// Sends FindCoordinator, unless one is in flight or the backoff has not expired.
     pub(crate) fn ask(&mut self, now: Now, cluster: &mut Cluster) {
         if self.call.is_some() || self.not_before > now.monotonic {
             return;
@@ -103,13 +102,13 @@ impl Coordinator {
         self.call = Some(cluster.call_within(now, Target::Any, request, TIMEOUT.min(cluster.config().request_timeout)));
     }
 
-    /// The broker is not the coordinator, or does not answer.
+    /// Forgets a coordinator that has moved or does not respond.
     pub(crate) fn forget(&mut self, why: String) {
         self.node = None;
         self.last = Some(why);
     }
 
-    /// When it may be asked for again.
+    /// When the next lookup is due.
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         (self.sought && self.call.is_none()).then_some(self.not_before)
     }
@@ -118,7 +117,7 @@ impl Coordinator {
         self.call == Some(call)
     }
 
-    /// The answer to the call of `is_asked_by`. An error is final.
+    /// Handles the outcome of FindCoordinator. A returned error is fatal.
     pub(crate) fn take_answer(
         &mut self,
         now: Now,

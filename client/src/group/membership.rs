@@ -1,8 +1,7 @@
-//! This member and its group: joining, being assigned partitions, heartbeats, leaving (Kafka's classic group protocol).
+//! Membership in a consumer group with Kafka's classic protocol: JoinGroup, SyncGroup, Heartbeat and LeaveGroup.
 //!
-//! Asks one thing at a time. Invariant: it joins only when it may, so that a partition is never somebody else's while the
-//! application still works on it; and whoever leads the group shares out what metadata say, and has the group come together
-//! again when they say something else.
+//! One request is in flight at a time. Invariant: the member joins only when its caller allows it, so no partition
+//! moves while the application processes it. The group's leader starts a rebalance when partition counts change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,32 +33,32 @@ use crate::{
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// How long the leader waits for metadata of topics that somebody wants before it shares out the others.
+/// How long the leader waits for the metadata of subscribed topics before it assigns the known ones.
 const TOPICS_MAX: Duration = Duration::from_secs(5);
-/// How often it looks whether a topic exists by now.
+/// How often the leader checks whether a missing topic has been created.
 const MISSING_PAUSE: Duration = Duration::from_secs(1);
-/// A join is held for seconds even if all members are quick, so it gets this time whatever the request timeout is.
+/// The minimum timeout of JoinGroup, which coordinators hold for seconds even if all members are quick.
 const JOIN_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
-/// As whom the member speaks to the coordinator.
+/// The fields that identify this member in requests to the coordinator.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     pub(super) group: Str,
     pub(super) instance_id: Option<Str>,
-    /// Given by the coordinator; empty before.
+    /// Empty until the coordinator assigns a member id.
     pub(super) member_id: Str,
     /// -1 outside of the group.
     pub(super) generation: i32,
-    /// Whether the coordinator holds a request to join: nothing is answered behind it on the same connection. In the
-    /// generation that is there until then the member may still commit.
+    /// Whether a pending JoinGroup blocks the coordinator connection. The member may still commit in the old
+    /// generation.
     pub(super) joins: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Not in the group's generation.
+    /// Not a member of the current generation.
     Outside,
-    /// In a generation, but it is not told yet what it is assigned.
+    /// Joined, and waiting for its assignment.
     Joined,
     Member,
     Leaving,
@@ -81,35 +80,34 @@ struct Call {
     node: Option<i32>,
 }
 
-/// What the leader of a group knows.
+/// The extra state of the group's leader.
 #[derive(Debug)]
 struct Lead {
     assignor: Assignor,
     members: Vec<Member>,
-    /// Everybody keeps what they have (KIP-814).
+    /// The coordinator keeps the existing assignment (KIP-814).
     skip: bool,
-    /// Until then it is waited for topics of which nobody knows yet whether they exist.
+    /// The deadline for the metadata of subscribed topics.
     until: Monotonic,
-    /// Metadata of before this answer may be too old.
+    /// Metadata of this generation or older may be stale.
     metadata_after: u64,
-    /// What was shared out, and the metadata that were compared with it last.
+    /// The partition counts that were assigned. `compared` is the metadata generation last checked against them.
     partitions: BTreeMap<Str, i32>,
     compared: u64,
-    /// The coordinator keeps the first assignment of a generation, even if its response is lost. A repeated request must
-    /// carry the same one, or `partitions` would count what nobody reads.
+    /// The coordinator keeps the first assignment of a generation, even if its response is lost. A repeated request
+    /// must carry the same one, or `partitions` would count unassigned partitions.
     sent: Option<Vec<SyncGroupRequestAssignment>>,
 }
 
-/// Something that changes what the member reads.
+/// A change of the member's assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
-    /// All that it has in the generation that begins now.
+    /// The member's full assignment in the new generation.
     Assigned(BTreeSet<Place>),
-    /// The group has gone on without it.
+    /// The coordinator has removed the member.
     Lost,
 }
 
-/// See the module head.
 #[derive(Debug)]
 pub(super) struct Membership {
     identity: Identity,
@@ -117,20 +115,20 @@ pub(super) struct Membership {
     call: Option<Call>,
     not_before: Monotonic,
     beat_at: Monotonic,
-    /// When a call without a response makes the member ask who coordinates the group.
+    /// When to look the coordinator up again if the call is still in flight.
     check_at: Monotonic,
     /// A join has timed out, and the next one is not sent yet.
     repeats_join: bool,
-    /// The group comes together, or should: the member has to join again.
+    /// The member must rejoin, because a rebalance is running or needed.
     called: bool,
     lead: Option<Lead>,
-    /// How the partitions are shared out, as the answer to the join says.
+    /// The assignor named in the JoinGroup response.
     protocol: Option<Str>,
-    /// What it said that it would like to read when it joined.
+    /// The topics subscribed to in the last JoinGroup.
     topics: BTreeSet<Str>,
-    /// When the leader asks again for topics that do not exist.
+    /// When the leader next refreshes the metadata of missing topics.
     look_at: Monotonic,
-    /// For sticky members, who forget what they have before they join.
+    /// The previous assignment and its generation, for the eager sticky assignor.
     last_assignment: (BTreeSet<Place>, i32),
     last: Option<String>,
 }
@@ -161,12 +159,12 @@ impl Membership {
         }
     }
 
-    /// As a member of a generation in which it may commit.
+    /// The member's identity, while it is in a generation and may commit.
     pub(super) fn identity(&self) -> Option<&Identity> {
         (self.phase == Phase::Member).then_some(&self.identity)
     }
 
-    /// Whether the group waits for this member to give back what it has to, and to join again.
+    /// Whether the member must revoke partitions and rejoin.
     pub(super) fn is_called(&self) -> bool {
         self.phase == Phase::Member && self.called && !self.identity.joins
     }
@@ -175,17 +173,17 @@ impl Membership {
         self.phase == Phase::Left
     }
 
-    /// Why the last request came to nothing, for people.
+    /// Why the last request failed, for error messages.
     pub(super) fn last_failure(&self) -> Option<&str> {
         self.last.as_deref()
     }
 
-    /// Joins again as soon as it may, although the group has not called.
+    /// Starts a rebalance as soon as the member may join.
     pub(super) fn join_again(&mut self) {
         self.called = true;
     }
 
-    /// Begins to leave the group. A static member only falls silent: it may come back before anybody misses it.
+    /// Begins to leave the group. A static member sends no LeaveGroup, so that it can return within its session.
     pub(super) fn leave(&mut self) {
         if matches!(self.phase, Phase::Leaving | Phase::Left) {
             return;
@@ -196,14 +194,14 @@ impl Membership {
         self.lead = None;
     }
 
-    /// After `leave`: wants to be a member again, as itself if the group has not heard yet that it left.
+    /// Undoes `leave`. The member keeps its id unless LeaveGroup has completed.
     pub(super) fn come_back(&mut self) {
         if matches!(self.phase, Phase::Leaving | Phase::Left) {
             self.reset();
         }
     }
 
-    /// Does not wait for the next generation any more. The coordinator does not know that, and holds the request.
+    /// Stops waiting for the JoinGroup response. The coordinator still holds the request.
     pub(super) fn stop_joining(&mut self) {
         self.repeats_join = false;
         if self.identity.joins {
@@ -211,12 +209,12 @@ impl Membership {
         }
     }
 
-    /// Whether another generation than that of `identity` may have begun already.
+    /// Whether a newer generation than the one in `identity` may have begun.
     pub(super) fn is_joining(&self) -> bool {
         self.repeats_join || self.call.as_ref().is_some_and(|call| call.step == Step::Join)
     }
 
-    /// The answer, if one comes, is nobody's.
+    /// Ignores the response to the call in flight.
     fn abandon(&mut self) {
         self.repeats_join = false;
         self.call = None;
@@ -231,7 +229,7 @@ impl Membership {
         self.abandon();
     }
 
-    /// Asks what is to be asked next. `owned`: the member may join, and has these partitions then.
+    /// Sends the next request that is due. `owned` is `Some` if the member may join, and returns its partitions.
     pub(super) fn advance(
         &mut self,
         now: Now,
@@ -249,7 +247,7 @@ impl Membership {
                 self.check_at = now.monotonic + SILENCE_CHECK;
                 return Ok(());
             }
-            // Somebody else coordinates the group, and nobody will answer this.
+            // The coordinator has moved, so this call will get no response.
             if call.step == Step::Join {
                 self.join_failed();
             }
@@ -276,7 +274,8 @@ impl Membership {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 (self.identity.joins, self.repeats_join) = (true, false);
-                // The group may take `processing_time_max`, but a dead connection must not: the join is repeated instead.
+                // A rebalance may take `processing_time_max`. Time out earlier and repeat the join, to detect dead
+                // connections.
                 (request, patience.max(JOIN_TIMEOUT_MIN))
             }
             Step::Sync => match self.sync(now, cluster)? {
@@ -292,9 +291,9 @@ impl Membership {
         Ok(())
     }
 
-    /// The next one after `polled`. What was due then waits for something else.
+    /// The earliest deadline after `polled`.
     pub(super) fn next_deadline(&self, polled: Monotonic) -> Option<Monotonic> {
-        // A leader that waits for metadata comes back when they are there, or when it is tired of waiting.
+        // A leader that waits for metadata must wake at its deadline.
         let tired = self.lead.as_ref().filter(|_| self.phase == Phase::Joined).map(|lead| lead.until);
         let next = match (&self.call, self.phase) {
             (Some(_), _) => Some(self.check_at),
@@ -305,7 +304,7 @@ impl Membership {
         [tired, next].into_iter().flatten().filter(|at| *at > polled).min()
     }
 
-    /// A leader has the group come together again when topics have come, gone, or changed.
+    /// As the group's leader, starts a rebalance when a subscribed topic is created, deleted or grown.
     pub(super) fn watch_topics(&mut self, now: Now, cluster: &mut Cluster) {
         let (Phase::Member, Some(lead)) = (self.phase, &mut self.lead) else { return };
         let generation = cluster.metadata_generation();
@@ -398,7 +397,7 @@ impl Membership {
         self.call.as_ref().is_some_and(|asked| asked.id == call)
     }
 
-    /// The answer to the call of `is_asked_by`. An error is final.
+    /// Handles the outcome of the call in flight. A returned error is fatal.
     pub(super) fn take_answer(
         &mut self,
         now: Now,
@@ -439,10 +438,10 @@ impl Membership {
                 coordinator.forget(error.to_string());
                 self.last = Some(error.to_string());
                 self.not_before = now.monotonic + RETRY_PAUSE;
-                // Another coordinator has to hear of this member soon.
+                // A new coordinator needs a heartbeat soon.
                 self.beat_at = self.not_before;
                 match (step, error) {
-                    // The group is probably still waiting for somebody, so the member goes on committing.
+                    // The rebalance probably waits for another member, so this one may keep committing.
                     (Step::Join, CallError::TimedOut) => self.repeats_join = true,
                     (Step::Join, _) => self.join_failed(),
                     _ => {}
@@ -451,7 +450,7 @@ impl Membership {
             }
         };
         if step == Step::Leave && !error.is_retriable() {
-            // Whatever else it says, the member is gone.
+            // Success and all non-retriable errors end the membership.
             self.phase = Phase::Left;
             self.identity.member_id = Str::default();
             return Ok(None);
@@ -467,7 +466,7 @@ impl Membership {
         self.refused(now, coordinator, step, error)
     }
 
-    /// Nobody knows whether the generation goes on without it that it was in.
+    /// Leaves the generation, because the group may have rebalanced without this member.
     fn join_failed(&mut self) {
         self.abandon();
         self.phase = Phase::Outside;
@@ -481,7 +480,7 @@ impl Membership {
         response: JoinGroupResponse,
     ) -> Result<(), GroupError> {
         self.phase = Phase::Joined;
-        // The application may have changed its mind meanwhile.
+        // The subscription may have changed during the join.
         self.called = self.topics != config.topics;
         self.identity.member_id = response.member_id.detached();
         self.identity.generation = response.generation_id;
@@ -495,7 +494,7 @@ impl Membership {
         let assignor =
             *assignor.ok_or_else(|| GroupError::Confused(format!("this consumer has no assignor {name}")))?;
         let member = |member: JoinGroupResponseMember| {
-            // One that nobody understands gets nothing, and the others go on.
+            // A member with a malformed subscription gets no partitions.
             let subscription = Subscription::decode(member.metadata).unwrap_or_default();
             let instance_id = member.group_instance_id.as_ref().map(Str::detached);
             Member::new(assignor, member.member_id.detached(), instance_id, subscription)
@@ -525,7 +524,7 @@ impl Membership {
     ) -> Result<Option<Change>, GroupError> {
         match error {
             ErrorCode::RebalanceInProgress if step == Step::Beat => self.called = true,
-            // The generation that it joined is over already.
+            // Another rebalance has begun already.
             ErrorCode::RebalanceInProgress => {
                 self.phase = Phase::Outside;
                 self.not_before = now.monotonic + if step == Step::Join { RETRY_PAUSE } else { Duration::ZERO };
@@ -563,7 +562,7 @@ fn is_settled(cluster: &Cluster, topic: &Str) -> bool {
 }
 
 impl Lead {
-    /// What anybody wants to read.
+    /// The topics of all members, with duplicates.
     fn topics(&self) -> impl Iterator<Item = &Str> {
         self.members.iter().flat_map(|member| &member.topics)
     }
@@ -580,12 +579,12 @@ impl Lead {
         shares.into_iter().map(assign).collect()
     }
 
-    /// The topics that members want and that exist.
+    /// The partition count of each subscribed topic that exists.
     fn count_partitions(&self, cluster: &Cluster) -> BTreeMap<Str, i32> {
         let topics: BTreeSet<&Str> = self.topics().collect();
         let count = |topic: &Str| {
             if !is_settled(cluster, topic) {
-                // A broker that is not sure changes nothing.
+                // Keep the old count while the topic's metadata has a retriable error.
                 return self.partitions.get_key_value(topic).map(|(topic, count)| (topic.clone(), *count));
             }
             let partitions = cluster.metadata().topics.get(topic)?.partitions.len();

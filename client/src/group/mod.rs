@@ -1,9 +1,9 @@
-//! A consumer whose partitions are shared out among the members of a group, and whose progress the group keeps.
+//! A consumer that gets its partitions from a consumer group and commits its offsets there.
 //!
-//! Owns the membership and the commits, and tells a [`Consumer`] what to read. Invariant: a partition is given back only
-//! after the application has come back from the records and the news that it was given, and, if the consumer commits by
-//! itself, after what was processed is committed. So every record is processed at least once, by one member at a time, as
-//! long as the application keeps within `processing_time_max`.
+//! Owns the membership and the commits, and assigns partitions to a [`Consumer`]. Invariant: a partition is released
+//! only after the application has finished its records and rebalance events and, with automatic commits, after they are
+//! committed. So every record is processed at least once, by one member at a time, if the application stays within
+//! `processing_time_max`.
 
 mod assignor;
 mod commits;
@@ -44,12 +44,12 @@ use crate::{
     io::{Effects, Input, Monotonic, Now},
 };
 
-/// How long the last commits may take before partitions are given back without them.
+/// How long the final commit may delay the release of partitions.
 const LAST_COMMIT_MAX: Duration = Duration::from_secs(10);
-/// After this the group has to find out by itself that a member has left.
+/// The time limit for closing. After it, the member's session has to expire.
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 
-/// Why a consumer is out of its group for good.
+/// A fatal error of a group consumer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     #[error("another process runs as the same static member")]
@@ -62,19 +62,20 @@ pub enum GroupError {
     Confused(String),
 }
 
-/// What happens to partitions; each is a topic and a partition.
+/// A change of this member's partitions, each given as topic and index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rebalance {
-    /// They are this member's from now on.
+    /// This member now owns these partitions.
     Assigned(BTreeSet<(Str, i32)>),
-    /// Somebody else is to have them. No more of their records come; what was given out is to be finished, and committed if
-    /// the application does that. The group waits until the application asks for something again.
+    /// These partitions are moving and yield no more records. Finish their records, and commit if commits are manual.
+    /// The rebalance waits until the application requests the next record or event.
     Revoking(BTreeSet<(Str, i32)>),
-    /// The group has gone on without this member. Others read them already, from the last commit on.
+    /// The group has removed this member. Other members may already read these partitions from the last commit.
     Lost(BTreeSet<(Str, i32)>),
 }
 
-/// Who commits offsets in a transaction. The group refuses them from a member that has missed a rebalance (KIP-447).
+/// Identifies the member that commits offsets in a transaction. The group refuses them from a member that has missed a
+/// rebalance (KIP-447).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMetadata {
     pub group: Str,
@@ -90,7 +91,7 @@ impl GroupMetadata {
     }
 }
 
-/// Partitions that are being given back.
+/// Partitions that are being revoked.
 #[derive(Debug)]
 struct Release {
     partitions: BTreeMap<Place, Held>,
@@ -99,7 +100,7 @@ struct Release {
 
 #[derive(Clone, Copy, Debug)]
 struct Held {
-    /// `None` if nobody knows yet where it begins.
+    /// `None` if the start offset is not known yet.
     position: Option<i64>,
     committed: Option<i64>,
 }
@@ -113,37 +114,37 @@ impl Held {
 /// A partition that starts again after [`GroupConsumer::rewind`].
 #[derive(Clone, Copy, Debug)]
 struct Rewound {
-    /// Where it starts if nothing is committed.
+    /// The start offset if nothing is committed.
     first: i64,
     is_paused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
-    /// The application has not heard of it.
+    /// The application has not seen the revocation.
     Untold,
-    /// It has, and works on what it has.
+    /// The application has seen the revocation and is finishing its records.
     Told,
-    /// It came back.
+    /// The application has finished.
     Returned,
-    /// Up to this commit.
+    /// Waiting for all commits up to this one.
     Committing(CommitId),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Presence {
     Here,
-    /// The application has not come back for too long.
+    /// The application has exceeded `processing_time_max`.
     Absent,
     Closing {
-        /// Known from the next `poll` on.
+        /// The deadline for closing; the next `poll` sets it.
         until: Option<Monotonic>,
     },
     Closed,
     Failed,
 }
 
-/// See the module head.
+/// A member of a consumer group, without I/O.
 #[derive(Debug)]
 pub struct GroupConsumer {
     config: GroupConfig,
@@ -152,20 +153,20 @@ pub struct GroupConsumer {
     membership: Membership,
     commits: Commits,
     starts: Starts,
-    /// What is read, and what is known to be committed of it.
+    /// The partitions being read, with their committed offsets if known.
     reading: BTreeMap<Place, Option<i64>>,
-    /// Assigned, but where to begin is not known yet.
+    /// Assigned partitions whose committed offsets are being fetched.
     starting: BTreeSet<Place>,
     rewound: BTreeMap<Place, Rewound>,
     release: Option<Release>,
     rebalances: VecDeque<Rebalance>,
-    /// What the application has and may still be working on, and where that begins in each partition.
+    /// The first offset in each partition that the application may still be processing.
     in_hand: Vec<(Place, i64)>,
-    /// It was closed while the application had records, so those are not committed.
+    /// The consumer was closed while the application held records, so these are not committed.
     has_abandoned: bool,
-    /// Who this member was when it gave the last record out.
+    /// The membership in which the last record was returned.
     handed_out_to: GroupMetadata,
-    /// Since when the application has something.
+    /// Since when the application has had records or events to process.
     busy_since: Option<Monotonic>,
     commit_at: Monotonic,
     presence: Presence,
@@ -208,17 +209,17 @@ impl GroupConsumer {
         &self.config
     }
 
-    /// For positions, high watermarks and what is failing.
+    /// The underlying consumer, for positions, high watermarks and failures.
     pub fn consumer(&self) -> &Consumer {
         &self.consumer
     }
 
-    /// For searches, and for changes of partitions that it reads already.
+    /// Only for offset searches and changes to partitions that are assigned already.
     pub(crate) fn consumer_mut(&mut self) -> &mut Consumer {
         &mut self.consumer
     }
 
-    /// What this member reads at present.
+    /// The partitions that this member currently reads.
     pub fn assignment(&self) -> impl Iterator<Item = (&Str, i32)> {
         self.reading.keys().map(|(topic, partition)| (topic, *partition))
     }
@@ -228,13 +229,13 @@ impl GroupConsumer {
         self.membership.identity().map(|identity| (&identity.member_id, identity.generation))
     }
 
-    /// For a transaction that commits the offset of the last record: the membership in which that record was given out.
+    /// The membership in which the last record was returned, for committing its offset in a transaction.
     pub fn group_metadata(&self) -> &GroupMetadata {
         &self.handed_out_to
     }
 
-    /// Goes back to the committed offsets of these partitions, as is needed after a transaction has aborted. They are told as
-    /// [`Rebalance::Assigned`] again. One without a committed offset begins at the offset that is given for it.
+    /// Returns to the committed offsets of these partitions, after an aborted transaction. They are reported as
+    /// [`Rebalance::Assigned`] again. A partition without a committed offset starts at the given offset.
     pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), i64)>) {
         for (place, first) in firsts {
             if self.reading.remove(&place).is_some() || self.starting.contains(&place) {
@@ -249,12 +250,12 @@ impl GroupConsumer {
         self.changed = true;
     }
 
-    /// What the group is known to have committed for a partition that this member reads.
+    /// The last known committed offset of an assigned partition.
     pub fn committed(&self, topic: &str, partition: i32) -> Option<i64> {
         self.reading.get(&(Str::from(topic), partition)).copied().flatten()
     }
 
-    /// Why there is no progress with the group, for people.
+    /// Why the last request to the coordinator failed, for error messages.
     pub fn last_failure(&self) -> Option<&str> {
         self.coordinator.last_failure().or_else(|| self.membership.last_failure())
     }
@@ -267,8 +268,8 @@ impl GroupConsumer {
         self.changed = true;
     }
 
-    /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application had its records: the next
-    /// owner then begins at this offset, or at the last commit if `start` is no offset.
+    /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application had its records:
+    /// the next owner then begins at this offset, or at the last commit if `start` is not an offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
         let place = (Str::from(topic), partition);
         let release = self.release.as_mut().filter(|release| release.stage < Stage::Returned);
@@ -295,8 +296,7 @@ impl GroupConsumer {
         self.rewound.get_mut(&(topic.into(), partition)).map(|rewound| rewound.is_paused = is_paused).is_some()
     }
 
-    /// What happened to partitions, told before any record that came after it. Whoever wants to know asks for all of it
-    /// after each `poll`, before the next record: what was not asked for then is taken as known.
+    /// The next change of the assignment. Drain these after each `poll`: taking a record discards unread changes.
     pub fn next_rebalance(&mut self) -> Option<Rebalance> {
         self.come_back();
         let rebalance = self.rebalances.pop_front()?;
@@ -307,7 +307,7 @@ impl GroupConsumer {
         Some(rebalance)
     }
 
-    /// The next record, over all partitions. The one before counts as processed.
+    /// The next record of any partition. The previous record counts as processed.
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
         self.know_everything();
         let record = self.consumer.next_record()?;
@@ -315,7 +315,7 @@ impl GroupConsumer {
         Some(record)
     }
 
-    /// Up to `count_max` records, over all partitions. What was given out before counts as processed.
+    /// Up to `count_max` records of any partitions. All earlier records count as processed.
     pub fn next_records(&mut self, count_max: usize) -> Vec<ConsumedRecord> {
         self.know_everything();
         let records = self.consumer.next_records(count_max);
@@ -325,7 +325,7 @@ impl GroupConsumer {
         records
     }
 
-    /// The next batch as a whole, over all partitions. What was given out before counts as processed.
+    /// The next whole batch of any partition. All earlier records count as processed.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         self.know_everything();
         let batch = self.consumer.next_batch()?;
@@ -333,17 +333,17 @@ impl GroupConsumer {
         Some(batch)
     }
 
-    /// What is wrong with a partition, or that a topic does not exist; told once. The others go on.
+    /// The next error of a partition or topic. Each is reported once, and other partitions continue.
     pub fn next_error(&mut self) -> Option<PartitionError> {
         self.consumer.next_error()
     }
 
-    /// Why this consumer is out of its group for good, if it is.
+    /// The fatal error that ended the membership, if any.
     pub fn failure(&self) -> Option<&GroupError> {
         self.error.as_ref()
     }
 
-    /// Commits everything that was given out, the last record included. See [`GroupConsumer::next_committed`].
+    /// Commits all returned records, including the last. See [`GroupConsumer::next_committed`].
     pub fn commit(&mut self, now: Now, timeout: Duration) -> CommitId {
         self.changed = true;
         if self.has_lost() {
@@ -358,8 +358,9 @@ impl GroupConsumer {
         self.commits.push_for_application(now, offsets, timeout)
     }
 
-    /// Commits these offsets: topic, partition, and the offset of the next record to be processed. A commit that names another
-    /// member's partition fails as a whole: coordinators do not check that, and it would overwrite that member's progress.
+    /// Commits these offsets: topic, partition, and the offset of the next record to be processed. A commit that names
+    /// another member's partition fails as a whole: coordinators do not check that, and it would overwrite that
+    /// member's progress.
     pub fn commit_offsets<'a>(
         &mut self,
         now: Now,
@@ -388,8 +389,8 @@ impl GroupConsumer {
         self.commits.next_result()
     }
 
-    /// Leaves the group, after what was processed is committed if the consumer does that. The last record that was given out
-    /// counts as processed if the application came back after it, or says so by `finished`.
+    /// Leaves the group, after a final commit if commits are automatic. The last returned record counts as processed if
+    /// `finished` is set or the application has requested another.
     pub fn close(&mut self, finished: bool) {
         if matches!(self.presence, Presence::Here | Presence::Absent) {
             self.presence = Presence::Closing { until: None };
@@ -398,7 +399,7 @@ impl GroupConsumer {
                 self.in_hand.clear();
             }
             self.has_abandoned = !self.in_hand.is_empty();
-            // The commits of now are for the generation of now.
+            // The final commits belong to the current generation.
             self.membership.stop_joining();
         }
     }
@@ -408,7 +409,7 @@ impl GroupConsumer {
         matches!(self.presence, Presence::Closed | Presence::Failed)
     }
 
-    /// With automatic commits: whether it has closed, and has committed every record that it gave out.
+    /// With automatic commits: whether the consumer has closed and committed every record that it returned.
     pub(crate) fn has_closed_cleanly(&self) -> bool {
         self.presence == Presence::Closed && !self.has_abandoned && !self.commits.has_last_failed()
     }
@@ -417,8 +418,7 @@ impl GroupConsumer {
         self.consumer.handle(now, input);
     }
 
-    /// To be called after every other call that changes something, after records were taken, and at
-    /// [`GroupConsumer::next_deadline`].
+    /// Must be called after every mutating method, including taking records, and at [`GroupConsumer::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now;
         self.changed = false;
@@ -427,7 +427,7 @@ impl GroupConsumer {
             self.take_answers(now);
             self.advance(now);
             self.consumer.cluster_mut().poll(now, effects);
-            // Calls that cannot be sent are answered at once.
+            // Calls that cannot be sent fail at once and need another iteration.
             if !self.consumer.wants_poll() && !self.consumer.cluster().has_answers() {
                 break;
             }
@@ -451,17 +451,17 @@ impl GroupConsumer {
             self.busy_since.map(|since| since + self.config.processing_time_max),
             if let Presence::Closing { until } = self.presence { until } else { None },
         ];
-        // What was due at the last `poll` waits for something else.
+        // Deadlines up to the last poll are blocked on other events.
         let mine = mine.into_iter().flatten().filter(|at| *at > polled);
         mine.chain(self.consumer.next_deadline()).min()
     }
 
-    /// Whether partitions were lost of which the application has not heard.
+    /// Whether the application has yet to see a loss of partitions.
     fn has_lost(&self) -> bool {
         self.rebalances.iter().any(|rebalance| matches!(rebalance, Rebalance::Lost(_)))
     }
 
-    /// The application has finished what it was given.
+    /// Marks all returned records and events as processed.
     fn come_back(&mut self) {
         self.in_hand.clear();
         self.busy_since = None;
@@ -477,7 +477,7 @@ impl GroupConsumer {
         }
     }
 
-    /// Whoever takes a record without asking what happened to partitions does not care.
+    /// Discards unread rebalance events, because the application takes records without them.
     fn know_everything(&mut self) {
         self.come_back();
         self.rebalances.clear();
@@ -497,7 +497,7 @@ impl GroupConsumer {
                 (known.generation, known.member_id) = (now.generation, now.member_id.clone());
                 known.instance_id.clone_from(&now.instance_id);
             }
-            // The group refuses this generation.
+            // Outside of a generation, use one that the coordinator refuses.
             None => known.generation = i32::MAX,
         }
         if self.in_hand.iter().all(|(busy, _)| *busy != place) {
@@ -506,7 +506,7 @@ impl GroupConsumer {
         self.busy_since = Some(self.polled.monotonic);
     }
 
-    /// Positions that are not committed yet, up to what the application is working on.
+    /// The uncommitted positions, excluding records that the application is still processing.
     fn uncommitted(&self) -> BTreeMap<Place, i64> {
         let position = |(place, committed): (&Place, &Option<i64>)| {
             let position = match self.in_hand.iter().find(|(busy, _)| busy == place) {
@@ -540,7 +540,7 @@ impl GroupConsumer {
                     None
                 })
             } else {
-                // Nobody waits for it any more.
+                // The call was abandoned.
                 Ok(None)
             };
             match result {
@@ -560,7 +560,7 @@ impl GroupConsumer {
     fn take_assignment(&mut self, assignment: BTreeSet<Place>) {
         let given_back: BTreeSet<Place> =
             self.reading.keys().filter(|place| !assignment.contains(*place)).cloned().collect();
-        // What was claimed and never begun is withheld from others until the group hears that it is free.
+        // A revoked partition that was never started reaches its new owner only after this member rejoins.
         if self.starting.iter().any(|place| !assignment.contains(place)) {
             self.membership.join_again();
         }
@@ -598,7 +598,7 @@ impl GroupConsumer {
         }
     }
 
-    /// Begins to give partitions back: no more of their records come.
+    /// Begins to revoke partitions, which yield no more records.
     fn release(&mut self, partitions: BTreeSet<Place>) {
         let mut held = BTreeMap::new();
         for place in &partitions {
@@ -611,7 +611,7 @@ impl GroupConsumer {
         self.release = Some(Release { partitions: held, stage: Stage::Untold });
     }
 
-    /// Everything that this member had belongs to others.
+    /// Drops all partitions and pending commits after the membership is lost.
     fn lose(&mut self) {
         self.rebalances.retain(|rebalance| !matches!(rebalance, Rebalance::Revoking(_)));
         let released = self.release.take().map(|release| release.partitions).unwrap_or_default();
@@ -641,7 +641,8 @@ impl GroupConsumer {
             return self.commits.give_up();
         }
         self.look_after_application(now);
-        // Before the release: an eager member gives everything back before it joins, also when it calls the group itself.
+        // This must precede the release: an eager member revokes all partitions even for a rebalance that it starts
+        // itself.
         self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
         self.go_on_with_release(now);
@@ -672,9 +673,9 @@ impl GroupConsumer {
         }
     }
 
-    /// Others go on with the partitions of an application that does not come back.
+    /// Leaves the group if the application exceeds `processing_time_max`, and rejoins when it returns.
     fn look_after_application(&mut self, now: Now) {
-        // One that waits takes what there is at once, and says so.
+        // Unread records start the timer too. A waiting application takes them at once, which resets it.
         if !self.rebalances.is_empty() || self.consumer.has_records() {
             self.busy_since.get_or_insert(now.monotonic);
         }
@@ -717,7 +718,7 @@ impl GroupConsumer {
             }
             let Some(release) = &mut self.release else { break };
             if closes && release.stage < Stage::Returned {
-                // Nobody will come back; what is in hand is not processed, as far as anybody knows.
+                // The consumer is closing, so records that the application still holds count as unprocessed.
                 for (place, from) in &self.in_hand {
                     if let Some(held) = release.partitions.get_mut(place) {
                         held.position = Some(*from);

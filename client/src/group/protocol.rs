@@ -1,7 +1,7 @@
-//! What the members of a group tell each other through the coordinator, which does not read it: Kafka's "consumer" protocol
-//! (ConsumerProtocolSubscription and ConsumerProtocolAssignment, versions 0 to 3).
+//! Kafka's "consumer" protocol, which is opaque to the coordinator: ConsumerProtocolSubscription and
+//! ConsumerProtocolAssignment, versions 0 to 3.
 //!
-//! Newer versions only add fields at the end, so that everybody reads everybody as far as he can.
+//! Newer versions only append fields, so a decoder reads the fields that it knows and ignores the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,14 @@ pub(super) const PROTOCOL_TYPE: Str = Str::from_static("consumer");
 
 const VERSION: i16 = 3;
 
-/// What a member would like to read, and what it has.
+/// A member's subscribed topics and owned partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Subscription {
     pub(super) topics: BTreeSet<Str>,
-    /// Belongs to the assignor.
+    /// Data that is specific to the assignor.
     pub(super) user_data: Option<Bytes>,
     pub(super) owned: BTreeSet<Place>,
-    /// In which `owned` was assigned; -1 if not known.
+    /// The generation in which `owned` was assigned; -1 if unknown.
     pub(super) generation: i32,
 }
 
@@ -56,7 +56,7 @@ impl Subscription {
     }
 }
 
-/// What a member shall read, as the leader tells it.
+/// Encodes one member's assignment for SyncGroup.
 pub(super) fn encode_assignment(partitions: &BTreeSet<Place>) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     writer.put_i16(VERSION);
@@ -65,7 +65,7 @@ pub(super) fn encode_assignment(partitions: &BTreeSet<Place>) -> Result<Bytes, E
     Ok(writer.into_bytes())
 }
 
-/// A member that the leader left out is told nothing at all.
+/// A member that the leader left out gets empty bytes.
 pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<Place>, DecodeError> {
     if bytes.is_empty() {
         return Ok(BTreeSet::new());
@@ -75,8 +75,8 @@ pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<Place>, DecodeE
     places(&mut reader)
 }
 
-/// What sticky members add to their subscription, because others forget what they had before they join: the assignment
-/// before, and its generation (Kafka's StickyAssignorUserData, version 1).
+/// Encodes the previous assignment and its generation (Kafka's StickyAssignorUserData, version 1). Eager members need
+/// this because they own no partitions when they join.
 pub(super) fn encode_sticky(owned: &BTreeSet<Place>, generation: i32) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     put_places(&mut writer, owned)?;
@@ -130,7 +130,7 @@ fn byte_string(reader: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
 
 fn places(reader: &mut Reader) -> Result<BTreeSet<Place>, DecodeError> {
     let mut places = BTreeSet::new();
-    // Each round reads some bytes, so that a wrong count comes to an end.
+    // Each iteration consumes bytes, so a wrong count cannot loop for long.
     for _ in 0..reader.length(false)?.unwrap_or_default() {
         let topic = string(reader)?;
         let count = reader.length(false)?.unwrap_or_default();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn subscriptions_come_back_as_they_were() {
+    fn subscriptions_round_trip() {
         let subscription = Subscription {
             topics: BTreeSet::from(["a".into(), "b".into()]),
             user_data: Some(Bytes::from_static(b"u")),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn older_versions_end_earlier() {
+    fn version_0_subscriptions_decode() {
         let oldest = [&[0, 0][..], &[0, 0, 0, 1, 0, 1], b"a", &[0xff; 4]].concat();
         let subscription = Subscription::decode(oldest.into()).unwrap();
         assert_eq!(
@@ -172,7 +172,6 @@ mod tests {
         assert!(subscription.owned.is_empty() && subscription.user_data.is_none());
     }
 
-    /// As Kafka's own consumer writes it.
     #[test]
     fn assignments_have_the_layout_of_kafka() {
         let bytes = encode_assignment(&places_of(&[("ab", 1), ("ab", 3)])).unwrap();
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_is_paid_for() {
+    fn counts_larger_than_the_input_are_rejected() {
         let huge = [&[0, 3][..], &[0, 0, 0, 1, 0, 1], b"a", &[0x7f, 0xff, 0xff, 0xff, 0, 0]].concat();
         assert!(decode_assignment(huge.into()).is_err());
         let huge = [&[0, 3][..], &[0x7f, 0xff, 0xff, 0xff]].concat();
@@ -192,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sticky_members_had_comes_back() {
+    fn sticky_user_data_round_trips() {
         let owned = places_of(&[("a", 0), ("b", 1)]);
         assert_eq!(decode_sticky(encode_sticky(&owned, 4).unwrap()), Ok((owned.clone(), 4)));
         let older = encode_sticky(&owned, 4).unwrap();

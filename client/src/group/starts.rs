@@ -1,4 +1,4 @@
-//! Asks the coordinator up to where the group has come in partitions that this member begins to read.
+//! Fetches the committed offsets of newly assigned partitions (OffsetFetch).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,6 @@ use crate::{
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// See the module head.
 #[derive(Debug, Default)]
 pub(super) struct Starts {
     call: Option<CallId>,
@@ -64,7 +63,7 @@ impl Starts {
         self.call = Some(cluster.call(now, target, request));
     }
 
-    /// What was asked for may be outdated when the answer comes.
+    /// Ignores the response in flight, which may be stale.
     pub(super) fn cancel(&mut self) {
         self.call = None;
     }
@@ -77,7 +76,8 @@ impl Starts {
         self.call == Some(call)
     }
 
-    /// What is committed; `None` for partitions of which nothing is. Without an answer it is asked for again.
+    /// Returns the committed offsets, `None` for a partition without one. Partitions that failed are left out and
+    /// retried.
     pub(super) fn take_answer(
         &mut self,
         now: Now,
@@ -100,7 +100,7 @@ impl Starts {
         for error in errors {
             match error {
                 ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => coordinator.forget(error.to_string()),
-                // Another generation is on its way, or a transaction.
+                // For example, a transaction has pending offsets.
                 error if error.is_retriable() => {}
                 error => return Err(GroupError::Refused(error)),
             }
@@ -115,7 +115,7 @@ pub(crate) fn fetch_request(group_id: Str, topics: Option<Vec<OffsetFetchRequest
     OffsetFetchRequest { groups: vec![group], ..Default::default() }
 }
 
-/// What is committed of each partition, and what went wrong.
+/// The committed offset of each partition, and all error codes of the response.
 pub(crate) fn fetched_offsets(response: OffsetFetchResponse) -> (BTreeMap<Place, Option<i64>>, BTreeSet<ErrorCode>) {
     let (error, topics) = match response.groups.into_iter().next() {
         Some(group) => (group.error_code, group.topics),

@@ -1,6 +1,6 @@
 //! The settings of a client, and its first contact with the cluster.
 //!
-//! Invariant: no setting makes a state machine panic; what they would refuse is an error here.
+//! Invariant: invalid settings are errors here, so that they never make a state machine panic.
 
 use std::{sync::Arc, time::Duration};
 
@@ -40,7 +40,7 @@ const RECORD_OVERHEAD_BYTES: usize = 1024;
 pub struct Builder {
     settings: Settings,
     retry_for: Duration,
-    /// Reported when it connects.
+    /// An error in the bootstrap addresses, reported on connecting.
     malformed: Option<Error>,
 }
 
@@ -66,12 +66,13 @@ impl Builder {
         self.cluster_config(|config| config.client_id = id.into())
     }
 
-    /// Where this client runs. Subscriptions then read from replicas in the same rack (KIP-392).
+    /// The client's rack. Subscriptions then read from replicas in the same rack (KIP-392).
     pub fn rack(self, rack: &str) -> Self {
         self.consumer_config(|config| config.rack = Some(rack.to_owned()))
     }
 
-    /// Protects all connections. `Tls::default()` trusts the system's certificate authorities. Needs the feature `tls`.
+    /// Uses TLS on all connections. `Tls::default()` trusts the system's certificate authorities. Needs the feature
+    /// `tls`.
     pub fn tls(self, tls: Tls) -> Self {
         self.cluster_config(|config| config.tls = Some(tls))
     }
@@ -81,14 +82,14 @@ impl Builder {
         self.cluster_config(|config| config.login = Some(login))
     }
 
-    /// Keeps trying to connect for so long, for a cluster that starts together with the application. The default is zero:
-    /// each address is tried once. A client that has connected always reconnects.
+    /// Keeps trying to connect for this long, for a cluster that starts together with the application. The default is
+    /// zero: each address is tried once. A client that has connected always reconnects.
     pub fn retry_for(self, retry_for: Duration) -> Self {
         Self { retry_for, ..self }
     }
 
-    /// How long administration, commits and the start of a subscription or transactional producer may take. The default is
-    /// 30 seconds.
+    /// How long administration, commits and the start of a subscription or transactional producer may take. The default
+    /// is 30 seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
@@ -104,12 +105,13 @@ impl Builder {
         self.producer_config(|config| config.linger = linger)
     }
 
-    /// How batches are compressed. The default is not at all. Subscriptions read all compressions.
+    /// How batches are compressed. The default is no compression. Subscriptions read all compressions.
     pub fn compression(self, compression: Compression) -> Self {
         self.producer_config(|config| config.compression = compression)
     }
 
-    /// The largest record that can be sent. The default is about 1 MiB. The topic's `max.message.bytes` must allow it, too.
+    /// The largest record that can be sent. The default is about 1 MiB. The topic's `max.message.bytes` must allow it,
+    /// too.
     pub fn record_bytes_max(self, bytes: usize) -> Self {
         self.producer_config(|config| config.request_bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES))
     }

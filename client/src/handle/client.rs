@@ -1,7 +1,7 @@
 //! The handle that an application starts from.
 //!
-//! Owns the producer and the admin that all clones share; each starts when it is first used. Invariant: a record that fails
-//! without anybody awaiting it is reported by `flush` or `close`.
+//! Owns the producer and the admin that all clones share; each starts when it is first used. Invariant: a record that
+//! fails without anybody awaiting it is reported by `flush` or `close`.
 
 use std::{
     fmt,
@@ -40,8 +40,8 @@ pub(super) struct Inner {
 
 /// A connection to a cluster, which sends, subscribes and administers. Clones are cheap and share one producer.
 ///
-/// It reconnects and follows leaders by itself. When the last clone is dropped, the records in the send buffer are still sent
-/// as long as the runtime lives. Call [`Client::close`] before the process ends.
+/// It reconnects and follows leaders by itself. When the last clone is dropped, the records in the send buffer are
+/// still sent as long as the runtime lives. Call [`Client::close`] before the process ends.
 pub struct Client {
     pub(super) inner: Arc<Inner>,
     /// How many failed records this clone has reported. One clone's flush must not hide a failure from another's.
@@ -49,7 +49,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Starts the settings of a client. `bootstrap` is one or more `host:port`, separated by commas; the default port is 9092.
+    /// Returns a builder for a client. `bootstrap` is one or more `host:port`, separated by commas; the default port
+    /// is 9092.
     pub fn builder(bootstrap: impl AsRef<str>) -> Builder {
         Builder::new(bootstrap.as_ref())
     }
@@ -80,10 +81,11 @@ impl Client {
         Sending::new(self.producer(), topic, value.into())
     }
 
-    /// Sends values or [`NewRecord`]s in their order, with many in flight, and returns where each one is.
+    /// Sends values or [`NewRecord`]s in their order, with many in flight, and returns their partitions and offsets.
     ///
     /// # Errors
-    /// Returns the first failure, after all records have a result. Other records may be written nevertheless: a transaction writes all or none.
+    /// Returns the first failure, after all records have a result. Other records may be written nevertheless: a
+    /// transaction writes all or none.
     ///
     /// # Cancel safety
     /// If the future is dropped, the records up to some point are still sent, and the others are not.
@@ -104,11 +106,11 @@ impl Client {
         results.into_iter().collect()
     }
 
-    /// Sends what is in the send buffer without waiting for more, and waits until all of it has a result.
+    /// Sends all buffered records without lingering, and waits for their results.
     ///
     /// # Errors
-    /// [`Error::Flush`] if records have failed that were [enqueued](Sending::enqueue) or whose future was dropped, through any
-    /// clone. Each clone reports a failure once, so give each task that flushes a clone of its own.
+    /// [`Error::Flush`] if records have failed that were [enqueued](Sending::enqueue) or whose future was dropped,
+    /// through any clone. Each clone reports a failure once, so give each task that flushes a clone of its own.
     ///
     /// # Cancel safety
     /// Cancel safe: the records are still sent, and the next call reports the failures.
@@ -141,8 +143,8 @@ impl Client {
 
     /// Starts a transactional producer. Await the result for [`Transactions`](crate::Transactions).
     ///
-    /// `id` is Kafka's `transactional.id`. It must stay the same when the process restarts, and differ between processes that
-    /// run side by side: the start aborts the open transaction of the id and fences its previous owner.
+    /// `id` is Kafka's `transactional.id`. It must stay the same when the process restarts, and differ between
+    /// processes that run side by side: the start aborts the open transaction of the id and fences its previous owner.
     pub fn transactions(&self, id: &str) -> StartTransactions {
         StartTransactions::new(Arc::clone(&self.inner), id)
     }
@@ -159,10 +161,11 @@ impl Client {
 
     /// Closes this client, its clones and all that they have started, and waits until nothing is left to do.
     ///
-    /// - Every record that was sent gets its result, which may take until the delivery timeout. Later records are refused.
-    /// - Subscriptions end, commit what was processed and leave their groups. That includes those that were just dropped. The
-    ///   last record that each handed out is not committed; call [`Subscription::close`](crate::Subscription::close) first if
-    ///   it was processed.
+    /// - Every record that was sent gets its result, which may take until the delivery timeout. Later records are
+    ///   refused.
+    /// - Subscriptions end, commit processed records and leave their groups, even if they were just dropped. The last
+    ///   record that each handed out is not committed; call [`Subscription::close`](crate::Subscription::close) first
+    ///   if it was processed.
     /// - Open transactions abort, and those that are committing finish.
     /// - Operations of [`Admin`] finish their current attempt, and are not retried.
     ///

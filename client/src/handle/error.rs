@@ -1,6 +1,6 @@
-//! The one error of all handles.
+//! The error type of all handles.
 //!
-//! Invariant: it keeps the state machine's typed error, and its message ends with what to do unless that error says so.
+//! Invariant: an error keeps the state machine's typed error, and its message ends with advice where there is any.
 
 use std::fmt;
 
@@ -53,7 +53,7 @@ pub enum Error {
     },
     /// A key, value or header cannot be serialized.
     Encode(String),
-    /// A record's value is not what it was read as.
+    /// A record's value cannot be decoded as the requested type.
     Decode {
         topic: Str,
         partition: i32,
@@ -64,14 +64,14 @@ pub enum Error {
     Send(SendError),
     /// A record entered the send buffer and was not acknowledged.
     Produce(ProduceFailure),
-    /// So many records have failed since the last flush.
+    /// `failed` records have failed since the last flush.
     Flush {
         failed: u64,
         last: Box<Self>,
     },
     /// One partition of a subscription has stopped. The others go on.
     Partition(PartitionError),
-    /// A subscription is out of its consumer group for good.
+    /// A fatal error has ended a subscription's group membership.
     Group(GroupError),
     Commit(CommitError),
     Offset(OffsetError),
@@ -85,7 +85,7 @@ pub enum Error {
     Closed,
 }
 
-/// What a program can do about an [`Error`].
+/// The category of an [`Error`], by how a program should react.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
@@ -93,7 +93,7 @@ pub enum ErrorKind {
     Config,
     /// The cluster was not reached, or did not respond in time. Try again later.
     Unavailable,
-    /// A login, a certificate or an access rule. Change the credentials or the rules.
+    /// A login or certificate was refused, or an ACL denies access. Change the credentials or the ACLs.
     AccessDenied,
     /// The topic, partition or group does not exist. Create it.
     NotFound,
@@ -105,7 +105,7 @@ pub enum ErrorKind {
     BufferFull,
     /// The log does not have the offset. Seek to another one.
     OutOfRange,
-    /// The partition is not this subscription's, or not any more. Go on reading.
+    /// The partition is not, or no longer, assigned to this subscription. Keep reading.
     NotAssigned,
     /// The transaction aborted. Begin another one.
     Aborted,
@@ -178,7 +178,7 @@ impl Error {
         }
     }
 
-    /// Whether the same call, or a new transaction, may succeed later although nobody changes anything. Look at
+    /// Whether the same call, or a new transaction, may succeed later without any change. Look at
     /// [`Error::may_have_succeeded`] first if a duplicate matters.
     pub fn is_retriable(&self) -> bool {
         matches!(self.kind(), ErrorKind::Unavailable | ErrorKind::BufferFull | ErrorKind::Aborted)
@@ -218,7 +218,7 @@ impl Error {
         }
     }
 
-    /// What to do, where the message does not say so yet.
+    /// The advice to append, unless the message already has some.
     fn advice(&self) -> Option<&'static str> {
         Some(match (self, self.kind()) {
             (Self::Flush { .. }, _) => return None,
@@ -263,7 +263,7 @@ fn kind_of_code(code: ErrorCode) -> ErrorKind {
     }
 }
 
-/// Whether the next transaction, with its new epoch and the group's new generation, may not get this error.
+/// Whether a new transaction, with a new epoch and the group's new generation, may avoid this error.
 fn ends_with_its_transaction(code: ErrorCode) -> bool {
     matches!(
         code,

@@ -1,4 +1,4 @@
-//! What a client has done so far, as numbers.
+//! The counters of a client.
 //!
 //! Invariant: counters only grow, and reading them waits for no state machine.
 
@@ -54,7 +54,7 @@ macro_rules! metrics {
 metrics! {
     /// Records that entered a send buffer.
     records_sent,
-    /// Bytes of their keys and values.
+    /// Bytes of the keys and values that entered a send buffer.
     bytes_sent,
     /// Records that a broker acknowledged.
     records_acknowledged,
@@ -64,11 +64,11 @@ metrics! {
     records_delayed,
     /// Records that subscriptions handed out.
     records_received,
-    /// Bytes of their keys and values.
+    /// Bytes of the keys and values that subscriptions handed out.
     bytes_received,
     /// Times that a consumer group assigned or revoked partitions.
     rebalances,
-    /// Times that a consumer group went on without a member.
+    /// Times that a subscription lost its group membership.
     memberships_lost,
     /// Transactions that committed.
     transactions_committed,

@@ -1,7 +1,7 @@
-//! What applications call: a client, and the futures and streams that it returns.
+//! The application API: a client, and the futures and streams that it returns.
 //!
-//! Each handle shares a state machine with a [driver](crate::driver). Invariant: nothing here uses a runtime, a timer or a
-//! socket, so that the simulator polls the same futures as applications do.
+//! Each handle shares a state machine with a [driver](crate::driver). Invariant: nothing here uses a runtime, a timer
+//! or a socket, so that the simulator polls the same futures as applications do.
 
 pub(crate) mod builder;
 pub(crate) mod client;
@@ -14,5 +14,5 @@ pub(crate) mod subscribe;
 pub(crate) mod subscription;
 pub(crate) mod transaction;
 
-/// What awaiting a builder runs.
+/// The future of a builder's `IntoFuture`.
 type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;

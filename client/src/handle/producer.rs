@@ -1,7 +1,8 @@
 //! The futures of records that are sent outside of transactions.
 //!
-//! Owns who waits for which record, and the line of records that wait for room. Invariant: records enter the send buffer in the
-//! order in which their futures were first polled. The driver moves the line, so a future that is not polled holds nobody up.
+//! Owns the waiters of records and the queue of records that wait for buffer space. Invariant: records enter the send
+//! buffer in the order in which their futures were first polled. The driver advances the queue, so an idle future
+//! blocks no other record.
 
 use std::{
     collections::BTreeMap,
@@ -23,24 +24,25 @@ use crate::{
 
 /// A record to be sent; made by [`Client::send`](crate::Client::send). Nothing happens until it is awaited or enqueued.
 ///
-/// As a future it ends when the record is acknowledged: on Kauri it is then on the disks of a majority. The client retries
-/// until the delivery timeout, and the record is in the log once however often it was sent. Acknowledged records of a
-/// partition are in the order in which their futures were first polled, also under `join_all` or `buffered`.
+/// As a future it ends when the record is acknowledged: on Kauri it is then on the disks of a majority. The client
+/// retries until the delivery timeout, and the record is in the log once however often it was sent. Acknowledged
+/// records of a partition are in the order in which their futures were first polled, also under `join_all` or
+/// `buffered`.
 ///
 /// # Errors
-/// [`Error::may_have_succeeded`] tells whether the record may be in the log. A failure does not stop later records. A topic
-/// that is missing and that the broker does not create fails after about a second.
+/// [`Error::may_have_succeeded`] tells whether the record may be in the log. A failure does not stop later records. A
+/// topic that is missing and that the broker does not create fails after about a second.
 ///
 /// # Cancel safety
-/// A future that was never polled sends nothing. One that is dropped while it waits for room in the send buffer withdraws its
-/// record. Otherwise the record is still sent, and [`Client::flush`](crate::Client::flush) reports a failure. So it is written
-/// once or not at all, and sending it again may write a duplicate.
+/// A future that was never polled sends nothing. One that is dropped while it waits for room in the send buffer
+/// withdraws its record. Otherwise the record is still sent, and [`Client::flush`](crate::Client::flush) reports a
+/// failure. So it is written once or not at all, and sending it again may write a duplicate.
 #[derive(Debug)]
 #[must_use = "a record is sent only when this is awaited or enqueued"]
 pub struct Sending<'a> {
     task: &'a Shared<ProducerTask>,
     topic: &'a str,
-    /// Until the first poll.
+    /// `None` after the first poll.
     record: Option<NewRecord<'a>>,
     taken: Option<Taken<'a>>,
 }
@@ -65,7 +67,7 @@ pub(super) struct Deliveries<'a> {
     pub(super) all: Vec<Delivery>,
 }
 
-/// A place in the line. Dropping it withdraws the record if that still waits.
+/// A position in the queue for buffer space. Dropping it withdraws the record if it is still queued.
 #[derive(Debug)]
 struct Ticket<'a> {
     task: &'a Shared<ProducerTask>,
@@ -81,7 +83,8 @@ impl<'a> Sending<'a> {
     record_methods!();
 
     /// Waits only for room in the send buffer, so that many records are in flight. The result may be dropped:
-    /// [`Client::flush`](crate::Client::flush) and [`Client::close`](crate::Client::close) report a failure in any case.
+    /// [`Client::flush`](crate::Client::flush) and [`Client::close`](crate::Client::close) report a failure in any
+    /// case.
     ///
     /// # Cancel safety
     /// As for awaiting the record itself: it is written once or not at all. [`Sending::try_enqueue`] leaves no doubt.
@@ -89,8 +92,8 @@ impl<'a> Sending<'a> {
         self.enter(true).await
     }
 
-    /// As [`Sending::enqueue`], but fails with [`ErrorKind::BufferFull`](crate::ErrorKind::BufferFull) instead of waiting. It
-    /// can be called outside of async code.
+    /// As [`Sending::enqueue`], but fails with [`ErrorKind::BufferFull`](crate::ErrorKind::BufferFull) instead of
+    /// waiting. It can be called outside of async code.
     ///
     /// # Panics
     /// If this future was polled before.
@@ -175,7 +178,7 @@ impl Future for Delivery {
 }
 
 impl Delivery {
-    /// Nobody will read the result. From now on the driver sees that by itself.
+    /// Gives up on the result, so that `flush` reports a failure instead.
     fn abandon(&mut self, task: &Shared<ProducerTask>) {
         self.0.close();
         if let Ok(Some(Err(error))) = self.0.try_recv() {
@@ -214,7 +217,7 @@ fn lost() -> Error {
 #[derive(Debug)]
 struct Waiter {
     result: oneshot::Sender<Result<Delivered>>,
-    /// Its delivery may never be awaited.
+    /// The record came from `enqueue`, so its delivery may never be awaited.
     is_enqueued: bool,
 }
 
@@ -236,7 +239,7 @@ pub(super) struct ProducerTask {
     next_ticket: u64,
     /// How many records have failed for `flush` to report, and the last failure.
     failures: Option<(u64, Error)>,
-    /// The same for the next `tracing` event.
+    /// The count and the last of the failures for the next `tracing` event.
     unlogged: Option<(usize, Error)>,
     is_closing: bool,
     budget: Budget,
@@ -244,7 +247,7 @@ pub(super) struct ProducerTask {
 }
 
 impl Shared<ProducerTask> {
-    /// Returns the number of the next record.
+    /// Sends open batches without lingering. Returns the id of the next record.
     pub(super) fn stop_lingering(&self) -> SendId {
         self.with(|state| {
             if !state.has_ended {
@@ -280,7 +283,7 @@ impl ProducerTask {
         }
     }
 
-    /// `None` if there is no room.
+    /// Adds a record to the send buffer; `None` if the buffer is full.
     fn offer(&mut self, now: Now, topic: &str, record: &NewRecord<'_>) -> Result<Option<SendId>> {
         match record.offer(topic, |record| self.producer.send(now, record))? {
             (Ok(id), bytes) => {

@@ -1,7 +1,8 @@
-//! The state behind a subscription: a consumer with or without a group, and who waits for its commits and searches.
+//! The state behind a subscription: a consumer with or without a group, and the futures that wait for its commits and
+//! searches.
 //!
-//! Invariant: the consumer is asked for records only while the application polls for them, because asking marks the records
-//! before as processed. While a transaction with its offsets ends, it is not asked at all.
+//! Invariant: records are taken from the consumer only while the application polls, because that marks earlier records
+//! as processed. None are taken while a transaction with the subscription's offsets is ending.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,16 +28,16 @@ pub(super) enum Source {
     Group(Box<GroupConsumer>),
     Alone {
         consumer: Box<Consumer>,
-        /// Topics of which all partitions are read, also those that are added later.
+        /// Topics whose partitions are all read, including partitions added later.
         whole: BTreeSet<Str>,
         metadata_generation: u64,
     },
 }
 
-/// What was handed out since the last transaction ended.
+/// The offsets returned since the last transaction ended.
 #[derive(Debug)]
 pub(super) struct Consumed {
-    /// As of the first record, so that the group refuses the offsets if it has rebalanced since.
+    /// The membership as of the first record, so that the group refuses the offsets if it has rebalanced since.
     pub(super) member: GroupMetadata,
     pub(super) offsets: BTreeMap<(Str, i32), Range<i64>>,
 }
@@ -48,11 +49,11 @@ pub(super) struct ReaderTask {
     pub(super) searches: BTreeMap<SearchId, oneshot::Sender<SearchResult>>,
     pub(super) is_transactional: bool,
     consumed: Option<Consumed>,
-    /// It has gone back after an abort, and has handed out nothing since.
+    /// The subscription was rewound after an abort and has returned no record since.
     pub(super) is_rewound: bool,
-    /// How many transactions with its offsets are ending.
+    /// The number of ending transactions that carry this subscription's offsets.
     pub(super) holds: usize,
-    /// Why there is no progress with the group, as it was logged.
+    /// The last logged failure of a group request.
     last_failure: Option<String>,
     counters: Arc<Counters>,
 }
@@ -157,7 +158,7 @@ impl ReaderTask {
 }
 
 impl Shared<ReaderTask> {
-    /// A transaction begins to end. No record is handed out until [`Shared::release`].
+    /// Stops returning records while a transaction ends, until [`Shared::release`].
     pub(super) fn hold(&self) -> Option<Consumed> {
         self.with(|state| {
             state.machine.holds += 1;
@@ -165,7 +166,7 @@ impl Shared<ReaderTask> {
         })
     }
 
-    /// The records of `aborted` are handed out again.
+    /// Undoes `hold`, and rewinds to the records of `aborted`.
     pub(super) fn release(&self, aborted: Option<Consumed>) {
         self.with(|state| {
             state.machine.holds -= 1;
@@ -190,7 +191,7 @@ impl Machine for ReaderTask {
             Source::Group(member) => {
                 member.poll(now, effects);
                 while let Some((id, result)) = member.next_committed() {
-                    // Whoever dropped the future does not want to know.
+                    // The future may have been dropped.
                     let _ = self.commits.remove(&id).map(|waiter| waiter.send(result));
                 }
                 if member.last_failure() != self.last_failure.as_deref() {
@@ -237,7 +238,7 @@ impl Machine for ReaderTask {
     }
 }
 
-/// All records of a new partition are younger than the subscription.
+/// Reads new partitions from their start, because all their records are newer than the subscription.
 fn assign_new_partitions(consumer: &mut Consumer, topics: &BTreeSet<Str>) {
     let assigned: BTreeSet<(&Str, i32)> = consumer.assignment().collect();
     let known = topics.iter().filter_map(|name| Some((name, consumer.cluster().metadata().topics.get(name)?)));

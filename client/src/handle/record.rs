@@ -1,6 +1,6 @@
 //! Records as applications write and read them: bytes from many types, and values as text or JSON.
 //!
-//! Invariant: what is borrowed is copied once, into its batch. It is copied twice only if it has to wait for room.
+//! Invariant: borrowed bytes are copied once, into their batch, or twice if the record has to wait for buffer space.
 
 use bytes::Bytes;
 
@@ -21,13 +21,13 @@ enum Content<'a> {
     Null,
     Borrowed(&'a [u8]),
     Owned(Bytes),
-    /// Reported when the record is sent.
+    /// A serialization error, reported when the record is sent.
     #[allow(dead_code, reason = "only serde fails")]
     Failed(String),
 }
 
 impl Payload<'_> {
-    /// No bytes at all. As a value it is a tombstone, which deletes its key from a compacted topic.
+    /// The null payload. As a value it is a tombstone, which deletes its key from a compacted topic.
     pub const NULL: Self = Self(Content::Null);
 
     fn bytes(&self) -> Result<Option<&[u8]>> {
@@ -85,7 +85,8 @@ impl<T: Into<Self>> From<Option<T>> for Payload<'_> {
     }
 }
 
-/// Writes anything that implements `Serialize` as JSON: `kauri.send("orders", Json(&order))`. Needs the feature `serde`.
+/// Writes anything that implements `Serialize` as JSON: `kauri.send("orders", Json(&order))`. Needs the feature
+/// `serde`.
 ///
 /// [`Record::json`](ConsumedRecord::json) reads it.
 #[cfg(feature = "serde")]
@@ -99,7 +100,7 @@ impl<T: serde::Serialize> From<Json<T>> for Payload<'_> {
     }
 }
 
-/// A record that is not sent yet. Everything that makes a [`Payload`] makes one with only a value.
+/// A record to be sent. Any type that converts to a [`Payload`] converts to a record with only a value.
 #[derive(Clone, Debug, Default)]
 pub struct NewRecord<'a> {
     key: Payload<'a>,
@@ -120,7 +121,7 @@ impl<'a> NewRecord<'a> {
         Self { value: value.into(), ..Self::default() }
     }
 
-    /// With the key, value and headers of a record that was read; not with its timestamp or partition.
+    /// Copies the key, value and headers of a consumed record, but not its timestamp or partition.
     pub fn copy_of(record: &ConsumedRecord) -> Self {
         let headers = record.headers.iter().map(|header| (header.key.into(), header.value.into())).collect();
         Self { key: record.key.clone().into(), value: record.value.clone().into(), headers, ..Self::default() }
@@ -157,7 +158,7 @@ impl<'a> NewRecord<'a> {
         Self { partition: Some(partition), ..self }
     }
 
-    /// Hands the record to a producer. Returns that one's result, and the bytes of key and value.
+    /// Passes the record to `send`. Returns the result, and the size of key and value in bytes.
     pub(super) fn offer<R>(&self, topic: &str, send: impl FnOnce(ProducerRecord<'_>) -> R) -> Result<(R, usize)> {
         let mut headers: Vec<RecordHeader<'_>> = Vec::with_capacity(self.headers.len());
         for (name, value) in &self.headers {

@@ -21,10 +21,11 @@ use crate::{
 /// A process that is killed and restarted waits this long for its own partitions. Kafka's Java client has 45 seconds.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The settings of a [`Subscription`]; made by [`Client::subscribe`](crate::Client::subscribe). Await it to start reading.
+/// The settings of a [`Subscription`]; made by [`Client::subscribe`](crate::Client::subscribe). Await it to start
+/// reading.
 ///
-/// It does not wait for the group to assign partitions. Without a group and with [`Start::Latest`] it waits until the ends of
-/// the partitions are known, so the subscription gets every record that is sent afterwards.
+/// It does not wait for the group to assign partitions. Without a group and with [`Start::Latest`] it waits until the
+/// ends of the partitions are known, so the subscription gets every record that is sent afterwards.
 ///
 /// # Errors
 /// A missing topic is created if the broker allows that. Otherwise [`Error::NoTopic`] is returned after about a second.
@@ -39,7 +40,7 @@ pub struct Subscribe {
     /// Also holds the topics and the start of a subscription without a group.
     group: GroupConfig,
     has_group: bool,
-    /// A setting that was made and needs a group.
+    /// The name of a chosen setting that requires a group.
     needs_group: Option<&'static str>,
     partitions: Option<BTreeSet<i32>>,
     is_transactional: bool,
@@ -64,7 +65,7 @@ impl Subscribe {
         self
     }
 
-    /// Joins a consumer group. Its members share the partitions, and it stores how far they have come.
+    /// Joins a consumer group. Its members share the partitions, and it stores their committed offsets.
     pub fn group(mut self, group: &str) -> Self {
         (self.group.group, self.has_group) = (group.into(), true);
         self
@@ -91,7 +92,8 @@ impl Subscribe {
         self.consumer_config(|config| config.read_committed = false)
     }
 
-    /// How often processed records are committed. After a crash the records since then come again. The default is 5 seconds.
+    /// How often processed records are committed. After a crash the records since then are delivered again. The default
+    /// is 5 seconds.
     pub fn commit_interval(self, interval: Duration) -> Self {
         self.of_group("commit_interval", |config| config.commits = CommitMode::Automatic { interval })
     }
@@ -111,7 +113,8 @@ impl Subscribe {
         self.of_group("instance_id", |config| config.instance_id = Some(id.into()))
     }
 
-    /// The group goes on without a member that is silent for so long. The default is 15 seconds; brokers demand at least 6.
+    /// The group removes a member that sends no heartbeat for this long. The default is 15 seconds; brokers demand at
+    /// least 6.
     pub fn session_timeout(self, timeout: Duration) -> Self {
         self.of_group("session_timeout", |config| {
             config.session_timeout = timeout;
@@ -119,8 +122,8 @@ impl Subscribe {
         })
     }
 
-    /// The partitions go to other members if the application takes longer than this to ask for more records. The default is
-    /// five minutes.
+    /// The partitions go to other members if the application takes longer than this to ask for more records. The
+    /// default is five minutes.
     pub fn processing_time_max(self, time: Duration) -> Self {
         self.of_group("processing_time_max", |config| config.processing_time_max = time)
     }

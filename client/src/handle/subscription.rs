@@ -1,7 +1,7 @@
 //! The stream of records that an application reads.
 //!
 //! Invariant: a record counts as processed only if the application asked for more after it, committed it, or closed the
-//! subscription by `close`. No drop, of a future or of the subscription, makes a record count or loses one.
+//! subscription by `close`. Dropping a future or the subscription never loses a record or marks one as processed.
 
 use std::{
     future::poll_fn,
@@ -27,7 +27,8 @@ use crate::{
 
 /// A stream of the records of some partitions; made by [`Client::subscribe`](crate::Client::subscribe).
 ///
-/// The records of a partition come in the order of their offsets. Fetching, heartbeats and commits run in the background.
+/// The records of a partition come in the order of their offsets. Fetching, heartbeats and commits run in the
+/// background.
 ///
 /// # What is committed
 ///
@@ -40,15 +41,16 @@ use crate::{
 /// | drops the subscription, as `?` and panics do | comes again; those before it are committed while the runtime lives |
 /// | is killed | comes again, with all others since the last commit |
 ///
-/// So finish a record, including the acknowledgements of what it made you send, before you ask for the next one. **Adapters that
-/// read ahead**, such as `buffered`, `for_each_concurrent` and `chunks`, ask too early, and so does a loop that passes records to
-/// other tasks. For concurrent work use [`Subscription::next_batch`] and finish the batch, or commit manually.
+/// So finish a record, including the acknowledgements of any records that you sent for it, before you ask for the next
+/// one. **Adapters that read ahead**, such as `buffered`, `for_each_concurrent` and `chunks`, ask too early, and so
+/// does a loop that passes records to other tasks. For concurrent work use [`Subscription::next_batch`] and finish the
+/// batch, or commit manually.
 ///
 /// # Errors
 ///
-/// [`Error::Partition`] stops one partition until [`Subscription::seek`]; the others go on. After any other error the stream
-/// ends. Failed brokers and rebalances are no errors: the subscription retries, and [`Subscription::stalled`] tells why it waits.
-/// The stream ends without an error when the client is closed.
+/// [`Error::Partition`] stops one partition until [`Subscription::seek`]; the others go on. After any other error the
+/// stream ends. Failed brokers and rebalances are not errors: the subscription retries, and [`Subscription::stalled`]
+/// tells why it waits. The stream ends without an error when the client is closed.
 #[derive(Debug)]
 pub struct Subscription {
     pub(super) task: Owner<ReaderTask>,
@@ -77,7 +79,7 @@ impl Subscription {
         poll_fn(|context| self.poll_take(context, ReaderTask::next_record)).await
     }
 
-    /// Waits for a record, and returns it with those that are fetched already, `count_max` at most. The records before them
+    /// Waits for a record, and returns it with other prefetched records, `count_max` at most. The records before them
     /// count as processed once this is polled.
     ///
     /// # Cancel safety
@@ -100,12 +102,13 @@ impl Subscription {
         poll_fn(|context| self.poll_take(context, next)).await
     }
 
-    /// As [`Subscription::next`], but returns `None` once the subscription has caught up: its position has reached each of these
-    /// offsets, given as topic, partition and offset. That may happen without a record, because transaction markers take
-    /// offsets, too. Until then, records beyond the offsets may come. A partition that is not assigned is waited for.
+    /// As [`Subscription::next`], but returns `None` once the subscription has caught up: its position has reached each
+    /// of these offsets, given as topic, partition and offset. That may happen without a record, because transaction
+    /// markers take offsets, too. Until then, records beyond the offsets may come. A partition that is not assigned is
+    /// waited for.
     ///
     /// # Errors
-    /// Those of the stream, and [`Error::Closed`] if it has ended.
+    /// The errors of the stream, and [`Error::Closed`] if it has ended.
     ///
     /// # Cancel safety
     /// Cancel safe: a future that is dropped has taken no record.
@@ -124,7 +127,8 @@ impl Subscription {
     /// Commits all records that were handed out, including the last one.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the group has gone on without this member. Reading can go on.
+    /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the group has removed this member. Reading can
+    /// continue.
     ///
     /// # Cancel safety
     /// Once polled, the commit goes on in the background. Committing again is harmless.
@@ -132,13 +136,14 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit(now, self.timeout)).await
     }
 
-    /// Commits a record and all before it in its partition. Errors and cancel safety are those of [`Subscription::commit`].
+    /// Commits a record and all before it in its partition. Errors and cancel safety are those of
+    /// [`Subscription::commit`].
     pub async fn commit_record(&self, record: &Record) -> Result<()> {
         self.commit_offsets([(record.topic.as_str(), record.partition, record.offset.saturating_add(1))]).await
     }
 
-    /// Commits positions: topic, partition, and the offset of the next record to be processed. Errors and cancel safety are
-    /// those of [`Subscription::commit`].
+    /// Commits positions: topic, partition, and the offset of the next record to be processed. Errors and cancel safety
+    /// are those of [`Subscription::commit`].
     pub async fn commit_offsets<'a>(&self, offsets: impl IntoIterator<Item = (&'a str, i32, i64)>) -> Result<()> {
         // The caller's iterator may use this subscription, so it does not run under the lock.
         let offsets: Vec<_> = offsets.into_iter().collect();
@@ -146,7 +151,8 @@ impl Subscription {
     }
 
     /// Reads a partition from another position on. Automatic commits follow it, so seeking to a record that has failed
-    /// keeps it from being committed, even if the partition was revoked meanwhile. Fails if the partition is not assigned.
+    /// keeps it from being committed, even if the partition was revoked meanwhile. Fails if the partition is not
+    /// assigned.
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.seek(topic, partition, start),
@@ -154,7 +160,8 @@ impl Subscription {
         })
     }
 
-    /// Hands out no records of a partition until it is resumed or assigned anew. Fails if the partition is not assigned.
+    /// Hands out no records of a partition until it is resumed or assigned anew. Fails if the partition is not
+    /// assigned.
     pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.pause(topic, partition),
@@ -180,7 +187,8 @@ impl Subscription {
         self.task.with(|state| state.machine.member()?.membership().map(|(id, generation)| (id.clone(), generation)))
     }
 
-    /// The offset behind what was handed out of a partition. `None` if it is not assigned or its start is not known yet.
+    /// The offset after the partition's last returned record. `None` if it is not assigned or its start is not known
+    /// yet.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
         self.look(|consumer| consumer.position(topic, partition))
     }
@@ -190,8 +198,8 @@ impl Subscription {
         self.task.with(|state| state.machine.member()?.committed(topic, partition))
     }
 
-    /// How many offsets the assigned partitions have behind their positions, as of the last fetches. `None` until each was
-    /// fetched from, and while none is assigned.
+    /// The total lag of the assigned partitions, in offsets, as of the last fetches. `None` while no partition is
+    /// assigned, or until each has been fetched.
     pub fn lag(&self) -> Option<u64> {
         self.look(|consumer| {
             let lag = |(topic, partition): (&Str, i32)| {
@@ -209,9 +217,9 @@ impl Subscription {
         Some((self.task.now().monotonic.since(failing.since), failing.last))
     }
 
-    /// Asks a partition's leader up to which offset this subscription could read now. That is before the first open transaction,
-    /// unless it reads uncommitted records; [`Admin::offsets`](crate::Admin::offsets) has the end of all acknowledged records.
-    /// [`Subscription::next_until`] reads up to either.
+    /// Asks a partition's leader up to which offset this subscription could read now. That is before the first open
+    /// transaction, unless it reads uncommitted records; [`Admin::offsets`](crate::Admin::offsets) has the end of all
+    /// acknowledged records. [`Subscription::next_until`] reads up to either.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -228,11 +236,12 @@ impl Subscription {
         Ok(receiver.await.map_err(|_| Error::Closed)??.map_or(0, |found| found.offset))
     }
 
-    /// Declares all records processed that were handed out, commits them if commits are automatic, and leaves the group. If the
+    /// Marks all returned records as processed, commits them if commits are automatic, and leaves the group. If the
     /// last record has failed, use [`Subscription::abandon`] instead.
     ///
     /// # Errors
-    /// The last commit failed, or the subscription had ended without it, so some records will come again. The subscription is closed in any case.
+    /// The last commit failed, or the subscription had ended without it, so some records will be delivered again. The
+    /// subscription is closed in any case.
     ///
     /// # Cancel safety
     /// Once polled, closing goes on in the background. Before that, dropping the future drops the subscription.
@@ -252,7 +261,7 @@ impl Subscription {
         if let Ok(Some(committed)) = receiver.try_recv() {
             return Ok(committed?);
         }
-        // It had ended before, or has nothing to commit.
+        // The subscription had ended already, or has nothing to commit.
         shared.with(|state| match state.machine.member() {
             Some(member) if is_automatic(member) && !member.has_closed_cleanly() => {
                 Err(member.failure().cloned().map_or(Error::Closed, Error::from))
@@ -261,8 +270,8 @@ impl Subscription {
         })
     }
 
-    /// Does what dropping does, and waits for it: commits the records before the last one or the last batch if commits are
-    /// automatic, and leaves the group. It takes 15 seconds at most.
+    /// Drops the subscription and waits until it has closed. That commits the records before the last one or the last
+    /// batch if commits are automatic, and leaves the group. It takes 15 seconds at most.
     ///
     /// # Cancel safety
     /// Cancel safe: it goes on in the background.

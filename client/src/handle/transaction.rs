@@ -1,8 +1,8 @@
 //! Transactions as applications run them, with the offsets of a subscription.
 //!
-//! Invariant: a subscription hands out no record while a transaction with its offsets ends, and goes back to the committed
-//! offsets unless that one commits. The driver sees to both, so no dropped future skips or repeats a record. A subscription's
-//! lock is taken within the producer's, never the other way round.
+//! Invariant: a subscription hands out no record while a transaction with its offsets ends, and rewinds to the
+//! committed offsets unless the transaction commits. The driver does both, so no dropped future skips or repeats a
+//! record. A subscription's lock is taken within the producer's, never the other way round.
 
 use std::{
     pin::Pin,
@@ -25,7 +25,7 @@ use crate::{
     producer::{SendError, TransactionConfig, TransactionError, TransactionalProducer},
 };
 
-/// How long a producer that is closed tries to end its transaction. The coordinator's timeout does it otherwise.
+/// How long a closing producer tries to end its transaction. After that, the coordinator's timeout aborts it.
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 
 /// The settings of [`Transactions`]; made by [`Client::transactions`](crate::Client::transactions). Await it to start.
@@ -100,9 +100,9 @@ impl IntoFuture for StartTransactions {
 /// # Ok(()) }
 /// ```
 ///
-/// After an error that [is retriable](Error::is_retriable), begin another transaction; with a subscription, read the records again
-/// for it. Ending a transaction waits for as long
-/// as the coordinator is unreachable, because only the coordinator knows the result.
+/// After an error that [is retriable](Error::is_retriable), begin another transaction; with a subscription, read the
+/// records again for it. Ending a transaction waits for as long as the coordinator is unreachable, because only the
+/// coordinator knows the result.
 #[derive(Debug)]
 pub struct Transactions {
     task: Owner<TransactionTask>,
@@ -158,10 +158,11 @@ impl Transactions {
         Ok(Transaction { task: &self.task, reader: None, has_records: false, commits: false })
     }
 
-    /// Begins a transaction that also commits the offsets of a [transactional](crate::Subscribe::transactional) subscription:
-    /// those of all records that it has handed out since its last transaction ended. If the transaction does not commit, the
-    /// subscription goes back to the committed offsets of their partitions and hands them out again. So each record takes effect
-    /// exactly once. Do not send the old records again: such a commit fails with [`Error::Config`].
+    /// Begins a transaction that also commits the offsets of a [transactional](crate::Subscribe::transactional)
+    /// subscription: those of all records that it has handed out since its last transaction ended. If the transaction
+    /// does not commit, the subscription goes back to the committed offsets of their partitions and hands them out
+    /// again. So each record takes effect exactly once. Do not send the old records again: such a commit fails with
+    /// [`Error::Config`].
     ///
     /// ```no_run
     /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
@@ -185,7 +186,8 @@ impl Transactions {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel safe: a future that is dropped has begun nothing. The records that were handed out belong to the next transaction.
+    /// Cancel safe: a future that is dropped has begun nothing. The records that were handed out belong to the next
+    /// transaction.
     pub async fn begin_with(&mut self, records: &Subscription) -> Result<Transaction<'_>> {
         let reader = Arc::clone(&records.task);
         if !reader.with(|state| state.machine.is_transactional) {
@@ -219,11 +221,12 @@ impl<'t> Transaction<'t> {
     /// Commits, after all records are acknowledged.
     ///
     /// # Errors
-    /// The transaction has aborted, unless [`Error::may_have_succeeded`]. Then this producer is of no further use, and the next
-    /// one with the same id settles the transaction.
+    /// The transaction has aborted, unless [`Error::may_have_succeeded`]. Then this producer is of no further use, and
+    /// the next one with the same id settles the transaction.
     ///
     /// # Cancel safety
-    /// The commit begins with this call, and goes on if the future is dropped. [`Transactions::last_result`] has its result.
+    /// The commit begins with this call, and goes on if the future is dropped. [`Transactions::last_result`] has its
+    /// result.
     pub fn commit(mut self) -> impl Future<Output = Result<()>> + use<'t> {
         self.commits = true;
         self.task.wait_for(result)
@@ -336,7 +339,7 @@ struct TransactionTask {
 }
 
 impl TransactionTask {
-    /// The transaction has its result, or will never get one.
+    /// Releases the subscription once the transaction has ended or the driver has stopped.
     fn settle(&mut self) {
         let Some(Ending { reader, consumed }) = self.ending.take() else { return };
         let result = self.producer.ended().unwrap_or(&Err(TransactionError::Closed));
@@ -360,7 +363,7 @@ impl Machine for TransactionTask {
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.producer.poll(now, effects);
-        // The commit speaks for all records.
+        // Results are only counted, because the commit reports any failure.
         while let Some((_, result)) = self.producer.next_result() {
             if result.is_ok() { &self.counters.records_acknowledged } else { &self.counters.records_failed }.add(1);
         }

@@ -1,4 +1,4 @@
-//! What a producer can be told. The defaults are meant to stay.
+//! The settings of a producer. The defaults suit most applications.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use kauri_protocol::records::Compression;
 /// When a record counts as written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Acks {
-    /// When it was sent; nobody knows what became of it.
+    /// Once the record is sent. The broker does not respond.
     None,
-    /// When the leader has it. Kauri makes no difference between this and `All`.
+    /// Once the leader has the record. Kauri treats this as `All`.
     Leader,
-    /// When all replicas that count have it.
+    /// Once the record is replicated: to a majority in Kauri, to all in-sync replicas in Kafka.
     #[default]
     All,
 }
@@ -29,23 +29,23 @@ impl Acks {
 #[derive(Clone, Debug)]
 pub struct ProducerConfig {
     pub acks: Acks,
-    /// Whether the broker is given what it needs to drop what was written already, so that a record is in the log once
-    /// and in order however often it was sent (KIP-98). Takes effect with [`Acks::All`] only.
+    /// Whether batches carry sequence numbers, so that retries neither duplicate nor reorder records (KIP-98). Requires
+    /// [`Acks::All`].
     pub idempotent: bool,
     pub compression: Compression,
     /// How long the first record of a batch waits for more. While a broker is busy, batches fill for longer.
     pub linger: Duration,
-    /// A batch of this length, before compression, is full. Not more than the topic's `max.message.bytes`: a batch that
-    /// the broker finds too large fails as a whole.
+    /// A batch of this length, before compression, is full. Keep it within the topic's `max.message.bytes`: a batch
+    /// that the broker finds too large fails as a whole.
     pub batch_bytes: usize,
-    /// A request ends with the batch that brings it to this length; a record longer than this is refused.
+    /// The size limit of a request, which its last batch may exceed. A larger record is refused.
     pub request_bytes: usize,
-    /// Records that wait or are being sent, and results that were not taken, may take this much memory.
+    /// The memory limit for queued records, records in flight and unread results.
     pub buffer_bytes: usize,
-    /// Requests that a broker has not answered; at most five, as many as brokers remember (KIP-98).
+    /// The limit of requests in flight per broker; at most five, the size of a broker's deduplication window (KIP-98).
     pub in_flight_max: usize,
-    /// After this time a record is not sent any more. Its failure may be told later by a request's timeout, because a
-    /// request in flight is waited for.
+    /// A record is not retried after this time. A request in flight is awaited, so the failure may come up to one
+    /// request timeout later.
     pub delivery_timeout: Duration,
     /// Pause after a failed attempt; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,

@@ -1,8 +1,8 @@
-//! The producer id under which batches are numbered, and how one is got (KIP-98).
+//! Obtains and renews the producer id and epoch of an idempotent producer (KIP-98).
 //!
-//! An identity that is of no use any more is followed by the same id with a higher epoch (KIP-360): a batch that was
-//! given up may still be on its way, and the partition that has seen the new epoch refuses it. Under another id it would
-//! be written behind records that were sent after it.
+//! An abandoned identity is replaced by the same id with a higher epoch (KIP-360). A failed batch may still be in
+//! transit, and a partition that has seen the new epoch refuses it. With a new id it could be written after later
+//! records.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -24,7 +24,7 @@ pub(super) enum IdentityState {
     },
     Asked(CallId),
     Known(Identity),
-    /// A transaction coordinator gave it, and only that can raise the epoch.
+    /// Assigned by the transaction coordinator, which alone can raise the epoch.
     Given(Identity),
 }
 
@@ -45,7 +45,7 @@ impl IdentityState {
         matches!(self, Self::Wanted { .. } | Self::Asked(_))
     }
 
-    /// The identity is of no use any more. When its epochs are used up, a new id is asked for.
+    /// Abandons the identity: raises the epoch, or requests a new id if the epochs are exhausted.
     pub(super) fn give_up(&mut self, identity: Identity) {
         if matches!(self, Self::Known(known) if *known == identity) {
             *self = match identity.epoch.checked_add(1) {
@@ -79,7 +79,7 @@ impl IdentityState {
         matches!(self, Self::Asked(asked) if *asked == call)
     }
 
-    /// Returns why there will be no identity, if asking again cannot help.
+    /// Handles the outcome of InitProducerId. Returns the failure if it is not retriable.
     pub(super) fn answer(
         &mut self,
         now: Now,
@@ -94,7 +94,7 @@ impl IdentityState {
             Err(CallError::Disconnected | CallError::TimedOut | CallError::Unreachable(_)) => return None,
         };
         match response.error_code {
-            // Nobody else numbers batches by an id below zero.
+            // A negative id or epoch is invalid, so retry.
             ErrorCode::None if response.producer_id < 0 || response.producer_epoch < 0 => None,
             ErrorCode::None => {
                 *self = Self::Known(Identity { id: response.producer_id, epoch: response.producer_epoch });
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_that_is_given_up_is_followed_by_the_next_epoch_and_the_last_one_by_a_new_id() {
+    fn abandoning_an_identity_raises_the_epoch_until_a_new_id_is_needed() {
         let first = Identity { id: 7, epoch: i16::MAX - 1 };
         let last = Identity { id: 7, epoch: i16::MAX };
         let mut state = IdentityState::Known(first);

@@ -1,5 +1,5 @@
-//! Writes records: batches them by partition, sends each batch to the partition's leader until it is written or its
-//! time is over, and tells what became of every record.
+//! The producer: batches records by partition, sends each batch to its leader with retries, and reports every record's
+//! result.
 //!
 //! Owns the topics' partitions, the memory that records may take, the producer identity and the requests in flight.
 //! Invariant: every record that was taken has exactly one result. With idempotence (the default) an acknowledged
@@ -48,29 +48,31 @@ use crate::{
     io::{Effects, Input, Monotonic, Now, milliseconds},
 };
 
-/// What a record takes that waits for its partition, beside its bytes.
+/// The memory overhead of a record that waits for its partition.
 const UNPLACED_OVERHEAD_BYTES: usize = size_of::<Unplaced>();
-/// How often a topic is asked for that is not known.
+/// The interval between metadata requests for an unknown topic.
 const PAUSE_FOR_TOPIC: Duration = Duration::from_millis(100);
-/// Kafka's brokers call a topic unknown while they create it, and until they have heard of it.
+/// How long a topic or partition must be missing before records fail. Kafka reports topics as unknown during their
+/// creation.
 const MISSING_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A partition's place in [`Producer::partitions`].
+/// An index into [`Producer::partitions`].
 type Slot = usize;
 
 #[derive(Debug, Default)]
 struct Topic {
     slots: BTreeMap<i32, Slot>,
-    /// 0 as long as it is not known.
+    /// 0 while unknown.
     partition_count: i32,
-    /// The most that were ever known. Those may come back: somebody creates the topic again.
+    /// The highest count ever seen. These partitions may return if the topic is created again.
     partition_count_max: i32,
     sticky: Sticky,
-    /// Records without a partition, which wait for the count, and those that were sent after them.
+    /// Records that wait for the partition count, and all records sent after them.
     unplaced: VecDeque<(Monotonic, Unplaced)>,
-    /// Since when brokers call it unknown. The first such response may be the one that starts its creation.
+    /// Since when brokers have reported the topic as unknown. The first such response may be the one that starts its
+    /// creation.
     missing_since: Option<Monotonic>,
-    /// When to ask again for a topic that is not known.
+    /// When to refresh the metadata of an unknown topic.
     ask_at: Monotonic,
 }
 
@@ -80,7 +82,7 @@ struct InFlight {
     slots: Vec<Slot>,
 }
 
-/// See the module head.
+/// A producer without I/O.
 #[derive(Debug)]
 pub struct Producer {
     config: ProducerConfig,
@@ -88,22 +90,22 @@ pub struct Producer {
     identity: IdentityState,
     /// Set by a [`TransactionalProducer`], which owns the identity then.
     transactional_id: Option<Str>,
-    /// Responses to its calls.
+    /// The outcomes of the transactional producer's calls.
     other_answers: VecDeque<(CallId, Result<Response, CallError>)>,
     topics: BTreeMap<Str, Topic>,
     partitions: Vec<Partition>,
-    /// When partitions have something to do.
+    /// The next wake-up of each partition.
     timers: BTreeSet<(Monotonic, Slot)>,
     /// Partitions that may have something to send.
     due: BTreeSet<Slot>,
-    /// Where the next search for something to send begins, so that all partitions get their turn.
+    /// The round-robin position among the partitions that are due.
     turn: Slot,
     calls: BTreeMap<CallId, InFlight>,
     in_flight: BTreeMap<i32, usize>,
     held_bytes: usize,
     results: Results,
     next_id: u64,
-    /// Records before this one do not wait for others.
+    /// Records before this id do not linger.
     flushed: SendId,
     metadata_generation: u64,
     polled: Monotonic,
@@ -154,7 +156,7 @@ impl Producer {
         &self.cluster
     }
 
-    /// Takes a record; `poll` sends it. The record's topic is learned if it is new.
+    /// Buffers a record, which `poll` sends. Starts tracking the metadata of a new topic.
     pub fn send(&mut self, now: Now, record: ProducerRecord<'_>) -> Result<SendId, SendError> {
         let bytes = BatchBuilder::record_bytes_max(record.key, record.value, record.headers);
         let bytes_max = self.config.request_bytes;
@@ -208,14 +210,14 @@ impl Producer {
         Ok(id)
     }
 
-    /// What became of a record, in the order in which that was learned.
+    /// The next result of a record, in completion order.
     pub fn next_result(&mut self) -> Option<(SendId, Result<Delivered, ProduceFailure>)> {
         let (id, result, freed) = self.results.take()?;
         self.held_bytes -= freed;
         Some((id, result))
     }
 
-    /// Records that wait for more of their kind are sent without waiting.
+    /// Makes all buffered records due, without lingering.
     pub fn flush(&mut self, now: Now) {
         self.flushed = self.next_id();
         for slot in 0..self.partitions.len() {
@@ -229,7 +231,7 @@ impl Producer {
         SendId(self.next_id)
     }
 
-    /// Whether every record taken has its result, be it taken out or not.
+    /// Whether every accepted record has a result, read or not.
     pub fn is_idle(&self) -> bool {
         self.partitions.iter().all(Partition::is_empty) && self.topics.values().all(|topic| topic.unplaced.is_empty())
     }
@@ -239,7 +241,7 @@ impl Producer {
         self.held_bytes
     }
 
-    /// Gives up all records. What is in flight has an unknown outcome.
+    /// Fails all records. Records in flight get an unknown outcome.
     pub fn abort(&mut self) {
         self.calls.clear();
         self.in_flight.clear();
@@ -259,7 +261,7 @@ impl Producer {
         self.cluster.handle(now, input);
     }
 
-    /// To be called after every other call that changes something, and at [`Producer::next_deadline`].
+    /// Must be called after every mutating method, and at [`Producer::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
@@ -285,7 +287,7 @@ impl Producer {
             if self.config.acks == Acks::None {
                 self.settle_silent(now);
             }
-            // What ended at once may have made room for more.
+            // Calls that ended at once may have made room for more requests.
             if !any {
                 break;
             }
@@ -293,13 +295,13 @@ impl Producer {
         self.changed = false;
     }
 
-    /// Whether something was done since the last `poll` that makes another one worth while before
-    /// [`Producer::next_deadline`]. Most records only join a batch that is waiting anyway.
+    /// Whether a change since the last `poll` needs another one before [`Producer::next_deadline`]. Appending to a
+    /// lingering batch does not.
     pub fn wants_poll(&self) -> bool {
         self.changed
     }
 
-    /// When `poll` has something to do although nothing happened.
+    /// When to call `poll` if no input arrives.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let cluster = self.cluster.next_deadline();
         let partitions = self.timers.first().map(|&(at, _)| at);
@@ -336,7 +338,7 @@ impl Producer {
         slot
     }
 
-    /// Keeps the timer of a partition and its place among those that are due.
+    /// Updates a partition's entries in `timers` and `due`.
     fn note(&mut self, now: Now, slot: Slot) {
         let partition = &mut self.partitions[slot];
         if partition.is_due() {
@@ -396,10 +398,10 @@ impl Producer {
         }
     }
 
-    /// There was an answer. Records fail for which there will be no place, as far as brokers say.
+    /// Handles a metadata refresh, and fails the records of topics and partitions that do not exist.
     ///
-    /// Any one response may be outdated. So each record waits for [`MISSING_PATIENCE`] itself, and a partition must be missing
-    /// from as many responses as there are brokers, which are asked in turn.
+    /// Any one response may be outdated. So each record waits for [`MISSING_PATIENCE`] itself, and a partition must be
+    /// missing from as many responses as there are brokers, which are asked in turn.
     fn follow_metadata(&mut self, now: Now) {
         let (mut changed, brokers) = (Vec::new(), self.cluster.metadata().nodes.len());
         for (name, topic) in &mut self.topics {
@@ -476,7 +478,7 @@ impl Producer {
         self.note(now, slot);
     }
 
-    /// Plans one request per broker. Returns whether there was one, in which case there may be more.
+    /// Sends at most one request per broker. Returns whether it sent any.
     fn send_due(&mut self, now: Now) -> bool {
         let mut plans: BTreeMap<i32, Plan> = BTreeMap::new();
         let slots: Vec<Slot> = self.due.range(self.turn..).chain(self.due.range(..self.turn)).copied().collect();
@@ -545,7 +547,7 @@ impl Producer {
             let data = PartitionProduceData { index: partition.index, records: Some(records) };
             topics.entry(partition.topic.clone()).or_default().push(data);
         }
-        // The broker's own answer that it took too long comes before this client gives up on the connection.
+        // Let the broker time out first, so that the client keeps its connection.
         let timeout = self.cluster.config().request_timeout / 4 * 3;
         ProduceRequest {
             acks: self.config.acks.code(),
@@ -568,7 +570,7 @@ impl Producer {
                 }
                 continue;
             }
-            // Not there if the records were given up.
+            // The call was aborted, or belongs to the transactional producer.
             let Some(in_flight) = self.calls.remove(&call) else {
                 self.other_answers.extend(self.transactional_id.is_some().then_some((call, answer)));
                 continue;
@@ -596,7 +598,7 @@ impl Producer {
         for topic in &response.responses {
             for answer in &topic.partition_responses {
                 let slot = self.topics.get(&topic.name).and_then(|topic| topic.slots.get(&answer.index)).copied();
-                // An answer to what was not asked, or a second one, says nothing.
+                // Ignore unrequested and duplicate partitions.
                 let Some(slot) = slot.filter(|slot| open.remove(slot)) else { continue };
                 let written = Written {
                     base_offset: Some(answer.base_offset).filter(|offset| *offset >= 0),
@@ -623,7 +625,7 @@ impl Producer {
         }
     }
 
-    /// Requests without acknowledgement are over when they were sent, which the last `poll` of the cluster did.
+    /// Completes the requests with `acks=0`, which the last poll of the cluster has sent.
     fn settle_silent(&mut self, now: Now) {
         for (call, in_flight) in std::mem::take(&mut self.calls) {
             self.forget_in_flight(in_flight.node);
@@ -655,14 +657,14 @@ impl Producer {
     }
 }
 
-/// What goes into one request.
+/// The contents of one Produce request.
 #[derive(Debug, Default)]
 struct Plan {
     batches: Vec<(Slot, Bytes)>,
     bytes: usize,
 }
 
-/// Why waiting for the topic's leaders is of no use, if so.
+/// The access error that makes waiting for the topic's metadata pointless, if any.
 fn refusal(cluster: &Cluster, topic: &str) -> Option<FailureReason> {
     let denied = FailureReason::Refused { error: ErrorCode::TopicAuthorizationFailed, message: None };
     match cluster.rejection() {

@@ -2,11 +2,12 @@
 //!
 //! Invariant: batches are sent in the order in which they were filled. A batch that was sent before is sent again only
 //! at the head and alone, with the bytes it had, so that the broker recognises it. A batch gets another producer
-//! identity only if every attempt so far was answered by a proof that it was not written; otherwise it is given up
-//! with an unknown outcome, because sending it under another identity might write it twice.
+//! identity only if every response so far proves that it was not written; otherwise it fails with an unknown outcome,
+//! because sending it under another identity might write it twice.
 //!
 //! Brokers accept any sequence number from a producer they do not know. Therefore the first batch under an identity,
-//! and the first after a long silence, travels alone: were it refused, the next one would take its place.
+//! and the first after a long silence, is sent alone: if it were refused, the next batch would be accepted out of
+//! order.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -33,11 +34,11 @@ const PROOF_AGE_MAX: Duration = Duration::from_secs(60);
 
 const NEVER_SENT: &str = "it could not be sent to the partition's leader";
 
-/// What a batch in memory takes beside its bytes, and what a record does.
+/// The memory overhead of a batch and of a record.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 const RECORD_OVERHEAD_BYTES: usize = size_of::<Accepted>();
 
-/// What the broker knows an idempotent producer by.
+/// The producer id and epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) id: i64,
@@ -51,12 +52,12 @@ pub(super) enum Attempt {
     Refused {
         error: ErrorCode,
         message: Option<Str>,
-        /// Whether the answer named a leader that was not known yet.
+        /// Whether the response named a newer leader.
         leader_news: bool,
     },
     /// Nothing was sent.
     NotSent(String),
-    /// Sent, and not answered.
+    /// The request was sent and got no response.
     Unanswered(String),
     Unsendable(CallSendError),
 }
@@ -67,7 +68,7 @@ struct Open {
     records: Vec<Accepted>,
     created: Monotonic,
     charge: usize,
-    /// Whether it is sent as soon as possible, full or not.
+    /// Whether the batch is ready to send, full or not.
     due: bool,
 }
 
@@ -77,7 +78,7 @@ enum Content {
     Fresh(BatchBuilder),
     /// Carries the partition's identity, or none if the producer is not idempotent.
     Stamped { bytes: Bytes, producer: Producer },
-    /// Was refused for certain under an identity that is not used any more.
+    /// Certainly not written under its abandoned identity, and waiting for a new one.
     Unstamped(Bytes),
 }
 
@@ -91,14 +92,13 @@ struct Batch {
     attempts: u32,
     /// Whether an attempt ended without a proof that nothing was written.
     may_be_written: bool,
-    /// A batch behind this one is written: it must not be written any more.
+    /// A later batch is written, so writing this one would break the order.
     overtaken: bool,
-    /// A batch before this one is not written for certain, so the broker will refuse this one.
+    /// An earlier batch was certainly not written, so the broker will refuse this batch's sequence number.
     orphaned: bool,
     last_error: String,
 }
 
-/// See the module head.
 #[derive(Debug)]
 pub(super) struct Partition {
     pub(super) topic: Str,
@@ -109,10 +109,10 @@ pub(super) struct Partition {
     in_flight: usize,
     in_flight_node: Option<i32>,
     identity: Option<Identity>,
-    /// Nothing new gets the identity; it is dropped with the last batch that carries it.
+    /// New batches do not get the identity, which is dropped with the last batch that carries it.
     abandoned: bool,
     next_sequence: i32,
-    /// When the broker last showed that it knows the identity.
+    /// When the broker last acknowledged a batch under this identity.
     proven: Option<Monotonic>,
     not_before: Monotonic,
     pause: Duration,
@@ -124,7 +124,7 @@ pub(super) struct Partition {
 /// The metadata responses that lacked a partition while its oldest unsent record waited.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Missing {
-    /// When the first one came. The batches of that time take no later records.
+    /// The time of the first such response, at which the open batch was sealed.
     pub(super) since: Monotonic,
     pub(super) responses: usize,
 }
@@ -201,7 +201,7 @@ impl Partition {
         Ok(charge)
     }
 
-    /// The open batch takes no more records.
+    /// Closes the open batch and queues it.
     fn seal(&mut self) {
         let Some(open) = self.open.take() else { return };
         self.queue.push_back(Batch {
@@ -218,7 +218,7 @@ impl Partition {
         });
     }
 
-    /// What is there is sent without waiting for more.
+    /// Makes the open batch due without lingering.
     pub(super) fn flush(&mut self) {
         if let Some(open) = &mut self.open {
             open.due = true;
@@ -229,7 +229,7 @@ impl Partition {
         self.open.is_none() && self.queue.is_empty()
     }
 
-    /// When the oldest record was taken that was never sent.
+    /// The creation time of the oldest batch that was never sent.
     fn unsent_since(&self) -> Option<Monotonic> {
         let unsent = self.queue.iter().find(|batch| batch.call.is_none() && batch.attempts == 0);
         unsent.map(|batch| batch.created).or(self.open.as_ref().map(|open| open.created))
@@ -246,13 +246,12 @@ impl Partition {
         self.missing
     }
 
-    /// Whether something is to be sent as soon as that is possible.
+    /// Whether a batch is ready to send.
     pub(super) fn is_due(&self) -> bool {
         self.queue.iter().any(|batch| batch.call.is_none()) || self.open.as_ref().is_some_and(|open| open.due)
     }
 
-    /// Does what time brings: an open batch becomes due, old batches are given up. Returns an identity that is not
-    /// used any more.
+    /// Handles the linger and delivery timeouts. Returns an identity that has been abandoned.
     pub(super) fn wake(&mut self, now: Now, config: &ProducerConfig, results: &mut Results) -> Option<Identity> {
         if let Some(open) = &mut self.open
             && open.created + config.linger <= now.monotonic
@@ -283,7 +282,7 @@ impl Partition {
         [linger, oldest.map(|at| at + config.delivery_timeout), pause].into_iter().flatten().min()
     }
 
-    /// Whether a batch may be sent to the node now. If not, an answer or `wake` will change that.
+    /// Whether a batch may be sent to the node now. If not, a response or `wake` will change that.
     pub(super) fn may_send(&self, now: Now, config: &ProducerConfig) -> bool {
         if now.monotonic < self.not_before {
             return false;
@@ -307,7 +306,7 @@ impl Partition {
         alone || (proven && self.in_flight < config.in_flight_max)
     }
 
-    /// The node that must get the next batch, because it has not answered the previous one.
+    /// The node that has batches in flight. Sending to another node could reorder them.
     pub(super) fn bound_to(&self) -> Option<i32> {
         self.in_flight_node.filter(|_| self.in_flight > 0)
     }
@@ -317,8 +316,8 @@ impl Partition {
         self.identity.is_none()
     }
 
-    /// The bytes to send next; only after `may_send`. `current` is the producer's identity, `None` if it has none.
-    /// If the batch cannot be built, it has failed.
+    /// Encodes the next batch, after `may_send` returned true. `current` is the producer's identity, if any. Fails the
+    /// batch and returns `None` if it cannot be built.
     pub(super) fn encode(&mut self, current: Option<Identity>, results: &mut Results) -> Option<Bytes> {
         if self.queue.iter().all(|batch| batch.call.is_some()) {
             self.seal();
@@ -362,7 +361,7 @@ impl Partition {
         }
     }
 
-    /// The bytes of the last `encode` were handed over.
+    /// Marks the batch of the last `encode` as in flight.
     pub(super) fn sent(&mut self, call: CallId, node: i32) {
         let batch = self.queue.iter_mut().find(|batch| batch.call.is_none()).expect("it was just encoded");
         assert!(batch.is_stamped(), "only an encoded batch is sent");
@@ -372,7 +371,7 @@ impl Partition {
         self.in_flight_node = Some(node);
     }
 
-    /// An attempt ended. Returns an identity that is not used any more.
+    /// Handles the outcome of an attempt. Returns an identity that has been abandoned.
     pub(super) fn settle(
         &mut self,
         now: Now,
@@ -424,7 +423,8 @@ impl Partition {
         results: &mut Results,
     ) {
         match error {
-            // Only the head can tell that the sequence is lost: for others the batch before is merely not there yet.
+            // This error means a lost sequence only for the first batch. A later batch is merely ahead of its
+            // predecessor.
             ErrorCode::OutOfOrderSequenceNumber if at > 0 && self.identity.is_some() => self.back_off(now, config),
             ErrorCode::OutOfOrderSequenceNumber
             | ErrorCode::UnknownProducerId
@@ -447,7 +447,7 @@ impl Partition {
         }
     }
 
-    /// Orphans that may have been written are given up; the others are written under another identity.
+    /// Fails orphaned batches that may be written or were overtaken. The others are retried under a new identity.
     fn give_up_orphans(&mut self, results: &mut Results) {
         let mut at = 0;
         while at < self.queue.len() {
@@ -483,7 +483,7 @@ impl Partition {
         self.not_before = now.monotonic + self.pause;
     }
 
-    /// Gives up a batch that is not in flight.
+    /// Fails a batch that is not in flight.
     fn fail(&mut self, at: usize, reason: FailureReason, results: &mut Results) {
         let batch = &self.queue[at];
         let outcome = if batch.may_be_written { Outcome::Unknown } else { Outcome::NotWritten };
@@ -496,11 +496,11 @@ impl Partition {
                 self.abandoned = true;
                 self.queue.iter_mut().skip(at + 1).filter(|batch| batch.is_stamped()).for_each(|b| b.orphaned = true);
             } else {
-                // Nobody used its numbers.
+                // Reuse the batch's sequence numbers.
                 self.next_sequence = producer.base_sequence;
             }
         }
-        // After an unknown outcome the broker's answer to the next batch tells whether there is a gap.
+        // After an unknown outcome the broker's response to the next batch shows whether there is a gap.
         self.finish(at, Err(ProduceFailure { outcome, reason }), results);
     }
 
@@ -515,13 +515,13 @@ impl Partition {
         });
     }
 
-    /// Fails what was never handed to a broker.
+    /// Fails all batches that were never sent.
     pub(super) fn fail_unsent(&mut self, reason: &FailureReason, results: &mut Results) {
         self.seal();
         self.fail_unsent_until(Monotonic(u64::MAX), reason, results);
     }
 
-    /// The same for the sealed batches that were begun at `until` or before.
+    /// Fails the unsent sealed batches that were created at or before `until`.
     pub(super) fn fail_unsent_until(&mut self, until: Monotonic, reason: &FailureReason, results: &mut Results) {
         let is_meant = |batch: &Batch| batch.call.is_none() && batch.attempts == 0 && batch.created <= until;
         while let Some(at) = self.queue.iter().position(is_meant) {
@@ -529,7 +529,7 @@ impl Partition {
         }
     }
 
-    /// Fails everything; answers that still come find nothing.
+    /// Fails all batches. Late responses are ignored.
     pub(super) fn abort(&mut self, results: &mut Results) {
         self.seal();
         while let Some(batch) = self.queue.front_mut() {
@@ -541,8 +541,8 @@ impl Partition {
     }
 }
 
-/// Whether a broker that answers so has not written the batch in this attempt. Kept to codes that are decided before
-/// the batch is appended, or instead of that; a leader that steps down, for one, may have appended it already.
+/// Whether this error proves that the attempt wrote nothing. Only errors raised before the append qualify: a leader
+/// that steps down, for example, may have appended the batch.
 fn proves_absence(error: ErrorCode) -> bool {
     matches!(
         error,

@@ -8,7 +8,7 @@ pub fn murmur2(bytes: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
     const MULTIPLIER: u32 = 0x5bd1_e995;
     const SHIFT: u32 = 24;
-    // Only the low bits of the length take part.
+    // Truncating the length is part of the algorithm.
     let mut hash = SEED ^ bytes.len() as u32;
     let (words, rest) = bytes.as_chunks::<4>();
     for word in words {
@@ -31,7 +31,7 @@ pub fn partition_of_key(key: &[u8], count: i32) -> i32 {
     (murmur2(key) & 0x7fff_ffff) as i32 % count
 }
 
-/// Where records without a key go.
+/// The sticky partitioner for records without a key.
 #[derive(Debug, Default)]
 pub(super) struct Sticky {
     partition: Option<i32>,
@@ -40,7 +40,7 @@ pub(super) struct Sticky {
 }
 
 impl Sticky {
-    /// The partition for a record of `bytes`. One that `is_available` is preferred.
+    /// Chooses the partition for a record of `bytes`, preferring available partitions.
     pub(super) fn choose(
         &mut self,
         count: i32,
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_those_of_kafka() {
+    fn hashes_match_kafka() {
         // From the tests of Apache Kafka's Utils.murmur2.
         let known: [(&[u8], i32); 6] = [
             (b"21", -973_932_308),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn records_without_a_key_stay_until_a_batch_is_full_and_avoid_the_leaderless() {
+    fn keyless_records_fill_a_batch_and_avoid_leaderless_partitions() {
         let mut sticky = Sticky::default();
         let mut chosen: Vec<i32> = (0..6).map(|_| sticky.choose(3, 50, 100, |partition| partition != 1)).collect();
         assert_eq!(chosen, [0, 0, 2, 2, 0, 0]);

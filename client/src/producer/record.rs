@@ -1,4 +1,4 @@
-//! What goes into a producer and what comes out.
+//! The records, results and errors of a producer.
 
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, records::BatchError, wire::Str};
@@ -12,7 +12,7 @@ pub type RecordHeader<'a> = (&'a [u8], Option<&'a [u8]>);
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProducerRecord<'a> {
     pub topic: &'a str,
-    /// Chosen by the key's hash if not given, and for a record without a key so that batches get large.
+    /// If `None`, the key's hash chooses the partition; records without a key use the sticky partitioner.
     pub partition: Option<i32>,
     pub key: Option<&'a [u8]>,
     pub value: Option<&'a [u8]>,
@@ -21,11 +21,11 @@ pub struct ProducerRecord<'a> {
     pub timestamp: Option<i64>,
 }
 
-/// A record that was taken for sending; numbers ascend in the order of `send`.
+/// Identifies an accepted record. Ids ascend in the order of `send`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SendId(pub u64);
 
-/// Why a record is not taken.
+/// Why a record was not accepted into the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// Try again after a result was taken.
@@ -35,19 +35,19 @@ pub enum SendError {
     RecordTooLarge { bytes: usize, bytes_max: usize },
     #[error("{0} is not a valid partition")]
     InvalidPartition(i32),
-    /// The commit says why.
+    /// No transaction is open. If it has failed, the commit reports the reason.
     #[error("no transaction is open, or it has failed")]
     NoTransaction,
     #[error(transparent)]
     Record(#[from] BatchError),
 }
 
-/// Where a record is.
+/// The position of a written record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivered {
     pub topic: Str,
     pub partition: i32,
-    /// Not told without acknowledgements, nor by a broker that only says that it has had the record already.
+    /// `None` with `acks=0`, or if the broker reports a duplicate without its offset.
     pub offset: Option<i64>,
     /// Milliseconds since 1970, as in the log.
     pub timestamp: i64,
@@ -56,9 +56,9 @@ pub struct Delivered {
 /// Whether a record that failed may be in the log nevertheless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Outcome {
-    /// It is not in the log and will not be.
+    /// The record is not in the log and never will be.
     NotWritten,
-    /// It is or gets into the log once, or not at all; without idempotence perhaps several times.
+    /// The record may be or become written: at most once with idempotence, possibly several times without.
     Unknown,
 }
 
@@ -81,7 +81,7 @@ pub enum FailureReason {
     NoPartition { topic: Str, partition: i32, partitions: i32 },
     #[error("not written in time: {last}")]
     TimedOut { last: String },
-    /// The broker lost what it knew of this producer, so the record cannot be repeated without risk.
+    /// The broker has lost this producer's state, so a retry could duplicate the record.
     #[error("the broker cannot tell any more whether the record was written: {0}")]
     SequenceLost(ErrorCode),
     #[error(transparent)]

@@ -1,4 +1,4 @@
-//! What became of records, kept until it is taken.
+//! The queue of record results that the caller has not read yet.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ pub(super) struct Accepted {
     pub(super) timestamp: i64,
 }
 
-/// A batch that is written or given up.
+/// A batch that was written or has failed.
 #[derive(Debug)]
 pub(super) struct Finished {
     pub(super) topic: Str,
@@ -26,7 +26,7 @@ pub(super) struct Finished {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Written {
-    /// Of the batch's first record.
+    /// The offset of the batch's first record.
     pub(super) base_offset: Option<i64>,
     /// Replaces the records' own timestamps.
     pub(super) append_time: Option<i64>,
@@ -45,7 +45,7 @@ impl Results {
         self.finished.push_back(finished);
     }
 
-    /// The next result, and the memory that is free now.
+    /// The next result, and the bytes of memory that it frees.
     pub(super) fn take(&mut self) -> Option<(SendId, Result<Delivered, ProduceFailure>, usize)> {
         let first = self.finished.front()?;
         let record = first.records[self.taken];

@@ -1,8 +1,9 @@
 //! Writes records and a consumer group's offsets atomically (KIP-98, KIP-447, KIP-890).
 //!
-//! Owns the producer's identity and the stage of its transaction. Invariant: it asks for a commit only after every record and
-//! offset was acknowledged, and every transaction that began has exactly one result. Each transaction has its own epoch, so
-//! nothing that an earlier one sent can enter a later one. That needs Kauri, or Apache Kafka 4.0 or newer.
+//! Owns the producer's identity and the stage of its transaction. Invariant: it asks for a commit only after every
+//! record and offset was acknowledged, and every transaction that began has exactly one result. Each transaction has
+//! its own epoch, so nothing that an earlier one sent can enter a later one. That needs Kauri, or Apache Kafka 4.0 or
+//! newer.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,12 +33,13 @@ use crate::{
 
 /// The first version of EndTxn that gives the next transaction its own epoch.
 const END_TXN_VERSION_MIN: i16 = 5;
-/// A coordinator responds within a few commits. After this time another one has probably taken over.
+/// A coordinator responds within a few Raft commits. After this time another one has probably taken over.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct TransactionConfig {
-    /// Kafka's `transactional.id`. A producer that starts aborts the open transaction of the id, and fences its predecessor.
+    /// Kafka's `transactional.id`. A producer that starts aborts the open transaction of the id, and fences its
+    /// predecessor.
     pub id: Str,
     /// A transaction that takes longer is aborted. Until then it holds read_committed consumers back.
     pub timeout: Duration,
@@ -73,9 +75,9 @@ pub enum TransactionError {
 }
 
 impl TransactionError {
-    /// Whether the producer is of no further use. If a commit ends like this, nobody here knows whether it took effect: a new
-    /// producer with the same id settles that, and the group's offsets show it. After all other errors the transaction is
-    /// aborted, and the next one can begin.
+    /// Whether the producer is unusable. A commit that fails this way may have taken effect: a new producer with the
+    /// same id completes the transaction, and the group's offsets show its result. After any other error the
+    /// transaction is aborted, and the next one can begin.
     pub fn is_fatal(&self) -> bool {
         matches!(self, Self::Fenced | Self::Refused(_) | Self::Unsendable(_) | Self::Closed)
     }
@@ -98,7 +100,7 @@ enum Stage {
     Open,
     /// Waits for the results of records and offsets.
     Flushing,
-    /// Asks the coordinator for this result.
+    /// Sending EndTxn: a commit for `Ok`, an abort for `Err`.
     Ending(Result<(), TransactionError>),
     Failed(TransactionError),
 }
@@ -110,7 +112,7 @@ struct GroupOffsets {
     offsets: BTreeMap<Str, BTreeMap<i32, i64>>,
 }
 
-/// See the module head. Drive it like a [`Producer`].
+/// A transactional producer without I/O. Drive it like a [`Producer`].
 #[derive(Debug)]
 pub struct TransactionalProducer {
     id: Str,
@@ -120,7 +122,7 @@ pub struct TransactionalProducer {
     coordinator: Coordinator,
     group_coordinators: BTreeMap<Str, Coordinator>,
     offsets: BTreeMap<Str, GroupOffsets>,
-    /// To a coordinator, one at a time; with the group if it sends offsets.
+    /// The one coordinator call in flight, with the consumer group if it commits offsets.
     call: Option<(CallId, Option<Str>)>,
     not_before: Monotonic,
     /// When the open transaction times out; `None` as long as it is empty.
@@ -178,8 +180,8 @@ impl TransactionalProducer {
         Ok(id)
     }
 
-    /// Commits `offset`, that of the next record to be processed, with the open transaction. The transaction aborts if the
-    /// group has rebalanced since the first such call: another member may have processed the same records.
+    /// Commits `offset`, that of the next record to be processed, with the open transaction. The transaction aborts if
+    /// the group has rebalanced since the first such call: another member may have processed the same records.
     pub fn add_offset(&mut self, now: Now, member: &GroupMetadata, topic: &Str, partition: i32, offset: i64) {
         if matches!(self.stage, Stage::Open) {
             let new = || GroupOffsets { member: member.clone(), offsets: BTreeMap::new() };
@@ -189,7 +191,7 @@ impl TransactionalProducer {
         }
     }
 
-    /// Sends what waits, then commits. Does nothing unless a transaction is open.
+    /// Flushes the buffered records, then commits. Does nothing unless a transaction is open.
     pub fn commit(&mut self, now: Now) {
         if matches!(self.stage, Stage::Open) {
             self.producer.flush(now);
@@ -197,15 +199,15 @@ impl TransactionalProducer {
         }
     }
 
-    /// Does nothing unless a transaction is open.
+    /// Aborts the open transaction, if there is one.
     pub fn abort(&mut self) {
         if matches!(self.stage, Stage::Open) {
             self.end(Err(TransactionError::Aborted));
         }
     }
 
-    /// How the last transaction ended, once it has. It may end early, by an error or its timeout. The producer asks the
-    /// coordinator for as long as that takes.
+    /// How the last transaction ended, once it has. It may end early, by an error or its timeout. EndTxn is retried
+    /// without a time limit.
     pub fn ended(&self) -> Option<&Result<(), TransactionError>> {
         self.ended.as_ref()
     }
@@ -215,12 +217,12 @@ impl TransactionalProducer {
         matches!(self.stage, Stage::Open | Stage::Flushing | Stage::Ending(_))
     }
 
-    /// Why the coordinator is not reached, for people.
+    /// Why the coordinator is unreachable, for error messages.
     pub fn last_failure(&self) -> Option<&str> {
         self.coordinator.last_failure()
     }
 
-    /// Where a record is, in case its transaction commits. Results take memory until they are taken.
+    /// The next result of a record, valid if its transaction commits. Unread results use memory.
     pub fn next_result(&mut self) -> Option<(SendId, Result<Delivered, ProduceFailure>)> {
         self.results.pop_front()
     }
@@ -234,7 +236,7 @@ impl TransactionalProducer {
         self.producer.handle(now, input);
     }
 
-    /// To be called after every other call that changes something, and at [`TransactionalProducer::next_deadline`].
+    /// Must be called after every mutating method, and at [`TransactionalProducer::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         loop {
             self.producer.poll(now, effects);
@@ -258,7 +260,7 @@ impl TransactionalProducer {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let coordinators = self.group_coordinators.values().chain([&self.coordinator]).map(Coordinator::next_deadline);
         let own = coordinators.chain([Some(self.not_before), self.deadline]).flatten();
-        // What was due at the last `poll` waits for something else.
+        // Deadlines up to the last poll are blocked on other events.
         own.filter(|at| *at > self.producer.polled).chain(self.producer.next_deadline()).min()
     }
 
@@ -309,7 +311,7 @@ impl TransactionalProducer {
         };
         let cluster = &mut self.producer.cluster;
         let Some(target) = coordinator.reach(now, cluster) else { return Ok(()) };
-        // The call itself tells of a rejection.
+        // If the broker has rejected this client, the call reports that instead.
         if !cluster.is_rejected_by(target) && cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
             return Err(CallSendError::Unsupported(ApiKey::EndTxn).into());
         }
@@ -328,7 +330,7 @@ impl TransactionalProducer {
         if let Some(coordinator) = asked {
             return Ok(coordinator.take_answer(now, &mut self.producer.cluster, answer)?);
         }
-        // The others belong to a transaction that was given up.
+        // Other calls belong to an abandoned transaction.
         let Some((_, group)) = self.call.take_if(|(asked, _)| *asked == call) else { return Ok(()) };
         let coordinator = group.as_ref().and_then(|group| self.group_coordinators.get_mut(group));
         let coordinator = coordinator.unwrap_or(&mut self.coordinator);
@@ -382,7 +384,7 @@ impl TransactionalProducer {
         if self.deadline.take().is_some() {
             self.stage = Stage::Ending(result);
         } else {
-            // No broker has heard of this transaction.
+            // The transaction is empty, so no broker knows it.
             (self.stage, self.ended) = (Stage::Ready, Some(result));
         }
     }
@@ -403,7 +405,7 @@ impl TransactionalProducer {
 }
 
 impl GroupOffsets {
-    /// Without the producer's fields.
+    /// The request, without the producer's fields.
     fn request(&self) -> TxnOffsetCommitRequest {
         let partition = |(&partition_index, &committed_offset)| TxnOffsetCommitRequestPartition {
             partition_index,

@@ -1,4 +1,4 @@
-//! Both clocks of the machine this runs on.
+//! The system's monotonic and wall clocks.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,6 +1,7 @@
 //! A client's settings from environment variables, and from the files that they name.
 //!
-//! Invariant: an error names the variable, and never a secret. A credential turns TLS on unless it is turned off by name.
+//! Invariant: an error names the variable, and never a secret. A credential turns TLS on unless it is turned off by
+//! name.
 
 use std::{env, fs};
 
@@ -10,7 +11,8 @@ use crate::{
 };
 
 impl Builder {
-    /// Takes the settings from the environment. An empty variable counts as not set. The prefix keeps them apart from a node's.
+    /// Takes the settings from the environment. An empty variable counts as not set. The prefix keeps them apart from a
+    /// node's.
     ///
     /// | Variable | Meaning |
     /// |---|---|
@@ -96,7 +98,7 @@ fn read(name: &str, path: &str) -> Result<Vec<u8>, String> {
     fs::read(path).map_err(|error| format!("{name} names the file {path}, which cannot be read: {error}"))
 }
 
-/// Editors end a file with a line break.
+/// Strips the trailing line break that editors add.
 fn line(mut bytes: Vec<u8>) -> Secret {
     while bytes.pop_if(|byte| matches!(byte, b'\n' | b'\r')).is_some() {}
     Secret::new(bytes)

@@ -1,6 +1,6 @@
 //! The host for tokio: sockets, clocks, one task for each driver, and the process's environment.
 //!
-//! Invariant: no decision about Kafka is made here; bytes, times and wake-ups are carried between drivers and the world.
+//! Invariant: this module has no Kafka logic. It only passes bytes, time and wake-ups to and from drivers.
 
 mod clock;
 mod environment;
@@ -38,11 +38,12 @@ pub async fn connect(bootstrap: impl AsRef<str>) -> Result<Client> {
 }
 
 impl Builder {
-    /// Connects on the current tokio runtime, which needs I/O and time enabled. The client works as long as it lives.
+    /// Connects on the current tokio runtime, which needs I/O and time enabled. The client works as long as the runtime
+    /// lives.
     ///
     /// # Errors
-    /// Fails as soon as every bootstrap address has failed once, unless [`Builder::retry_for`] is set. It also fails if no
-    /// broker responds at the address that it advertises, and if a login or certificate is refused.
+    /// Fails as soon as every bootstrap address has failed once, unless [`Builder::retry_for`] is set. It also fails if
+    /// no broker responds at the address that it advertises, and if a login or certificate is refused.
     ///
     /// # Cancel safety
     /// Dropping the future closes its connections.
@@ -98,7 +99,7 @@ async fn drive(mut driver: Driver, clock: Clock) {
     let mut sockets = Sockets::new(sender, Arc::clone(&room), driver.tls());
     let mut effects = Effects::default();
     let mut seed = vec![0; 32];
-    // Only SCRAM needs it, and says so if it is missing.
+    // Only SCRAM needs the seed, and reports an error without it.
     let mut first = getrandom::getrandom(&mut seed).is_ok().then(|| Input::Random(Secret::new(seed)));
     loop {
         let arrived = first.take().into_iter().chain(std::iter::from_fn(|| inputs.try_recv().ok()));
@@ -110,7 +111,7 @@ async fn drive(mut driver: Driver, clock: Clock) {
             }
             driver.handle(input);
         }
-        // What is due is done when there is room; that is told by a wake-up.
+        // Under backpressure, skip the poll until `room` is notified.
         let mut deadline = None;
         if sockets.have_room() || !driver.needs_backpressure() {
             driver.poll(&mut effects);

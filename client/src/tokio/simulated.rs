@@ -1,4 +1,5 @@
-//! Lets a simulator take the place of tokio's sockets, so that a service calls `connect` there as it does in production.
+//! Lets a simulator take the place of tokio's sockets, so that a service calls `connect` there as it does in
+//! production.
 //!
 //! Invariant: TLS and the login are left out together, so no secret is sent without protection.
 

@@ -1,8 +1,8 @@
 //! Connections: one task each, which connects, reads frames and writes frames.
 //!
 //! Invariant: frames are written in the order in which they were handed over, whole or not at all unless the connection
-//! ends; a connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`], unless it is closed
-//! from this side.
+//! ends; a connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`], unless it is
+//! closed from this side.
 
 use std::{
     collections::BTreeMap,
@@ -30,24 +30,24 @@ use crate::{
     security::{AccessError, Tls},
 };
 
-/// The longest answer that is read. A fetch is asked for less, but its first batch comes whole.
+/// The size limit of a response. Fetches request less, but their first batch may exceed the requested size.
 const FRAME_BYTES_MAX: usize = 256 << 20;
 /// How many frames may wait for the state machine.
 pub(super) const INPUTS_MAX: usize = 64;
-/// While more than this is not written yet, a state machine that needs backpressure is not asked for more.
+/// A driver that needs backpressure is not polled while this many bytes are unwritten.
 const UNSENT_BYTES_MAX: usize = 16 << 20;
-/// A broker that takes no byte for so long loses its connection. Requests without a response have no other timeout.
+/// A broker that reads nothing for this long loses its connection. Requests without a response have no other timeout.
 const WRITE_MAX: Duration = Duration::from_secs(30);
-/// How long the last bytes may take.
+/// How long closing waits for unwritten bytes.
 const FINISH_MAX: Duration = Duration::from_secs(5);
-/// Slices per write; more are of no use to most systems.
+/// The limit of slices per vectored write.
 const SLICES_MAX: usize = 64;
 
 #[derive(Debug)]
 struct Socket {
     frames: mpsc::UnboundedSender<Vec<Bytes>>,
     task: JoinHandle<()>,
-    /// Handed over and not written yet.
+    /// The queued, unwritten bytes of this connection.
     unsent: Arc<AtomicUsize>,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Sockets {
     inputs: mpsc::Sender<Input>,
     /// The queued, unwritten bytes of all connections.
     unsent: Arc<AtomicUsize>,
-    /// Told when there is room for more to send.
+    /// Notified when the unwritten bytes fall below the limit.
     wake: Arc<Notify>,
     tls: Option<Result<Connector, AccessError>>,
 }
@@ -67,7 +67,7 @@ impl Sockets {
         Self { sockets: BTreeMap::new(), inputs, unsent: Arc::default(), wake, tls: tls.map(Connector::new) }
     }
 
-    /// Whether more should be sent.
+    /// Whether the unwritten bytes are below the limit.
     pub(super) fn have_room(&self) -> bool {
         self.unsent.load(Ordering::Acquire) < UNSENT_BYTES_MAX
     }
@@ -77,10 +77,10 @@ impl Sockets {
             self.dial(dial);
         }
         for Send { connection, slices } in effects.sends.drain(..) {
-            // Not there if it ended meanwhile, which the state machine learns by its own input.
+            // The connection may have ended, which a separate input reports.
             if let Some(socket) = self.sockets.get(&connection) {
                 let bytes = slices.iter().map(Bytes::len).sum();
-                // First to the sum, so that it is never below what its parts say.
+                // Add to the total first, so that it never underflows.
                 self.unsent.fetch_add(bytes, Ordering::AcqRel);
                 socket.unsent.fetch_add(bytes, Ordering::AcqRel);
                 if socket.frames.send(slices).is_err() {
@@ -95,7 +95,7 @@ impl Sockets {
         }
     }
 
-    /// The connection has ended or is to end now.
+    /// Closes the connection, if it is still open.
     pub(super) fn forget(&mut self, connection: ConnectionId) {
         if let Some(socket) = self.sockets.remove(&connection) {
             socket.task.abort();
@@ -112,7 +112,7 @@ impl Sockets {
         self.sockets.insert(connection, Socket { frames, task, unsent });
     }
 
-    /// Ends all connections, after what was handed over is written.
+    /// Closes all connections after writing their queued frames.
     pub(super) async fn finish(mut self) {
         let sockets = std::mem::take(&mut self.sockets);
         let unfinished = sockets.into_values().filter_map(|socket| {
@@ -129,7 +129,7 @@ impl Sockets {
                 let _ = task.await;
             }
         };
-        // A broker that does not read does not get it.
+        // Give up on a broker that does not read.
         let _ = timeout(FINISH_MAX, all).await;
     }
 }
@@ -142,7 +142,7 @@ impl Drop for Sockets {
     }
 }
 
-/// Keeps count of what one connection has not written. What it never writes is taken off when it ends.
+/// Counts one connection's unwritten bytes, and subtracts the remainder from the total when it is dropped.
 #[derive(Debug)]
 struct Account {
     socket: Arc<AtomicUsize>,
@@ -170,7 +170,7 @@ impl Drop for Account {
     }
 }
 
-/// The account is dropped after the frames, so that it covers every frame that was ever taken.
+/// Runs one connection. `account` is dropped after `frames`, so that it covers every queued frame.
 async fn run(
     dial: Dial,
     tls: Option<Result<Connector, AccessError>>,
@@ -197,11 +197,11 @@ async fn run(
         Ok(Input::Closed(connection))
     };
     let end = served.await.unwrap_or_else(|error| Input::Rejected(connection, error));
-    // Nobody listens any more if the client is gone.
+    // The client may be gone.
     let _ = inputs.send(end).await;
 }
 
-/// Whichever direction ends first ends the connection. Why is of no use to the state machine, unless it is a rejection.
+/// Reads and writes until either direction ends. Only a TLS rejection is reported as an error.
 async fn serve(
     connection: ConnectionId,
     (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
@@ -260,7 +260,7 @@ async fn write(
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
-            // TLS keeps bytes back, and what counts as written may be followed by the end of this task.
+            // Flush the TLS buffer first, because this task may be aborted once the bytes count as written.
             timeout(WRITE_MAX, writer.flush()).await??;
             account.written(written);
             let mut left = written;

@@ -57,7 +57,7 @@ pub(super) fn rejection(error: &io::Error) -> Option<AccessError> {
         error @ (rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented) => {
             Some(AccessError::BrokerNotTrusted(error.to_string()))
         }
-        // These tell of damaged bytes or of the broker's own trouble.
+        // These alerts mean corrupted data or a broker fault, not a rejection.
         rustls::Error::AlertReceived(
             rustls::AlertDescription::BadRecordMac | rustls::AlertDescription::InternalError,
         ) => None,

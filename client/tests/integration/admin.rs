@@ -57,7 +57,7 @@ fn errors_mention_an_attempt_whose_response_was_lost() {
 }
 
 #[test]
-fn topics_are_created_by_the_controller_whoever_is_asked_first() {
+fn topic_creation_is_routed_to_the_controller() {
     administer(async |stage, admin| {
         stage.world().brokers.controller = 3;
         let topics = [NewTopic { partitions: Some(4), ..NewTopic::new("new") }, NewTopic::new("t")];
@@ -84,7 +84,7 @@ fn a_controller_that_moves_or_dies_is_followed() {
 }
 
 #[test]
-fn a_check_creates_nothing() {
+fn validate_only_creates_nothing() {
     administer(async |stage, admin| {
         let created = admin.create_topics([NewTopic::new("a")], true).await.unwrap();
         assert!(created["a"].is_ok());
@@ -118,7 +118,7 @@ fn topics_configs_and_the_cluster_are_described() {
 }
 
 #[test]
-fn offsets_of_many_partitions_come_together() {
+fn list_offsets_has_a_result_for_each_partition() {
     administer(async |_, admin| {
         let wanted = [("t", 0, OffsetAt::Latest), ("t", 2, OffsetAt::Earliest), ("t", 9, OffsetAt::Latest)];
         let offsets = admin.list_offsets(wanted).await.unwrap();

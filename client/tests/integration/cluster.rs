@@ -1,4 +1,4 @@
-//! Stories of connections and calls.
+//! Tests of connections and calls.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn finish(world: &mut World, cluster: &mut Cluster, id: CallId) -> Result<Respon
 }
 
 #[test]
-fn a_call_finds_a_broker_among_the_dead() {
+fn a_call_skips_dead_bootstrap_brokers() {
     let mut world = World::new(&[1, 2, 3]);
     let mut config = cluster_config();
     config.bootstrap = (1..=3).map(address).collect();
@@ -51,7 +51,7 @@ fn a_dead_broker_is_dialled_again_with_growing_pauses() {
     let id = call(&world, &mut cluster, Target::Any);
     let error = finish(&mut world, &mut cluster, id).unwrap_err();
     assert!(matches!(error, CallError::Unreachable(_)), "{error}");
-    // 30 seconds at 20 ms, 40 ms, up to a second each.
+    // The backoff doubles from 20 ms to 1 s, over 30 s.
     assert!((25..45).contains(&world.dials[&1]), "{:?}", world.dials);
     world.up(1);
     let id = call(&world, &mut cluster, Target::Node(1));
@@ -59,7 +59,7 @@ fn a_dead_broker_is_dialled_again_with_growing_pauses() {
 }
 
 #[test]
-fn a_failure_says_where_it_was_and_why() {
+fn a_connection_failure_names_its_address_and_reason() {
     let mut config = cluster_config();
     config.bootstrap = vec![("nowhere.invalid".to_owned(), 9092)];
     let mut cluster = Cluster::new(config);

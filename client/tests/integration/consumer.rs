@@ -1,4 +1,4 @@
-//! Stories of a consumer, and: whatever breaks, the records of a partition come in order and once each.
+//! Tests of the consumer, including random faults: each partition's records arrive once and in order.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,7 +28,7 @@ fn consumer(config: ConsumerConfig) -> Consumer {
     Consumer::new(cluster_config(), config)
 }
 
-/// Takes records until `count` came; their offsets by partition.
+/// Reads `count` records and returns their offsets by partition.
 fn read(world: &mut World, consumer: &mut Consumer, count: usize) -> BTreeMap<i32, Vec<i64>> {
     let mut offsets: BTreeMap<i32, Vec<i64>> = BTreeMap::new();
     let mut taken = 0;
@@ -80,7 +80,7 @@ fn fetched_at(world: &mut World) -> Vec<i32> {
 }
 
 #[test]
-fn an_error_of_a_follower_is_taken_to_the_leader() {
+fn a_follower_error_sends_the_consumer_back_to_the_leader() {
     for error in [ErrorCode::NotLeaderOrFollower, ErrorCode::OffsetOutOfRange] {
         let (mut world, mut consumer, leader, follower) = at_a_follower();
         world.brokers.fetch_errors.insert(("t".into(), 0), [error].into());
@@ -110,7 +110,7 @@ fn a_follower_that_only_the_consumer_cannot_reach_stalls_nothing() {
 }
 
 #[test]
-fn partitions_are_read_from_where_they_should() {
+fn partitions_start_at_the_requested_position() {
     let mut world = world();
     for partition in 0..3 {
         fill(&mut world, partition, 10, 3);
@@ -128,7 +128,7 @@ fn partitions_are_read_from_where_they_should() {
 }
 
 #[test]
-fn the_end_is_where_new_records_come() {
+fn starting_at_the_end_returns_only_new_records() {
     let mut world = world();
     fill(&mut world, 0, 2, 3);
     let mut consumer = consumer(ConsumerConfig::default());
@@ -143,7 +143,7 @@ fn the_end_is_where_new_records_come() {
 }
 
 #[test]
-fn records_come_whole() {
+fn all_record_fields_are_returned() {
     let mut world = world();
     let mut builder = BatchBuilder::new(Compression::Zstd);
     builder.append(5, Some(b"k"), None, &[(b"h", Some(b"v")), (b"h", None)]).unwrap();
@@ -245,7 +245,7 @@ fn fetching_ahead_is_bounded_and_goes_on_as_records_are_taken() {
     assert_eq!(read(&mut world, &mut consumer, total)[&0], (0..total as i64).collect::<Vec<i64>>());
 }
 
-/// Four answers of the default size fill the buffer, and a broker without news answers late.
+/// Four fetches of the default size reserve the whole buffer, and idle brokers hold their fetches.
 #[test]
 fn every_one_of_many_brokers_is_read() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6]);
@@ -259,9 +259,9 @@ fn every_one_of_many_brokers_is_read() {
     assert!(offsets.len() == 6 && offsets.values().all(|offsets| *offsets == (0..30).collect::<Vec<i64>>()));
 }
 
-/// Seed 17313: four mebibytes took longer than a request may, each time that they were asked for.
+/// Regression: a 4 MiB response exceeded the request timeout on every retry.
 #[test]
-fn a_slow_path_is_asked_for_less() {
+fn fetches_shrink_on_a_slow_network() {
     let mut world = world();
     world.bytes_per_second = Some(1_000);
     fill(&mut world, 0, 1_000, 10);
@@ -297,7 +297,7 @@ fn a_paused_partition_is_silent_and_loses_nothing() {
 }
 
 #[test]
-fn a_seek_goes_there_and_an_unassigned_partition_is_silent() {
+fn seek_moves_the_position_and_unassign_stops_records() {
     let mut world = world();
     fill(&mut world, 0, 10, 1);
     let mut consumer = consumer(ConsumerConfig::default());
@@ -356,7 +356,7 @@ fn a_damaged_batch_stops_its_partition_only() {
 }
 
 #[test]
-fn a_batch_that_unpacks_to_too_much_is_refused() {
+fn a_batch_over_the_decompression_limit_is_refused() {
     let mut world = world();
     let mut builder = BatchBuilder::new(Compression::Gzip);
     builder.append(5, None, Some(&vec![0; 100_000]), &[]).unwrap();
@@ -368,7 +368,7 @@ fn a_batch_that_unpacks_to_too_much_is_refused() {
 }
 
 #[test]
-fn a_missing_topic_is_told_once_and_read_when_it_comes() {
+fn a_missing_topic_is_reported_once_and_read_after_its_creation() {
     for start in [Start::Offset(0), Start::Earliest] {
         let mut world = world();
         let mut consumer = consumer(ConsumerConfig::default());
@@ -388,7 +388,7 @@ fn a_missing_topic_is_told_once_and_read_when_it_comes() {
 }
 
 #[test]
-fn a_partition_that_the_topic_does_not_have_is_told_as_well() {
+fn a_missing_partition_is_reported() {
     let mut world = world();
     let mut consumer = consumer(ConsumerConfig::default());
     consumer.assign("t", 99, Start::Earliest);
@@ -396,7 +396,7 @@ fn a_partition_that_the_topic_does_not_have_is_told_as_well() {
 }
 
 #[test]
-fn what_does_not_pass_can_be_told_from_waiting_for_records() {
+fn failing_partitions_are_distinguished_from_idle_ones() {
     let mut world = world();
     let mut consumer = consumer(ConsumerConfig::default());
     consumer.assign("t", 0, Start::Offset(0));
@@ -411,7 +411,7 @@ fn what_does_not_pass_can_be_told_from_waiting_for_records() {
     let begun = world.now.monotonic;
     let errors = vec![ErrorCode::NotLeaderOrFollower; 10_000];
     world.brokers.fetch_errors.insert(("t".into(), 0), errors.into());
-    // The broker waits for records before it looks again.
+    // Complete the long poll, so that the next fetch gets the error.
     fill(&mut world, 0, 1, 1);
     world.run(&mut consumer, MINUTE);
     let failing = consumer.failing("t", 0).unwrap();
@@ -435,7 +435,7 @@ fn what_does_not_pass_can_be_told_from_waiting_for_records() {
 }
 
 #[test]
-fn a_refusal_for_good_stops_the_partition() {
+fn a_non_retriable_error_stops_the_partition() {
     let mut world = world();
     let errors = world.brokers.fetch_errors.entry(("t".into(), 0)).or_default();
     errors.push_back(ErrorCode::KafkaStorageError);
@@ -447,7 +447,7 @@ fn a_refusal_for_good_stops_the_partition() {
 }
 
 #[test]
-fn committed_records_are_told_from_aborted_ones() {
+fn read_committed_skips_aborted_records() {
     let mut world = world();
     let transactional = |id: i64, value: u64| {
         let mut builder = BatchBuilder::with_kind(Compression::None, BatchKind::Transactional);
@@ -487,7 +487,7 @@ fn committed_records_are_told_from_aborted_ones() {
 }
 
 #[test]
-fn offsets_are_found_by_place_and_time() {
+fn offsets_are_found_by_position_and_timestamp() {
     let mut world = world();
     fill(&mut world, 0, 10, 1);
     world.brokers.partition("t", 0).start = 2;

@@ -1,4 +1,4 @@
-//! Stories of a member of a group, and of what goes wrong between it, its coordinator and its application.
+//! Tests of a consumer group member against a model coordinator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,7 @@ fn member(config: GroupConfig) -> GroupConsumer {
     GroupConsumer::new(cluster_config(), ConsumerConfig::default(), config)
 }
 
-/// Processes records until `count` are done, and comes back for one more that it works on.
+/// Processes `count` records, and takes one more without finishing it.
 fn process(world: &mut World, member: &mut GroupConsumer, count: usize) {
     let mut done = 0;
     world.run_until(member, MINUTE, |member, _| {
@@ -87,7 +87,7 @@ fn committed(world: &mut World) -> i64 {
 }
 
 #[test]
-fn what_was_processed_is_committed_and_what_is_in_hand_is_not() {
+fn only_processed_records_are_committed() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky, Assignor::CooperativeSticky] {
         let mut world = world();
         let mut member = member(GroupConfig { assignors: vec![assignor], ..config() });
@@ -111,7 +111,7 @@ fn what_was_processed_is_committed_and_what_is_in_hand_is_not() {
 }
 
 #[test]
-fn another_coordinator_needs_no_rebalance() {
+fn a_coordinator_change_needs_no_rebalance() {
     let mut world = world();
     let mut member = member(config());
     process(&mut world, &mut member, 5);
@@ -123,7 +123,7 @@ fn another_coordinator_needs_no_rebalance() {
 }
 
 #[test]
-fn partitions_are_given_back_when_the_application_comes_back() {
+fn revocation_waits_for_the_application() {
     for assignor in [Assignor::Range, Assignor::CooperativeSticky] {
         let mut world = world();
         let mut member = member(GroupConfig { assignors: vec![assignor], ..config() });
@@ -147,9 +147,9 @@ fn partitions_are_given_back_when_the_application_comes_back() {
     }
 }
 
-/// What a member claims and never began to read, others do not get until it says that it is free.
+/// Other members get such a partition only after this member has rejoined without it.
 #[test]
-fn partitions_that_were_never_begun_are_given_back_too() {
+fn partitions_that_never_started_are_revoked_too() {
     let mut world = world();
     let mut member = member(config());
     group(&mut world).loads = true;
@@ -163,7 +163,7 @@ fn partitions_that_were_never_begun_are_given_back_too() {
 }
 
 #[test]
-fn what_is_subscribed_to_during_a_join_is_not_forgotten() {
+fn a_subscription_change_during_a_join_takes_effect() {
     let mut world = world();
     world.brokers.create("u", 1);
     let mut member = member(config());
@@ -176,7 +176,7 @@ fn what_is_subscribed_to_during_a_join_is_not_forgotten() {
 }
 
 #[test]
-fn a_member_that_closes_commits_past_a_join_that_is_held() {
+fn a_closing_member_commits_despite_a_pending_join() {
     let mut world = world();
     let mut member = member(GroupConfig { commits: CommitMode::Automatic { interval: MINUTE }, ..config() });
     process(&mut world, &mut member, 7);
@@ -192,7 +192,7 @@ fn a_member_that_closes_commits_past_a_join_that_is_held() {
 }
 
 #[test]
-fn a_member_that_closes_while_it_gives_something_back_commits_everything() {
+fn closing_during_a_revocation_commits_all_partitions() {
     let mut world = world();
     let mut member = member(GroupConfig { commits: CommitMode::Automatic { interval: MINUTE }, ..config() });
     rebalance(&mut world, &mut member);
@@ -229,7 +229,7 @@ fn a_deleted_topic_does_not_hold_the_group_up() {
 }
 
 #[test]
-fn an_application_that_does_not_come_back_loses_its_partitions() {
+fn a_stalled_application_loses_its_partitions() {
     for takes_something in [true, false] {
         let mut world = world();
         let mut member = member(GroupConfig { processing_time_max: 10 * SECOND, ..config() });
@@ -248,7 +248,7 @@ fn an_application_that_does_not_come_back_loses_its_partitions() {
 }
 
 #[test]
-fn a_member_that_the_group_has_given_up_begins_anew() {
+fn an_expelled_member_rejoins() {
     let mut world = world();
     let mut member = member(config());
     process(&mut world, &mut member, 5);
@@ -258,7 +258,7 @@ fn a_member_that_the_group_has_given_up_begins_anew() {
 }
 
 #[test]
-fn a_topic_that_comes_later_is_found_soon() {
+fn a_topic_created_later_is_assigned_soon() {
     let mut world = world();
     let mut member = member(GroupConfig::new("g", ["t", "u"]));
     rebalance(&mut world, &mut member);
@@ -272,10 +272,9 @@ fn a_topic_that_comes_later_is_found_soon() {
     assert!(world.now.monotonic.since(began) < 10 * SECOND);
 }
 
-/// The coordinator keeps the first assignment of a generation.
-/// An eager assignor gives partitions to others at once. A late commit of their old owner would move their offsets back.
+/// An eager assignor moves partitions at once, so a late commit by their old owner would move their offsets back.
 #[test]
-fn an_eager_leader_gives_everything_back_before_it_joins_for_a_new_topic() {
+fn an_eager_leader_revokes_all_partitions_before_it_rejoins_for_a_new_topic() {
     for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
         let mut world = world();
         let mut member = member(GroupConfig { assignors: vec![assignor], ..GroupConfig::new("g", ["t", "u"]) });
@@ -292,7 +291,7 @@ fn an_eager_leader_gives_everything_back_before_it_joins_for_a_new_topic() {
 }
 
 #[test]
-fn a_topic_that_comes_while_the_leader_repeats_its_assignment_is_read() {
+fn a_topic_created_during_a_repeated_sync_is_read() {
     let mut world = world();
     let mut member = member(GroupConfig::new("g", ["t", "u"]));
     until(&mut world, &mut member, |_, group| group.is_stable());
@@ -307,7 +306,7 @@ fn a_topic_that_comes_while_the_leader_repeats_its_assignment_is_read() {
 }
 
 #[test]
-fn a_heartbeat_that_succeeds_ends_the_last_failure() {
+fn a_successful_heartbeat_clears_the_last_failure() {
     let mut world = world();
     let mut member = member(config());
     rebalance(&mut world, &mut member);
@@ -336,9 +335,8 @@ fn a_commit_is_tried_again_and_ends_in_time() {
     assert!(matches!(result(&mut world, &mut member, commit), Err(CommitError::TimedOut { .. })));
 }
 
-/// Whatever happens, there is either a deadline or nothing to do: heartbeats are all that is left of a quiet group.
 #[test]
-fn a_quiet_member_costs_little() {
+fn an_idle_member_sends_few_requests() {
     let mut world = world();
     let mut member = member(config());
     world.run(&mut member, SECOND);
@@ -356,7 +354,7 @@ fn a_quiet_member_costs_little() {
 }
 
 #[test]
-fn a_topic_that_does_not_exist_is_told_once_and_read_when_it_comes() {
+fn a_missing_subscribed_topic_is_reported_once_and_read_after_its_creation() {
     let mut world = world();
     let mut member = member(GroupConfig { topics: ["later".into()].into(), ..config() });
     let mut error = None;

@@ -1,4 +1,4 @@
-//! What applications call, in virtual time: connecting, order, what is committed, dropped futures and closing.
+//! Tests of the application API in virtual time: connecting, order, commits, dropped futures and closing.
 //!
 //! Transactions need a real coordinator, and are tested in the simulator.
 
@@ -19,7 +19,7 @@ use crate::support::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Topic t has two partitions, each with so many records.
+/// Topic t has two partitions with `records` records each.
 fn world(records: u64) -> World {
     let mut world = World::new(&[1, 2]);
     world.brokers.create("t", 2);
@@ -113,7 +113,7 @@ fn a_missing_topic_is_created_or_is_an_error_at_once() {
 }
 
 #[test]
-fn settings_that_do_not_fit_are_errors() {
+fn conflicting_settings_are_errors() {
     run(world(0), async |stage| {
         let kauri = stage.connect(|builder| builder).await;
         let (alone, shared) = (kauri.subscribe("t"), kauri.subscribe("t").group("g"));
@@ -182,7 +182,7 @@ fn records_keep_the_order_of_their_first_polls_through_a_full_buffer() {
 }
 
 #[test]
-fn a_dropped_send_is_written_once_or_not_at_all_and_holds_nobody_up() {
+fn a_dropped_send_is_written_at_most_once_and_blocks_no_other() {
     let mut entered = Vec::new();
     let mut world = run(world(0), async |stage| {
         let kauri = stage.connect(small_buffer).await;
@@ -202,7 +202,7 @@ fn a_dropped_send_is_written_once_or_not_at_all_and_holds_nobody_up() {
 }
 
 #[test]
-fn each_clone_hears_of_a_failure_that_nobody_awaited() {
+fn each_clone_reports_an_unawaited_failure() {
     run(world(0), async |stage| {
         let kauri = stage.connect(|builder| builder).await;
         let earlier = kauri.clone();
@@ -247,7 +247,7 @@ fn a_record_with_a_partition_does_not_overtake_one_that_waits_for_metadata() {
 }
 
 #[test]
-fn a_topic_is_waited_for_from_the_first_response_on() {
+fn the_wait_for_a_missing_topic_starts_at_the_first_response() {
     run(world(0), async |stage| {
         let kauri = stage.connect(|builder| builder).await;
         [1, 2].into_iter().for_each(|node| stage.world().down(node));
@@ -281,7 +281,7 @@ fn the_longest_timeouts_cause_no_panic() {
 }
 
 #[test]
-fn closing_sends_what_lingers_and_what_waits_for_room_through_an_outage() {
+fn closing_sends_lingering_and_queued_records_through_an_outage() {
     let mut world = run(world(0), async |stage| {
         let kauri = stage.connect(|builder| small_buffer(builder).linger(100 * SECOND)).await;
         let mut sends: Vec<_> = (0..50u32).map(|value| kauri.send("t", value.to_be_bytes()).partition(0)).collect();
@@ -298,7 +298,7 @@ fn closing_sends_what_lingers_and_what_waits_for_room_through_an_outage() {
 }
 
 #[test]
-fn closing_reports_what_could_not_be_sent() {
+fn closing_reports_unsent_records() {
     run(world(0), async |stage| {
         let kauri = stage.connect(|builder| builder.delivery_timeout(5 * SECOND)).await;
         [1, 2].into_iter().for_each(|node| stage.world().down(node));
@@ -384,7 +384,7 @@ fn a_commit_and_a_close_go_on_when_their_futures_are_dropped() {
 }
 
 #[test]
-fn closing_a_subscription_tells_that_its_last_commit_failed() {
+fn closing_a_subscription_reports_a_failed_final_commit() {
     run(world(10), async |stage| {
         let (_kauri, mut records) = member(stage).await;
         records.next().await.unwrap().unwrap();
@@ -433,7 +433,7 @@ fn closing_the_client_ends_a_waiting_stream() {
 }
 
 #[test]
-fn a_member_commits_manually_before_it_gives_a_partition_back() {
+fn a_member_commits_manually_before_a_revocation() {
     run(world(5), async |stage| {
         let kauri = stage.connect(|builder| builder).await;
         let mut records = kauri.subscribe("t").group("g").manual_commits().await.unwrap();

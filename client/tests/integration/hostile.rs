@@ -1,4 +1,4 @@
-//! Brokers whose answers are damaged: the client may fail, never panic, and its memory stays its own.
+//! Corrupted responses: the client may fail, but never panics or exhausts its memory.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ proptest! {
     #![proptest_config(crate::support::cases(200))]
 
     #[test]
-    fn a_producer_survives_damaged_answers(seed: u64) {
+    fn a_producer_survives_corrupted_responses(seed: u64) {
         let mut world = world(seed);
         let config = ProducerConfig {
             linger: Duration::ZERO,
@@ -47,7 +47,7 @@ proptest! {
     }
 
     #[test]
-    fn a_consumer_survives_damaged_answers(seed: u64) {
+    fn a_consumer_survives_corrupted_responses(seed: u64) {
         let mut world = world(seed);
         let config = ConsumerConfig {
             reset: OffsetReset::Earliest,

@@ -1,4 +1,4 @@
-//! Stories of a producer and brokers that fail in the ways that matter.
+//! Tests of the producer against failing brokers.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -155,14 +155,14 @@ fn headers_keys_and_nulls_survive() {
 }
 
 #[test]
-fn a_lost_answer_does_not_write_twice() {
+fn a_lost_response_causes_no_duplicate() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     let warm = send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
     for value in 1..20 {
         send(&world, &mut producer, 0, value);
-        // The request arrives; its answer is lost.
+        // The request arrives; its response is lost.
         let end = world.brokers.partition("t", 0).end();
         world.run_until(&mut producer, MINUTE, |_, world| world.brokers.partition("t", 0).end() > end);
         world.cut(1);
@@ -205,7 +205,7 @@ fn a_leader_on_a_broker_that_was_not_known_is_found_by_its_hint() {
 }
 
 #[test]
-fn a_dead_broker_holds_up_only_what_it_leads() {
+fn a_dead_broker_stalls_only_its_partitions() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     for partition in 0..3 {
@@ -236,7 +236,7 @@ fn a_broker_with_old_metadata_does_not_hold_up_the_client() {
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    // Broker 1 is cut off from its peers: it believes that nothing changed, and answers no produce.
+    // Broker 1 is cut off from its peers, so it serves stale metadata and accepts no records.
     let names = ["t".into()];
     let old = world.brokers.metadata(&names);
     world.brokers.stale.insert(1, old);
@@ -263,7 +263,7 @@ fn a_silent_broker_is_given_up_after_the_request_timeout() {
 }
 
 #[test]
-fn errors_that_may_pass_are_tried_again_in_order() {
+fn retriable_errors_are_retried_in_order() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
@@ -287,7 +287,7 @@ fn errors_that_may_pass_are_tried_again_in_order() {
 }
 
 #[test]
-fn a_refused_batch_takes_no_other_with_it() {
+fn a_refused_batch_does_not_fail_later_batches() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
@@ -307,7 +307,7 @@ fn a_refused_batch_takes_no_other_with_it() {
 }
 
 #[test]
-fn a_refused_batch_with_none_behind_it_leaves_no_gap() {
+fn a_refused_last_batch_leaves_no_sequence_gap() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
@@ -323,13 +323,13 @@ fn a_refused_batch_with_none_behind_it_leaves_no_gap() {
 }
 
 #[test]
-fn a_lost_sequence_fails_what_may_be_written_and_goes_on_in_a_new_epoch() {
+fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
     let asked = world.brokers.next_producer_id;
-    // The first attempt is written but not acknowledged; then the broker claims to know nothing of it.
+    // The first attempt is written but not acknowledged; then the broker reports an unknown producer id.
     world.brokers.lie("t", 0, Lie::AfterAppend(ErrorCode::RequestTimedOut));
     world.brokers.lie("t", 0, Lie::Instead(ErrorCode::UnknownProducerId));
     let uncertain = send(&world, &mut producer, 0, 1);
@@ -347,13 +347,13 @@ fn a_lost_sequence_fails_what_may_be_written_and_goes_on_in_a_new_epoch() {
         log.iter().map(|stored| BatchView::new(stored.bytes.clone()).unwrap().header().producer).collect();
     assert!(producers.iter().all(|producer| producer.id == producers[0].id));
     assert!(producers[3].epoch > producers[1].epoch, "{producers:?}");
-    // A copy of the one that was given up, on its way all the time, comes too late.
+    // A delayed copy of the failed batch is refused.
     let late = log[1].bytes.clone();
     assert_eq!(world.brokers.partition("t", 0).append(late), Err(ErrorCode::InvalidProducerEpoch));
 }
 
 #[test]
-fn a_lost_sequence_loses_nothing_that_is_certainly_not_written() {
+fn a_lost_sequence_resends_batches_that_were_not_written() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
@@ -371,7 +371,7 @@ fn a_lost_sequence_loses_nothing_that_is_certainly_not_written() {
 }
 
 #[test]
-fn a_record_that_is_too_late_fails_and_says_whether_it_may_be_written() {
+fn a_delivery_timeout_reports_whether_the_record_may_be_written() {
     let mut world = world();
     let config = ProducerConfig { delivery_timeout: Duration::from_secs(3), ..config() };
     let mut cluster = cluster_config();
@@ -411,9 +411,9 @@ fn records_for_a_topic_that_does_not_exist_fail_soon_and_say_what_to_do() {
     }
 }
 
-/// Kafka's brokers say for a moment that it does not exist.
+/// Kafka reports a topic as unknown while it is being created.
 #[test]
-fn a_topic_that_somebody_creates_in_time_gets_its_records() {
+fn a_topic_created_in_time_gets_its_records() {
     for partition in [None, Some(0)] {
         let mut world = world();
         let mut producer = Producer::new(cluster_config(), config());
@@ -425,7 +425,7 @@ fn a_topic_that_somebody_creates_in_time_gets_its_records() {
     }
 }
 
-/// It was there: somebody deletes topics and creates them again.
+/// A topic that has existed may be created again.
 #[test]
 fn records_for_a_topic_that_was_deleted_wait_for_it() {
     let mut world = world();
@@ -440,7 +440,7 @@ fn records_for_a_topic_that_was_deleted_wait_for_it() {
 }
 
 #[test]
-fn a_topic_is_created_on_the_way_if_that_is_wanted() {
+fn a_missing_topic_is_created_automatically_only_once() {
     let mut world = world();
     world.brokers.auto_create = Some(2);
     let mut producer = Producer::new(cluster_config(), config());
@@ -448,7 +448,7 @@ fn a_topic_is_created_on_the_way_if_that_is_wanted() {
     let id = producer.send(world.now, record).unwrap();
     assert!(finish(&mut world, &mut producer)[&id].is_ok());
 
-    // Nobody wants it to come back because a producer still runs.
+    // A running producer must not create a deleted topic again.
     world.brokers.topics.clear();
     world.brokers.create("t", 1);
     send(&world, &mut producer, 0, 0);
@@ -460,7 +460,7 @@ fn a_topic_is_created_on_the_way_if_that_is_wanted() {
     assert!(finish(&mut world, &mut producer).values().all(Result::is_err));
 }
 
-/// The first request names the topic, or the next one follows at once: nobody waits for a pause.
+/// The metadata request for a new topic skips the refresh backoff.
 #[test]
 fn the_first_record_is_not_kept_waiting() {
     for before in [Duration::ZERO, Duration::from_millis(1), Duration::from_secs(1)] {
@@ -515,7 +515,7 @@ fn one_outdated_response_after_an_outage_does_not_refuse_a_new_partition() {
 }
 
 #[test]
-fn a_younger_record_does_not_fail_with_one_that_has_waited_for_its_partition() {
+fn each_record_gets_its_own_wait_for_a_missing_partition() {
     for topic in ["t", "u"] {
         let mut world = world();
         let mut producer = Producer::new(cluster_config(), ProducerConfig::default());
@@ -553,7 +553,7 @@ fn two_outdated_brokers_of_three_do_not_refuse_a_new_partition() {
 }
 
 #[test]
-fn memory_is_bounded_and_comes_back_with_the_results() {
+fn memory_is_bounded_and_freed_with_the_results() {
     let mut world = world();
     let config = ProducerConfig { buffer_bytes: 10_000, ..ProducerConfig::default() };
     let mut producer = Producer::new(cluster_config(), config);
@@ -575,7 +575,7 @@ fn memory_is_bounded_and_comes_back_with_the_results() {
 }
 
 #[test]
-fn sequence_numbers_follow_each_other() {
+fn sequence_numbers_are_consecutive() {
     let mut world = world();
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
@@ -603,7 +603,7 @@ fn sequences(world: &World) -> Vec<i32> {
 }
 
 #[test]
-fn without_acknowledgement_records_are_over_when_sent() {
+fn with_acks_0_records_complete_when_sent() {
     let mut world = world();
     let config = ProducerConfig { acks: Acks::None, ..config() };
     let mut producer = Producer::new(cluster_config(), config);
@@ -629,7 +629,7 @@ fn without_idempotence_retries_may_write_twice_but_lose_nothing() {
 }
 
 #[test]
-fn a_producer_id_that_is_refused_for_good_fails_what_waits_for_it() {
+fn a_fatal_init_producer_id_error_fails_waiting_records() {
     let mut world = world();
     world.brokers.producer_id_errors.push_back(ErrorCode::CoordinatorNotAvailable);
     world.brokers.producer_id_errors.push_back(ErrorCode::ClusterAuthorizationFailed);

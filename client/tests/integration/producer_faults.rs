@@ -1,5 +1,5 @@
-//! Whatever breaks and whenever: every record has one result, an acknowledged one is in the log once and at the offset
-//! that was told, acknowledged ones are in order, and what is said not to be written is not.
+//! The producer under random faults. Every record has one result. Acknowledged records are in the log once, in order
+//! and at their reported offsets. Records reported as not written are absent.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,7 +27,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let node = || 1..=3i32;
     let partition = || 0..PARTITIONS;
-    // Errors that a broker may answer with after it has written the batch, and such that it answers instead.
+    // Errors that follow an append, and errors that replace it.
     let lie = prop_oneof![
         prop::sample::select(vec![
             ErrorCode::RequestTimedOut,
@@ -64,7 +64,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 #[derive(Debug, Default)]
 struct Sent {
-    /// Partition of each record; its value is its number.
+    /// The partition of each record. A record's value is its id.
     partitions: BTreeMap<SendId, i32>,
     results: BTreeMap<SendId, Result<i64, Outcome>>,
 }
@@ -130,7 +130,7 @@ fn run(steps: Vec<Step>, seed: u64, delivery_timeout: Duration, batch_bytes: usi
         world.settle(&mut producer);
         take(&mut producer, &mut sent);
     }
-    // Everything heals, and then everything must end soon.
+    // After all faults heal, every record must get its result soon.
     for node in 1..=3 {
         world.up(node);
     }

@@ -119,7 +119,7 @@ fn every_mechanism_logs_in_and_a_wrong_password_fails_at_once() {
 }
 
 #[test]
-fn a_refused_login_ends_what_every_kind_of_client_waits_for() {
+fn a_refused_login_fails_every_kind_of_client() {
     let refused = SendError::Access(AccessError::LoginRefused(ErrorCode::SaslAuthenticationFailed.to_string()));
     let (world, wrong) = (|| world(|_| {}), || bob("wrong"));
     for partition in [None, Some(0)] {
@@ -187,7 +187,7 @@ fn sessions_are_renewed_between_requests_in_flight_without_a_new_connection() {
     assert_eq!(soon(&mut reading, &mut consumer, Consumer::next_record).offset, 0);
 
     for world in [writing, reading] {
-        // One to the bootstrap address, and one to the leader.
+        // One connection to the bootstrap address, and one to the leader.
         assert_eq!(world.dials[&1], 2);
         assert!((7..15).contains(&world.gate.unwrap().logins));
     }

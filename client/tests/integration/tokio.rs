@@ -33,9 +33,9 @@ struct Server {
 
 struct Shared {
     brokers: Mutex<Brokers>,
-    /// Told after every produce.
+    /// Notified after every Produce.
     written: Notify,
-    /// It reads no more, as a process that was stopped.
+    /// The broker stops reading, like a suspended process.
     is_stopped: AtomicBool,
 }
 
@@ -141,7 +141,7 @@ async fn the_example_of_the_front_page_works_in_a_task() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_is_read() {
+async fn sent_records_are_received() {
     let kauri = Server::start().await.builder().connect().await.unwrap();
     let mut records = kauri.subscribe("t").await.unwrap();
     let mut deliveries = Vec::new();
@@ -177,7 +177,7 @@ async fn many_tasks_share_a_producer_and_a_small_buffer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_last_client_still_sends_what_was_taken() {
+async fn dropping_the_last_client_still_sends_buffered_records() {
     for acks in [Acks::All, Acks::None] {
         let server = Server::start().await;
         let builder = server.builder().linger(Duration::from_secs(60)).producer_config(|config| config.acks = acks);
@@ -190,8 +190,7 @@ async fn dropping_the_last_client_still_sends_what_was_taken() {
     }
 }
 
-/// Nothing else happens that would have the producer look: connections and metadata are there, and the record would wait
-/// for a minute.
+/// Only the drop can wake the producer: it is connected, has its metadata, and would linger for a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_the_last_client_at_rest_sends_at_once() {
     let kauri = Server::start().await.builder().linger(Duration::from_secs(60)).connect().await.unwrap();
@@ -281,7 +280,7 @@ mod tls {
         Some(ClientCertificate { chain_pem: own.cert.pem().into_bytes(), key_pem })
     }
 
-    /// A broker named `broker` that demands a client certificate, and what it takes to get in.
+    /// Starts a broker named `broker` that demands a client certificate. Returns a configuration that it accepts.
     #[allow(deprecated, reason = "ring is the only provider here")]
     async fn start() -> ClusterConfig {
         let (broker, client, mut roots) = (certificate("broker"), certificate("client"), RootCertStore::empty());

@@ -1,4 +1,4 @@
-//! Bytes of Kauri's own records: commands, images, identities, messages between nodes.
+//! The encoding of Kauri's own records: commands, images, identities and peer messages.
 //!
 //! A type gets its encoding ([`Codec`]) from [`record!`](crate::record). Irregular layouts are written by hand, with
 //! [`Encode`] and [`Decoder`]. Invariant: a decoder never panics, and rejects a count that the remaining bytes cannot
@@ -12,7 +12,7 @@ use std::fmt;
 pub use self::record::smallest;
 use crate::ids::Uuid;
 
-/// Why bytes are not what their reader expected.
+/// Why decoding failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error("{needed} bytes are needed where {remaining} remain")]
@@ -31,7 +31,7 @@ pub enum CodecError {
     Trailing(usize),
 }
 
-/// 64 bits of FNV-1a: compares states and configurations, protects nothing.
+/// The 64-bit FNV-1a hash, for comparing states and configurations. It is not cryptographic.
 pub fn hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3))
 }
@@ -263,8 +263,8 @@ impl<'a> Decoder<'a> {
         Ok(Uuid(self.array()?))
     }
 
-    /// A count of elements of at least `bytes_min` bytes each: what remains must be able to hold them, so that a
-    /// vector of that capacity is paid for.
+    /// Reads a count of elements of at least `bytes_min` bytes each. Fails if the remaining input cannot hold them, so
+    /// the caller may allocate that capacity.
     pub fn count(&mut self, bytes_min: usize) -> Result<usize, CodecError> {
         let count = self.u32()? as usize;
         let remaining = self.rest.len();
@@ -294,7 +294,7 @@ impl<'a> Decoder<'a> {
         (0..count).map(|_| element(self)).collect()
     }
 
-    /// Nothing may follow.
+    /// Fails if any input remains.
     pub fn finish(self) -> Result<(), CodecError> {
         if self.rest.is_empty() { Ok(()) } else { Err(CodecError::Trailing(self.rest.len())) }
     }
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_is_read_again() {
+    fn values_round_trip() {
         let mut bytes = Vec::new();
         bytes.put_u8(7);
         bytes.put_bool(true);
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_nothing_pays_for_is_refused() {
+    fn a_count_beyond_the_input_is_refused() {
         let bytes = [0xff, 0xff, 0xff, 0xff, 1, 2, 3];
         let refused = CodecError::Count { count: u32::MAX as usize, remaining: 3 };
         assert_eq!(Decoder::new(&bytes).count(1), Err(refused));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_short_long_or_of_another_version_is_refused() {
+    fn truncated_input_trailing_bytes_and_unknown_versions_are_refused() {
         assert_eq!(Decoder::new(&[0; 3]).u32(), Err(CodecError::Truncated { needed: 4, remaining: 3 }));
         assert_eq!(Decoder::new(&[0; 3]).finish(), Err(CodecError::Trailing(3)));
         assert_eq!(Decoder::new(&[2]).bool(), Err(CodecError::Value("a flag")));

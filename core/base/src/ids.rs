@@ -1,8 +1,7 @@
 //! Identifiers and positions as distinct types.
 //!
-//! Invariant: no bare integer that names a thing or a place crosses a function boundary. Two of these types never
-//! convert into each other by accident: a Raft index is not a Kafka offset, a term is not a leader epoch except in
-//! [`LeaderEpoch::from_term`], the one place that says how.
+//! Invariant: no id or position crosses a function boundary as a bare integer, and these types never convert
+//! implicitly. A term becomes a leader epoch only in [`LeaderEpoch::from_term`].
 
 use std::fmt;
 
@@ -70,8 +69,8 @@ impl MachineKind {
 }
 
 record! {
-    /// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state names its
-    /// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
+    /// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state
+    /// names its level, so replicas of different builds write the same bytes. See docs/design/formats.md.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct FeatureLevel(pub u8);
 }
@@ -81,8 +80,8 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// The highest level that a node offers by default. Only a release adds a level.
     pub const NEWEST: Self = Self::FIRST;
-    /// Stands for the level of the next release in tests of upgrades. It has the formats of [`Self::NEWEST`], and a node
-    /// offers it only if its configuration says so.
+    /// Stands for the level of the next release in tests of upgrades. It has the formats of [`Self::NEWEST`], and a
+    /// node offers it only if its configuration says so.
     pub const ARTIFICIAL: Self = Self(Self::NEWEST.0 + 1);
 
     /// The level with this number, if this build supports it.
@@ -104,7 +103,7 @@ impl Default for FeatureLevel {
 }
 
 number!(
-    /// A user who has logged in, as a hash of the name. It tells whose share of a limit something takes, and grants no access.
+    /// An authenticated user, as a hash of the name. It attributes the use of shared limits, and grants no access.
     UserId(u64)
 );
 
@@ -129,12 +128,12 @@ number!(
     ReplicaId(u64)
 );
 number!(
-    /// Orders the replica assignments of a group; zero is the one that it was created with. It comes from the counter of
-    /// replica ids, so it is higher than every replica id of its own assignment and of earlier ones.
+    /// Orders the replica assignments of a group; zero is the one that it was created with. It comes from the counter
+    /// of replica ids, so it is higher than every replica id of its own assignment and of earlier ones.
     AssignmentNumber(u64)
 );
 number!(
-    /// How often this data directory was started; durable before the node speaks to a peer.
+    /// Counts the starts of a data directory. It is durable before the node contacts a peer.
     BootNumber(u64)
 );
 number!(
@@ -213,13 +212,12 @@ impl GroupId {
 }
 
 impl LinkId {
-    /// Drivers number the links they accept from here. Those that the core dials have the top bit set, so the two
-    /// never meet.
+    /// The first id of accepted links. Ids of dialled links have the top bit set, so they never collide.
     pub const FIRST_ACCEPTED: Self = Self(1);
 }
 
 impl LogIndex {
-    /// Every group's log starts behind this index (see [`LogIndex`]).
+    /// Every group's log starts after this index (see [`LogIndex`]).
     pub const TRUNCATED_AT_CREATION: Self = Self(1);
 
     pub fn next(self) -> Self {
@@ -231,8 +229,7 @@ impl LeaderEpoch {
     /// What clients send when they know no epoch.
     pub const UNKNOWN: Self = Self(-1);
 
-    /// The one place where a term becomes an epoch. A group would need 2^31 elections to leave the range; the term
-    /// is an invariant of ours by then, not input.
+    /// The only conversion from a term to an epoch. Panics after 2^31 elections.
     pub fn from_term(term: Term) -> Self {
         Self(i32::try_from(term.0).expect("a group holds fewer than 2^31 elections"))
     }

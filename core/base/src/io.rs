@@ -1,4 +1,4 @@
-//! The whole surface between the core and the world.
+//! The complete interface between the core and its driver.
 //!
 //! A driver (the node's threads, or the simulator) hands [`Input`]s to [`crate::shard::Shard::handle`], as many as it
 //! has, then calls [`crate::shard::Shard::poll`] once, unless all of them can wait ([`Urgency`]), and carries out every
@@ -20,7 +20,7 @@ use crate::{
     security::{Transport, Verification, Verified},
 };
 
-/// Something happened in the world.
+/// An event that the driver passes to the core.
 #[derive(Debug)]
 pub enum Input {
     /// A client connected. The driver may read [`crate::limits::CLIENT_ALLOWANCE_BYTES`] of frames before it needs
@@ -28,7 +28,7 @@ pub enum Input {
     ClientConnected { connection: ConnectionId, address: IpAddr, transport: Transport },
     /// One complete frame of a client, without its length prefix.
     ClientFrame { connection: ConnectionId, frame: Bytes },
-    /// In order with the frames of the connection.
+    /// A report about a connection's read credit, ordered with the frames of that connection.
     ClientCredit { connection: ConnectionId, report: CreditReport },
     /// The socket took this many bytes of what was sent to the client.
     ClientWritten { connection: ConnectionId, bytes: usize },
@@ -50,8 +50,8 @@ pub enum Input {
 
     /// A disk operation ended.
     Disk { operation: OperationId, result: Result<DiskOutput, DiskError> },
-    /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it, the
-    /// balancer counts replicas only.
+    /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it,
+    /// the balancer counts replicas only.
     DiskSpace(DiskSpace),
     /// One of [`Effects::jobs`] ended.
     JobDone { job: OperationId, output: JobOutput },
@@ -60,10 +60,10 @@ pub enum Input {
     Shutdown,
 }
 
-/// What became of the credit of a connection.
+/// A change in a connection's read credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CreditReport {
-    /// It ended after `received` bytes of a frame of `length` bytes. `api_key` is known from two bytes on.
+    /// The credit ran out after `received` bytes of a frame of `length` bytes. `api_key` is known from two bytes on.
     Exhausted { length: usize, received: usize, api_key: Option<i16> },
     /// The result of one of [`Effects::client_recalls`].
     Returned { bytes: usize },
@@ -81,39 +81,39 @@ crate::record! {
 /// How soon [`crate::shard::Shard::poll`] has to follow an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// Nothing came of it but, perhaps, another [`crate::shard::Shard::next_deadline`]: a poll may wait until then, or for
-    /// another input. Most of what an idle node hears is of this kind.
+    /// The input changed at most [`crate::shard::Shard::next_deadline`], so the poll may wait for that deadline or for
+    /// another input. This is true for most inputs of an idle node.
     CanWait,
     Now,
 }
 
-/// What the core wants done. One value is reused for every turn; the driver empties it.
+/// The actions that the driver must carry out. One value is reused for every turn, and the driver empties it.
 #[derive(Debug, Default)]
 pub struct Effects {
     /// Operations on WAL files: carried out strictly in order, one after the other.
     pub wal: Vec<DiskOperation>,
     /// All other disk operations: any order, any concurrency.
     pub disk: Vec<DiskOperation>,
-    /// Any order, any concurrency.
+    /// Computations for other threads, in any order and with any concurrency.
     pub jobs: Vec<Job>,
     pub client_sends: Vec<ClientSend>,
-    /// Bytes of frames the driver may read in addition for a connection.
+    /// Additional bytes of frames that the driver may read from each connection.
     pub client_credits: Vec<(ConnectionId, usize)>,
-    /// Credit that the driver gives back, as far as no frame has begun that needs it. Carried out after `client_credits`.
+    /// Credit that the driver must return unless a partly read frame needs it. Carried out after `client_credits`.
     pub client_recalls: Vec<(ConnectionId, usize)>,
     /// Connections to close once everything sent to them so far was written.
     pub client_closes: Vec<ConnectionId>,
-    /// Connections to close at once: what was sent to them and not written is dropped.
+    /// Connections to close at once, dropping unwritten bytes.
     pub client_aborts: Vec<ConnectionId>,
-    /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads only
-    /// [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
+    /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads
+    /// only [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
     pub client_logins: Vec<ConnectionId>,
     pub verifications: Vec<Verification>,
     pub peer_dials: Vec<PeerDial>,
     pub peer_sends: Vec<PeerSend>,
     /// Links to close at once.
     pub peer_closes: Vec<LinkId>,
-    /// What an operator, a test or `kauri dev` waits for. Never needed for correctness.
+    /// Milestones for operators, tests and `kauri dev`. Correctness never depends on them.
     pub notices: Vec<Notice>,
     /// The process must end. Nothing else in this value needs to be carried out.
     pub exit: Option<Exit>,
@@ -153,8 +153,8 @@ pub struct PeerSend {
     pub slices: Vec<Bytes>,
 }
 
-/// One attempt to connect; answered by `LinkUp` or `LinkDown`. The core repeats it when it wants to. The core names
-/// the link, with the top bit of the id set.
+/// One attempt to connect, which ends with `LinkUp` or `LinkDown`. The core retries, and chooses the link id, with the
+/// top bit set.
 #[derive(Debug)]
 pub struct PeerDial {
     pub link: LinkId,
@@ -196,7 +196,7 @@ impl fmt::Debug for Job {
     }
 }
 
-/// Hands out the ids of disk operations. A shard owns one and lends it to whoever asks the disk for something.
+/// Allocates the ids of disk operations. The shard owns it and lends it to the parts that use the disk.
 #[derive(Debug, Default)]
 pub struct OperationIds {
     last: u64,
@@ -216,9 +216,9 @@ pub enum DiskAction {
     /// Create a file of `size` zero bytes, really written, not sparse; an existing file of that name is overwritten.
     /// Not durable before a `Sync` of the file and a `SyncDirectory` of its directory.
     Create { file: FileName, size: u64 },
-    /// Write all slices one after the other from `offset` on, extending the file if needed. Creates the file if it
-    /// does not exist. Where it changes a part of a page (4 KiB) that cannot be read, it succeeds all the same: the rest
-    /// of that page reads as zeros from then on, and the file may end with the page.
+    /// Write all slices one after the other from `offset` on, extending the file if needed. Creates the file if it does
+    /// not exist. Where it changes a part of a page (4 KiB) that cannot be read, it succeeds all the same: the rest of
+    /// that page reads as zeros from then on, and the file may end with the page.
     Write { file: FileName, offset: u64, slices: Vec<Bytes> },
     /// fdatasync: every write to the file that completed before this operation was issued is durable, and its size.
     Sync { file: FileName },
@@ -228,7 +228,7 @@ pub enum DiskAction {
     Read { file: FileName, offset: u64, length: usize },
     /// Cut or extend the file to `length` bytes.
     Truncate { file: FileName, length: u64 },
-    /// Atomically give a file another name, replacing what has it.
+    /// Atomically rename a file, replacing any file with the new name.
     Rename { from: FileName, to: FileName },
     /// Remove a file; not an error if it does not exist.
     Remove { file: FileName },
@@ -244,15 +244,16 @@ pub enum DiskAction {
 /// [`Directory::DATA`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PreviousFiles {
-    /// Atomically rename the directory to `previous/<boot>/<directory>`, unless that exists. An empty one takes its place.
+    /// Atomically rename the directory to `previous/<boot>/<directory>`, unless that exists. An empty one takes its
+    /// place.
     SetAside { boot: BootNumber, directory: Directory },
     /// If `previous/<boot>/<directory>` exists, remove the directory and rename that one back.
     Restore { boot: BootNumber, directory: Directory },
-    /// Remove what previous incarnations hold of one group.
+    /// Remove one group's files from all previous incarnations.
     RemoveGroup(GroupId),
     /// Remove `previous/`.
     RemoveAll,
-    /// Give the files of a group second names in `diverged/<group>-<replica>/`, so that they outlast their removal.
+    /// Hard-link the files of a group into `diverged/<group>-<replica>/`, so that they survive the replica's removal.
     KeepDiverged { group: GroupId, replica: ReplicaId },
 }
 
@@ -315,10 +316,10 @@ pub enum FileName {
     Image { group: GroupId, checkpoint: CheckpointNumber },
     /// `groups/<group>/<base offset>.<kind>`
     Segment { group: GroupId, base: Offset, kind: SegmentFile },
-    /// `groups/<group>/<replica>-<number>.compacted`: what compaction left of the beginning of a partition.
+    /// `groups/<group>/<replica>-<number>.compacted`: the compacted prefix of a partition's log.
     Compacted { group: GroupId, replica: ReplicaId, number: u64 },
-    /// `diverged/<group>-<replica>-<from>-<to>.rest`: the unapplied batches of a replica that was given up, or the state of
-    /// one without records.
+    /// `diverged/<group>-<replica>-<from>-<to>.rest`: the unapplied batches of a replica that was given up, or the
+    /// state of one without records.
     Diverged(GivenUp),
 }
 
@@ -329,7 +330,7 @@ pub struct GivenUp {
     pub replica: ReplicaId,
     /// The first offset that the group does not share. In a group without records, the index of an entry.
     pub from: u64,
-    /// The one after the replica's last.
+    /// The replica's end offset or index, exclusive.
     pub to: u64,
 }
 
@@ -343,7 +344,7 @@ pub enum SegmentFile {
 }
 
 impl Directory {
-    /// Together they hold every file but the identity and those in `diverged/`.
+    /// The directories that hold all files except the identity and `diverged/`.
     pub const DATA: [Self; 4] = [Self::Wal, Self::Checkpoints, Self::Images, Self::Groups];
 
     /// Whether [`DiskAction::List`] of this directory names the file.
@@ -402,7 +403,7 @@ impl FileName {
         if directory.is_empty() { self.name() } else { format!("{directory}/{}", self.name()) }
     }
 
-    /// The file a name in a directory stands for, if it is one of ours.
+    /// Parses a name in a directory. Returns `None` for files that are not Kauri's.
     pub fn parse(directory: Directory, name: &str) -> Option<Self> {
         let (stem, extension) = name.split_once('.').unwrap_or((name, ""));
         let number = |digits: usize| (stem.len() == digits).then(|| stem.parse::<u64>().ok()).flatten();
@@ -458,7 +459,7 @@ impl SegmentFile {
     }
 }
 
-/// Milestones for whoever watches.
+/// A milestone of a node's start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// The node may have lost votes or acknowledgements. It continues as if its disk were empty.
@@ -475,16 +476,16 @@ pub enum Exit {
     /// A requested shutdown is complete.
     #[error("stopped")]
     Stopped,
-    /// A write or sync failed: what is durable is unknown, so the process starts again from what it reads.
+    /// A write or sync failed. The state of the disk is unknown, so the process must restart and recover.
     #[error("{operation} of {file} failed: {error}; the process ends, because what is on the disk is now unknown")]
     DiskFailed { operation: &'static str, file: String, error: DiskError },
-    /// What was read is not what was written.
+    /// A file is corrupt.
     #[error("{file} is damaged at byte {offset}: {what}; nothing was changed")]
     Damaged { file: String, offset: u64, what: String },
     /// The data directory belongs to another node or cluster, or is unknown for this node id.
     #[error("{0}")]
     Refused(String),
-    /// The node has changed its directory in a way that only a start takes up. The driver starts it again at once.
+    /// The node has changed its data directory in a way that needs a restart. The driver restarts it at once.
     #[error("the node has to start again: {0}")]
     Restart(&'static str),
 }
@@ -501,7 +502,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_name_is_found_again() {
+    fn file_names_round_trip() {
         let group = GroupId(42);
         let files = [
             FileName::Identity,

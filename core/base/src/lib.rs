@@ -21,7 +21,7 @@ pub mod shares;
 pub mod testing;
 pub mod time;
 
-/// A state that some simulation must reach: see [`marks`]. Nothing in other builds.
+/// A state that some simulation must reach: see [`marks`]. It expands to nothing in other builds.
 #[cfg(feature = "simulation")]
 #[macro_export]
 macro_rules! sometimes {

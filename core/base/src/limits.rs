@@ -8,119 +8,122 @@ use std::time::Duration;
 
 /// Largest request frame of a client that carries records (Produce).
 pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
-/// Largest request frame of any other API. It holds the assignments of a large Streams application, or a fetch of 100,000 partitions.
+/// Largest request frame of any other API. It holds the assignments of a large Streams application, or a fetch of
+/// 100,000 partitions.
 pub const SMALL_FRAME_BYTES_MAX: usize = 4 << 20;
 /// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
 pub const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
-/// The longest string of a request times its array elements: handlers look a name up for each partition. The longest topic name
-/// passes with any number of partitions.
+/// Bounds a request's longest string times its number of array elements, because handlers look up a name for each
+/// partition. The longest topic name passes with any number of partitions.
 pub const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// Largest frame of a peer. Holds one maximal append message.
 pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;
-/// Largest first frame of a link: a hello and nothing else. Whoever opened the link may still be anybody.
+/// Largest first frame of a link. It holds only the hello, and its sender is not verified yet.
 pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
 
 /// The credit of a new connection. Requests up to this size never wait for memory that other connections hold.
 pub const CLIENT_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Response bytes of one connection that may wait for its socket before further requests are left waiting.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
-/// Different requests for an API or a version that this broker lacks of which a warning is logged, once each.
+/// How many distinct unsupported APIs and versions get a warning in the log, once each.
 pub const UNSUPPORTED_REQUESTS_WARNED_MAX: usize = 100;
-/// While there are too many, a client that has asked for nothing for so long gives its connection to another one.
+/// At the connection limit, a connection that was idle for this long is closed to admit a new one.
 pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
-/// All that a client may send before it has logged in. It holds a large token.
+/// Bytes that a client may send before it has logged in. Enough for a large token.
 pub const LOGIN_BYTES_MAX: usize = 64 << 10;
-/// A client must log in within this time. A TLS handshake has as long.
+/// A client must log in within this time. The TLS handshake has the same timeout.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Of each: ACLs, users, and entities with quotas.
+/// The maximum number of ACLs, of users, and of entities with quotas, each.
 pub const SECURITY_ENTRIES_MAX: usize = 50_000;
-/// All three in the image of the metadata.
+/// Bytes of ACLs, users and quotas together in the metadata image.
 pub const SECURITY_BYTES_MAX: usize = 16 << 20;
 /// The name of a user, a resource in an ACL, a client id in a quota, or a salt.
 pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
-/// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their turn.
+/// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their
+/// turn.
 pub const USER_TURN: Duration = Duration::from_millis(5);
-/// The same for the last requests of a user's closed connections, which cannot wait for another turn.
+/// The estimated work allowed for the last requests of a user's closed connections, which cannot wait for another turn.
 pub const USER_LAST_TURN: Duration = Duration::from_millis(100);
 /// Requests of one connection in flight.
 pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
-/// Largest record batch, whatever max.message.bytes allows. It exceeds most budgets, so each of them admits one batch of any size.
+/// Largest record batch, whatever max.message.bytes allows. It exceeds most budgets, so each of them admits one batch
+/// of any size.
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
-/// What the compressed records of a request may come to while they are checked: so much, and this many times its length.
-/// Text that repeats itself packs to a hundredth and less, and clients fill batches by their packed size.
+/// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
+/// compresses a hundredfold, and clients fill batches by their compressed size.
 pub const UNPACKED_BYTES_FREE: usize = 16 << 20;
 pub const UNPACKED_RATIO_MAX: usize = 64;
-/// At most so much. A request is checked within one turn, and peers take a node for dead after half a second of silence.
+/// The absolute limit of decompressed bytes per request. A request is validated within one turn, and peers consider a
+/// node down after half a second of silence.
 pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
-/// When a turn has unpacked so much, further requests with records wait for the next one.
+/// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
 pub const UNPACKED_TURN_BYTES: usize = 16 << 20;
-/// Records that one batch's refusal names as wrong, and about as many as all refusals of a response do.
+/// Record errors reported for one batch, and approximately for a whole response.
 pub const RECORD_ERRORS_MAX: usize = 1000;
 /// Batches of at least this size are shared with the frame they came in; smaller ones are copied at most twice.
 pub const BATCH_SHARED_BYTES_MIN: usize = 32 << 10;
 
-/// What one WAL write gathers at most, unless a single batch of records is larger.
+/// Largest WAL write, unless a single batch is larger.
 pub const WAL_WRITE_BYTES_MAX: usize = 8 << 20;
 /// A WAL write starts on a multiple of this.
 pub const WAL_BLOCK_BYTES: usize = 4 << 10;
 /// Size of a WAL file, unless the configuration names another.
 pub const WAL_FILE_BYTES: u64 = 64 << 20;
-/// What all WAL files of a shard may take, unless the configuration names another budget.
+/// The default total size of the WAL files.
 pub const WAL_BUDGET_BYTES: u64 = 4 << 30;
-/// The smallest budget, in files.
+/// The smallest WAL budget, in files.
 pub const WAL_FILES_MIN: u64 = 8;
-/// Files of the budget that data does not count on: the one made ahead, and one each for two starts.
+/// Files of the WAL budget that are reserved: the preallocated next file, and one each for two restarts.
 pub const WAL_RESERVED_FILES: u64 = 3;
-/// Fill of the WAL, in thousandths, from which on producers are slowed down.
+/// WAL usage, in thousandths, at which throttling of producers begins.
 pub const WAL_SLOW_FROM: u32 = 700;
-/// From here on producers have one part in [`WAL_SLOW_REST_PART`] of the budgets of proposals, and no less until the WAL
-/// is full.
+/// From this WAL usage until the WAL is full, producers get 1/[`WAL_SLOW_REST_PART`] of the proposal budgets.
 pub const WAL_SLOWEST_FROM: u32 = 950;
 pub const WAL_SLOW_REST_PART: usize = 64;
-/// A start writes what the start before it wrote once more, instead of keeping its file, unless that is more than this
-/// part of a file.
+/// Recovery rewrites the previous start's records instead of keeping their file, unless they exceed the file size
+/// divided by this.
 pub const WAL_CARRIED_FILE_PART: u64 = 8;
 /// A mark follows the last WAL write within this time.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
-/// How long the WAL waits before it asks a full disk for room again.
+/// How long the WAL waits before it retries on a full disk.
 pub const WAL_FULL_RETRY: Duration = Duration::from_secs(1);
-/// What recovery and replay read at once, unless a single payload is larger.
+/// The read size of recovery and replay, unless a single payload is larger.
 pub const WAL_READ_BYTES: usize = 1 << 20;
 /// The smallest unit in which a device loses bytes.
 pub const SECTOR_BYTES: usize = 512;
-/// Sectors of the WAL that a start may find unreadable before it takes the device for broken: each may take seconds.
+/// Unreadable WAL sectors after which recovery considers the device broken. Each failed read may take seconds.
 pub const WAL_UNREADABLE_SECTORS_MAX: usize = 2048;
-/// What a checkpoint gives to the disk at once, and about what one turn adds to it, unless a single group is larger.
+/// The size of one checkpoint write, and roughly the bytes that one turn encodes, unless a single group is larger.
 pub const CHECKPOINT_SLICE_BYTES: usize = 256 << 10;
-/// Applied entries of a group that a checkpoint names by their places, for members that are a little behind.
+/// Applied entries per group whose locations a checkpoint keeps, for followers that are slightly behind.
 pub const CHECKPOINT_LOCATED_ENTRIES_MAX: u64 = 4096;
-/// A preferred leader takes over again when it has been able to for so long. Clients that could not reach its node wait
-/// for up to 10 s (librdkafka's reconnect.backoff.max.ms) before they try again, and would miss what it leads meanwhile:
-/// their coordinator for longer than their session.
+/// How long a preferred replica must be eligible before leadership returns to it. Clients that could not reach its node
+/// back off for up to 10 s (librdkafka's reconnect.backoff.max.ms), and could otherwise lose their coordinator for
+/// longer than their session timeout.
 pub const PREFERRED_LEADER_AFTER: Duration = Duration::from_secs(15);
-/// One that does not take over is asked again after twice the time, up to this.
+/// The delay doubles after each failed transfer to the preferred replica, up to this limit.
 pub const PREFERRED_LEADER_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Time between two checkpoints if little changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// A checkpoint is due when the WAL has grown by so much, even if that is little of its budget, but not before some time
-/// has passed: a start replays no more.
+/// WAL growth after which a checkpoint is due once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at
+/// start-up.
 pub const CHECKPOINT_GROWTH_BYTES: u64 = 64 << 20;
 pub const CHECKPOINT_GROWTH_INTERVAL: Duration = Duration::from_secs(5);
 /// Checkpoints that recovery can start from once a newer one is done.
 pub const CHECKPOINTS_KEPT: usize = 2;
-/// What is read of a checkpoint at once, unless a single group is larger.
+/// The read size for checkpoints, unless a single group is larger.
 pub const CHECKPOINT_READ_BYTES: usize = 1 << 20;
 /// The image of a state machine above this size gets a file of its own.
 pub const IMAGE_INLINE_BYTES_MAX: usize = 1 << 20;
-/// A node that starts takes no requests before it is registered; if that takes longer than this, it goes by what it knew.
+/// A starting node serves no requests until it is registered. After this time it uses its stored metadata.
 pub const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-/// A client waits for a node that starts; after so long it is sent away, because another node may serve it. A cluster that
-/// starts as a whole needs less.
+/// A starting node disconnects a waiting client after this time, so that the client tries another node. A whole cluster
+/// starts faster.
 pub const START_PATIENCE: Duration = Duration::from_secs(5);
 /// Largest identity file.
 pub const IDENTITY_BYTES_MAX: usize = 128 << 10;
-/// What is made ahead for the next change of the identity file: two blocks, enough for a cluster of many nodes.
+/// Space preallocated for the next version of the identity file: two blocks, enough for a large cluster.
 pub const IDENTITY_AHEAD_BYTES: usize = 8 << 10;
 
 /// Partitions whose files a start opens at the same time: enough to keep the disk's threads busy, and few descriptors.
@@ -129,49 +132,48 @@ pub const STARTUP_LOGS_MAX: usize = 64;
 /// Groups whose files are removed at the same time.
 pub const REMOVALS_MAX: usize = 16;
 
-/// Unit of the side file of a segment: a checksum, and the position of the first batch, for so many bytes. A cold read
-/// fetches and verifies whole chunks anyway, so a finer index would cost memory and save no read.
+/// The side file of a segment has a checksum and a batch position for each chunk of this size. A cold read verifies
+/// whole chunks anyway, so a finer index would cost memory and save no read.
 pub const SEGMENT_CHUNK_BYTES: usize = 64 << 10;
-/// Bytes that a partition may ever have had: more than disks write in their lives.
+/// Bounds the bytes ever written to a partition. No disk reaches it.
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
 /// Kafka's default of producer.id.expiration.ms.
 pub const PRODUCER_ID_EXPIRATION: Duration = Duration::from_secs(24 * 3600);
-/// Partitions that are looked at for idle producers in one turn, and the pause until the next ones: thousands of them may
-/// have to forget the same producer.
+/// Partitions checked for idle producers in one turn. Thousands of partitions may have to expire the same producer.
 pub const PRODUCER_EXPIRY_PARTITIONS: usize = 200;
 pub const PRODUCER_EXPIRY_PAUSE: Duration = Duration::from_millis(10);
 /// Kafka's default of offsets.retention.minutes.
 pub const OFFSETS_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A node whose clock differs by more from the median of a majority uses that instead.
+/// A node whose clock differs by more than this from the median of a majority uses that median instead.
 pub const CLOCK_ERROR_MAX: Duration = Duration::from_secs(300);
-/// Ways to share work that a member may name. Clients have one to four.
+/// Assignment protocols that a member may list. Clients list one to four.
 pub const GROUP_PROTOCOLS_MAX: usize = 32;
-/// Ids for members that were given out by a partition's coordinator and not used yet.
+/// Member ids that one coordinator partition has issued and that have not joined yet.
 pub const GROUP_IDS_GIVEN_MAX: usize = 10_000;
-/// What groups are described with in one answer.
+/// Bytes of group descriptions in one response.
 pub const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
-/// Commands about consumer groups that are one entry: no more are added to one of this size.
+/// Consumer group commands are batched into one entry until it reaches this size.
 pub const GROUP_BATCH_BYTES: usize = 1 << 20;
-/// What the groups of one partition take in an image before they get no new members and offsets: what known members say
-/// may grow a little more, and all of it has to fit into a transfer.
+/// The image size at which a coordinator partition refuses new members and offsets. Existing members may add more, and
+/// the whole image must fit into a snapshot.
 pub const GROUPS_BYTES_MAX: usize = 12 << 20;
-/// Beyond this, known members cannot make the groups of a partition grow either.
+/// The image size at which a coordinator partition also refuses growth from existing members.
 pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
-/// What the members of one consumer group take, so that one group cannot fill its partition.
+/// Bytes of all members of one consumer group, so that one group cannot fill its partition.
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
-/// A fetch waits only briefly if more of its partitions cannot be read: each costs memory meanwhile.
+/// A fetch with more unreadable partitions than this waits only briefly, because each one holds memory.
 pub const FETCH_UNREADABLE_MAX: usize = 1000;
-/// What a node tells of single groups when it is asked how it is.
+/// Metric samples about individual consumer groups that a node reports.
 pub const GROUP_SAMPLES_MAX: usize = 20_000;
 /// A consumer group with a longer name has no samples: each one would repeat the name.
 pub const GROUP_LABEL_BYTES_MAX: usize = 512;
-/// Kafka's offset.metadata.max.bytes: what a client may remember with an offset.
+/// Kafka's offset.metadata.max.bytes: the largest metadata string of a committed offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 /// Largest segment: offsets and positions within one are kept in 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 /// A partition is written to its segment when this much waits to be written (or when memory is short).
 pub const SEGMENT_FLUSH_BYTES: usize = 1 << 20;
-/// One write to a segment.
+/// Largest write to a segment.
 pub const SEGMENT_WRITE_BYTES_MAX: usize = 8 << 20;
 /// First allocation of a partition's tail; each further one is twice as large, up to [`SEGMENT_CHUNK_BYTES`].
 pub const TAIL_CHUNK_BYTES_MIN: usize = 4 << 10;
@@ -179,7 +181,7 @@ pub const TAIL_CHUNK_BYTES_MIN: usize = 4 << 10;
 /// Bytes proposed but not yet applied, per group and per shard; beyond it produce requests wait.
 pub const GROUP_PROPOSED_BYTES_MAX: usize = 16 << 20;
 pub const SHARD_PROPOSED_BYTES_MAX: usize = 64 << 20;
-/// One Raft append message.
+/// Largest Raft append message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Append messages in flight per follower of a group.
 pub const RAFT_INFLIGHT_MESSAGES_MAX: usize = 32;
@@ -199,7 +201,7 @@ pub const PEER_WINDOW_BYTES: usize = 32 << 20;
 pub const PEER_GROUP_WINDOW_BYTES: usize = 8 << 20;
 /// Received append bytes that may wait for the WAL; beyond it appends are dropped before they reach Raft.
 pub const PEER_BACKLOG_BYTES_MAX: usize = 64 << 20;
-/// What is queued for one peer and lane in a turn becomes frames of this size, unless a single message is larger.
+/// One turn's messages for a peer and lane are packed into frames of this size, unless a single message is larger.
 pub const PEER_FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Messages with more payload than this take the bulk lane.
 pub const RAFT_LANE_PAYLOAD_BYTES_MAX: usize = 64 << 10;
@@ -216,16 +218,16 @@ pub const PEER_ACCEPTED_LINKS_MAX: usize = 256;
 pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks between heartbeats of an idle group.
 pub const HEARTBEAT_TICKS: usize = 10;
-/// The same while a member has not acknowledged everything, for something may have been lost on the way to it.
+/// Ticks between heartbeats while a follower has unacknowledged entries, because a message may have been lost.
 pub const ANXIOUS_HEARTBEAT_TICKS: u64 = 3;
-/// Groups with neighbouring ids beat in the same tick, so many of them, and their heartbeats share frames; more would keep a
-/// node busy for too long at once.
+/// This many groups with neighbouring ids send heartbeats in the same tick, to share frames. More would make a turn too
+/// long.
 pub const HEARTBEAT_GROUPS: u64 = 64;
 /// Ticks without a leader before a follower campaigns when the failure detector saw nothing.
 pub const ELECTION_TICKS: usize = 50;
-/// A hibernating leader renews the agreement with one round of heartbeats after this time.
+/// A hibernating leader renews the hibernation with one round of heartbeats after this time.
 pub const LEADER_HIBERNATION: Duration = Duration::from_secs(20);
-/// A hibernating follower wakes up if its leader has not done so after this time.
+/// A hibernating follower wakes up if its leader has not renewed the hibernation within this time.
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
@@ -233,40 +235,41 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
 /// A pair of nodes that lost a connection proves within this time that it works in both directions, or counts as down.
 pub const PEER_RELINK_AFTER: Duration = Duration::from_millis(200);
-/// A limit doubled by a false alarm is halved each time the pair was up for this long.
+/// A failure timeout that a false alarm doubled is halved each time the peer stays up for this long.
 pub const PEER_ALARM_DECAY: Duration = Duration::from_secs(30);
-/// Time between two turns beyond this is our own pause: what a peer did meanwhile is unknown, not missing.
+/// A longer gap between two turns is a pause of this node, and does not count as silence of its peers.
 pub const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
-/// A dial without an answer for this long counts as failed.
+/// A dial that takes longer counts as failed.
 pub const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after the first failed dial; doubles up to the longest.
 pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
 pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// An accepted link without a valid hello for this long is closed.
 pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// A link to a peer that is down is dialled anew each time this has passed, for a connection made before a cut may
-/// stay silent long after it.
+/// How often a peer that is down is redialled. A connection from before a network partition may stay silent long after
+/// it heals.
 pub const PEER_REDIAL_WHILE_DOWN: Duration = Duration::from_secs(2);
 /// A bulk link on which nothing was acknowledged for this long, with bytes unacknowledged, is dialled anew.
 pub const PEER_BULK_STALL: Duration = Duration::from_secs(10);
-/// Replicas that miss a leader campaign in rank order, one each time this has passed.
+/// Replicas that have lost their leader campaign in rank order, at this interval.
 pub const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
-/// Groups for which a node campaigns at a time. Votes are asked for and answered in turns, and a turn for thousands of
-/// groups takes so long that others take this node for dead and campaign as well.
+/// Concurrent campaigns of one node. A turn with votes for thousands of groups takes so long that peers consider the
+/// node down and campaign too.
 pub const CAMPAIGNS_MAX: usize = 500;
-/// While no majority is up nobody campaigns. What changes that is told; this is for what is not.
+/// How often a group without a live majority rechecks whether to campaign. It is a fallback: events normally trigger
+/// the check.
 pub const CAMPAIGN_HOPELESS_PAUSE: Duration = Duration::from_secs(2);
 
-/// A leader steps down when it has not reached a majority of its voters for so long, counted from the verdicts about their
-/// nodes: they have missed it as long, and may have elected another one. Raft's CheckQuorum needs an election timeout.
+/// A leader steps down this long after the failure detector reports that it lacks a majority, because the other voters
+/// may have elected a new leader by then. Raft's CheckQuorum would take an election timeout.
 pub const LEADER_WITHOUT_MAJORITY_MAX: Duration = Duration::from_millis(500);
 
-/// Replicas that come to be on a node in one turn. Each writes a record and joins its group; heartbeats leave between turns.
+/// Replicas that a node creates in one turn, so that heartbeats are not delayed.
 pub const CREATIONS_MAX: usize = 200;
 
 /// Vote requests kept for replicas that are about to be created.
 pub const EARLY_VOTES_MAX: usize = 10_000;
-/// Calls of one node to the metadata group that have not ended.
+/// Pending calls of one node to the metadata group.
 pub const CALLS_MAX: usize = 10_000;
 /// Topics that one Metadata request creates.
 pub const AUTO_CREATED_TOPICS_MAX: usize = 100;
@@ -274,9 +277,9 @@ pub const AUTO_CREATED_TOPICS_MAX: usize = 100;
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 /// Kafka's limit of a topic name.
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
-/// Replication factor.
+/// The highest replication factor.
 pub const REPLICAS_MAX: usize = 5;
-/// Data directories of a node that were replaced and are remembered.
+/// How many replaced data directories are remembered per node.
 pub const NODE_REPLACEMENTS_MAX: usize = 1000;
 /// Voters of the metadata group.
 pub const METADATA_VOTERS_MAX: usize = 5;
@@ -289,38 +292,39 @@ pub const CLUSTER_NODES_MAX: usize = 1000;
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
 /// The value of one topic configuration, as in Kafka.
 pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
-/// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a snapshot.
+/// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a
+/// snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
-/// What users who have logged in share of the metadata for their topics: names, configurations and partitions.
+/// Bytes of topic metadata (names, configurations and partitions) that authenticated users share.
 pub const TOPICS_BYTES_MAX: usize = 24 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 /// Records of one leader gossip message; a digest is split into as many messages as it needs.
 pub const LEADER_RECORDS_MAX: usize = 4096;
 
-/// For responses with small batches, beyond the budget of responses. When it is used up too, only Produce requests start.
+/// Memory beyond the response budget, for responses with small batches. When it is used up too, only Produce requests
+/// start.
 pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
-/// Batches of an answer from the reserve.
+/// Bytes of batches in a response that uses the reserve.
 pub const RESPONSE_SMALL_BYTES: usize = 16 << 10;
-/// A client that takes nothing of its answers for so long is closed.
+/// A client that reads no response bytes for this long is disconnected.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
-/// And so is one that takes nothing for so long while others wait for the memory.
+/// The shorter timeout for a client that reads nothing while other clients wait for response memory.
 pub const CLIENT_STALL_CROWDED_MAX: Duration = Duration::from_secs(3);
-/// Records of one answer to a fetch, unless a single batch is larger, and what it reads from the disk for them: in one read
-/// if a client wants so much of one partition. Kafka's default of fetch.max.bytes is 55 MiB; here a client that does not read
-/// its answers keeps so much in memory for a while.
+/// Bytes of records in one fetch response, and of the disk reads for it, unless a single batch is larger. It is below
+/// Kafka's default of 55 MiB, because a client that does not read holds this much memory.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
 /// Leader epochs remembered per partition.
 pub const LEADER_EPOCHS_MAX: usize = 1024;
 /// Batches remembered per producer and leader epoch (Kafka's protocol allows five in flight).
 pub const PRODUCER_BATCHES: usize = 5;
-/// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms in
-/// between.
+/// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms
+/// in between.
 pub const SEQUENCE_GAP_REFUSALS: u8 = 3;
 /// Producers remembered per partition.
 pub const PRODUCERS_MAX: usize = 100_000;
-/// Producers that one answer lists: all of any partition.
+/// Producers listed in one response: enough for any single partition.
 pub const PRODUCERS_LISTED_MAX: usize = PRODUCERS_MAX;
 /// Open transactions of one partition. Further producers retry.
 pub const OPEN_TRANSACTIONS_MAX: usize = 10_000;
@@ -332,11 +336,12 @@ pub const ENDED_TRANSACTIONS_MAX: usize = 50_000;
 pub const MARKER_MEMORY: Duration = Duration::from_secs(900);
 /// Aborted transactions that a partition's state lists before an abort marker takes the list into the log, as a page.
 pub const ABORTED_PAGE_ROWS: u16 = 512;
-/// Such pages in one partition: 100 million aborted transactions. Beyond them it opens no transaction until records go.
+/// Pages of aborted transactions per partition, for 100 million in all. At this limit the partition opens no
+/// transaction until records are deleted.
 pub const ABORTED_PAGES_MAX: usize = 200_000;
 /// Kafka's transactional.id.expiration.ms.
 pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Each partition of a transaction repeats the id in a call to the coordinator.
+/// Longest transactional id. Each partition of a transaction repeats the id in a call to the coordinator.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
 /// The image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
 pub const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
@@ -344,113 +349,115 @@ pub const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
 pub const TRANSACTION_WAIT: Duration = Duration::from_secs(1);
 /// Batches that wait for their coordinators on one node.
 pub const TRANSACTION_WAITING_BYTES_MAX: usize = 64 << 20;
-/// Uncompressed records that a search by time may produce from one batch; of a larger one it finds the first record.
+/// Bytes that a search by timestamp may decompress from one batch. For a larger batch it returns the first record.
 pub const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
-/// How long segments wait before they ask a full disk for room again.
+/// How long segment writes wait before they retry on a full disk.
 pub const SEGMENT_FULL_RETRY: Duration = Duration::from_secs(1);
-/// Syncs of segments and their side files that a shard spends while it has room in memory.
+/// The rate of syncs of segments and side files while memory is not short.
 pub const SEGMENT_SYNCS_PER_SECOND: u32 = 5;
-/// Entries of a side file that are worth a write of their own; until then a checkpoint holds them.
+/// Side file entries are written once this many have accumulated. Until then checkpoints carry them.
 pub const SEGMENT_PROVE_CHUNKS: usize = 64;
-/// Segments that a partition may begin for their age before the first of them is on disk, whatever other partitions do.
+/// Segments that each partition may always roll by age before the first of them is synced.
 pub const SEGMENTS_UNSYNCED_OWN: usize = 4;
-/// Further such segments, for all partitions of a shard together. Beyond them only its size ends a segment.
+/// Additional unsynced segments that all partitions of a shard share. Beyond this, segments roll by size only.
 pub const SEGMENTS_UNSYNCED_SHARED: usize = 256;
-/// Segments that a partition may have however small they are, and the bytes that pay for each further one. A segment has two
+/// Each partition may have this many segments, plus one for every [`SEGMENT_SMALL_BYTES`] it holds. A segment has two
 /// files, and ext4 has an inode for each 16 KiB.
 pub const SEGMENTS_SMALL_OWN: usize = 16;
 pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
-/// Further segments, for all partitions of a shard together. Beyond them, age ends no segment of the partitions that have most.
+/// Additional small segments that all partitions of a shard share. Beyond this, the partitions with the most stop
+/// rolling by age.
 pub const SEGMENTS_SMALL_SHARED: usize = 50_000;
 /// Segment files written at a time.
 pub const SEGMENT_FILES_MAX: usize = 8;
-/// Applied batches that a partition keeps in memory for readers that follow, although they are on disk.
+/// Bytes of flushed batches that a partition keeps in memory for consumers at the end of the log.
 pub const TAIL_KEEP_BYTES: usize = 256 << 10;
 /// Entries proposed to Raft at once.
 pub const PROPOSAL_ENTRIES_MAX: usize = 1024;
 
-/// Uncompressed records of one batch that compaction looks into; a larger one stays as it is.
+/// Bytes that compaction may decompress from one batch. A larger batch is kept unchanged.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
-/// A compacted file that another replica copies stays for so long after it was asked for last.
+/// How long a compacted file is kept after another replica last requested a part of it.
 pub const COMPACTED_OFFER: Duration = Duration::from_secs(30);
-/// Compactions of a partition that are remembered to know since when a tombstone can be seen alone.
+/// Compactions remembered per partition, to know since when a tombstone has been the only record of its key.
 pub const COMPACTIONS_MAX: usize = 8;
 
 /// State transfers that a shard receives at a time; further ones wait for their turn.
 pub const TRANSFERS_MAX: usize = 8;
-/// Batches, or a part of an image, in one answer of a state transfer, unless a single batch is larger.
+/// Batches, or a part of an image, in one response of a state transfer, unless a single batch is larger.
 pub const TRANSFER_RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The same after answers did not come in time: a slow path is not filled with answers that nobody waits for any more.
+/// Transfer responses shrink to this size after timeouts, so that expired responses do not fill a slow link.
 pub const TRANSFER_RESPONSE_BYTES_MIN: usize = 16 << 10;
-/// A replica that is so close to its leader's end asks for a snapshot: what is left is fetched below that.
+/// A replica within this many bytes of its leader's log end requests the snapshot, and then fetches the rest.
 pub const TRANSFER_DELTA_BYTES_MAX: u64 = 8 << 20;
-/// The image of one state machine that can be transferred: it becomes part of one record of the WAL.
+/// Largest transferable image of a state machine. It becomes part of one WAL record.
 pub const TRANSFER_IMAGE_BYTES_MAX: usize = 32 << 20;
-/// All images that a shard keeps for others.
+/// Bytes of all images that a shard holds for outgoing transfers.
 pub const TRANSFER_IMAGES_BYTES_MAX: usize = 128 << 20;
-/// Bytes per second that one replica fetches at first, and at most.
+/// The initial and the maximum fetch rate of one transfer, in bytes per second.
 pub const TRANSFER_RATE_MIN: u64 = 16 << 20;
 pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
-/// Bytes per second that a node fetches for all moves together: at first, and at least unless the operator sets less.
+/// The initial and the minimum fetch rate of all moves to a node, in bytes per second. An operator may set less.
 pub const MOVE_RATE_FIRST: u64 = 16 << 20;
 pub const MOVE_RATE_MIN: u64 = 4 << 20;
 /// See [`crate::config::NodeConfig::formation_delay`]. Other nodes dial at least twice meanwhile.
 pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
-/// Of the [`TRANSFERS_MAX`], those for moves. One repair or removal may run beyond them; the rest restore redundancy.
+/// How many of the [`TRANSFERS_MAX`] transfers may be moves. One repair or removal may exceed this, and the rest
+/// restore redundancy.
 pub const MOVE_TRANSFERS_MAX: usize = 6;
 /// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
 pub const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
-/// Of a node without a [`crate::config::NodeConfig::capacity`].
+/// The capacity of a node without a [`crate::config::NodeConfig::capacity`].
 pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
 pub const REASSIGNMENTS_MAX: usize = 10_000;
 /// Nodes that a node talks to although its metadata does not name them.
 pub const PEER_GUESTS_MAX: usize = 32;
-/// Reads from the disk for other replicas' transfers under way.
+/// Concurrent disk reads for outgoing transfers.
 pub const TRANSFER_READS_MAX: usize = 8;
-/// A question without an answer for this long is asked again.
+/// A transfer request without a response is repeated after this time.
 pub const TRANSFER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a refusal.
+/// The backoff after a refused transfer request.
 pub const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
-/// A transfer that did not get on for this long ends; the leader announces another if it is needed.
+/// A transfer without progress for this long is abandoned. The leader announces another if needed.
 pub const TRANSFER_STUCK: Duration = Duration::from_secs(30);
-/// A leader that did not hear from the receiver of its announcement for this long takes the transfer for failed.
+/// A leader considers a transfer failed if the receiver is silent for this long.
 pub const TRANSFER_SILENCE: Duration = Duration::from_secs(10);
-/// A replica tells its leader of a switch for at most this long.
+/// How long a replica keeps reporting an installed snapshot to its leader.
 pub const TRANSFER_REPORT: Duration = Duration::from_secs(10);
 
-/// A member that does not answer a question for a lost payload for so long is passed over.
+/// A replica that does not respond to a request for a lost payload within this time is skipped.
 pub const REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Between two rounds in which all members are asked.
+/// The backoff between two rounds of repair requests to all replicas.
 pub const REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Questions of a node that are open at a time.
+/// Repair requests that a node has in flight.
 pub const REPAIR_REQUESTS_MAX: usize = 16;
-/// Reads of a node under way for replicas that ask.
+/// Concurrent disk reads for the repair requests of other replicas.
 pub const REPAIR_READS_MAX: usize = 8;
 /// Chunks of a segment that are repaired at once; a shard repairs one such run at a time.
 pub const SEGMENT_REPAIR_CHUNKS_MAX: usize = 4;
-/// What one answer of a repair holds at most.
+/// Largest response to a segment repair request.
 pub const SEGMENT_REPAIR_RESPONSE_BYTES_MAX: usize = SEGMENT_REPAIR_CHUNKS_MAX * SEGMENT_CHUNK_BYTES;
-/// Reads from the disk for other replicas' repairs under way.
+/// Concurrent disk reads for the segment repairs of other replicas.
 pub const SEGMENT_REPAIR_READS_MAX: usize = 4;
-/// A question of a repair without an answer for this long goes to another replica.
+/// A segment repair request without a response goes to another replica after this time.
 pub const SEGMENT_REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same for a question after whatever can be read: a disk may take seconds for each sector that it cannot read.
+/// The timeout of a salvage request. A disk may take seconds for each unreadable sector.
 pub const SEGMENT_SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pieces in which a chunk is read that cannot be read as a whole: a page, the least that a kernel reads.
+/// An unreadable chunk is salvaged in reads of this size: one page, the smallest unit that a kernel reads.
 pub const SEGMENT_SALVAGE_BYTES: usize = 4096;
-/// Pause after no replica could help; doubles up to the longest.
+/// The backoff after no replica could repair a segment. It doubles up to the maximum.
 pub const SEGMENT_REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub const SEGMENT_REPAIR_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Time between two rounds of scrubbing.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
-/// The first round of a start begins after this time at the latest.
+/// The first round of scrubbing begins at most this long after start-up.
 pub const SCRUB_FIRST_AFTER: Duration = Duration::from_secs(60);
-/// Nothing is read to find damage while more than this waits for the WAL, and for so long when the node is busy.
+/// Scrubbing pauses while more than this many bytes are queued for the WAL.
 pub const SCRUB_WAL_QUEUED_BYTES_MAX: usize = 1 << 20;
 pub const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
-/// What is read of a checkpoint at once.
+/// The read size for scrubbing a checkpoint.
 pub const SCRUB_READ_BYTES: usize = 256 << 10;
 
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());

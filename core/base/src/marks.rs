@@ -1,8 +1,8 @@
-//! Places in the core that a simulation counts, and branches that it makes likely. Compiled only with the feature `simulation`.
+//! Coverage marks, and rare branches that simulations make likely. Compiled only with the feature `simulation`.
 //!
-//! `sometimes!` marks a state that some run must reach, or nothing is proven about what happens there. `rare!` is true now
-//! and then in runs that ask for it, where the core is free to do something that it hardly ever does. Invariant: neither
-//! changes what is right. Both belong to the thread, on which one run takes place at a time.
+//! `sometimes!` marks a state that some run must reach, or that state is untested. `rare!` is occasionally true in runs
+//! that enable it, and selects a legal but unusual branch. Invariant: neither affects correctness. Both are
+//! thread-local, and a thread executes one run at a time.
 
 use std::{cell::Cell, fmt};
 
@@ -25,7 +25,7 @@ macro_rules! sites {
                 }
             }
 
-            /// What it stands for, in a sentence.
+            /// A description in one sentence.
             pub fn says(self) -> &'static str {
                 match self {
                     $(Self::$name => concat!($($says),+).trim_ascii(),)*
@@ -33,7 +33,7 @@ macro_rules! sites {
             }
         }
 
-        /// A set of them.
+        /// A set of sites.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct $set(u64);
 
@@ -70,19 +70,19 @@ sites! {
     Marks of Mark {
         /// A file of the write-ahead log is used again.
         WalFileReused = "wal-file-reused",
-        /// A start writes once more what may not have been synced.
+        /// Recovery rewrites a WAL write that may not have been synced.
         WriteCarriedForward = "write-carried-forward",
-        /// A start passes over a checkpoint that is not whole.
+        /// Recovery skips an incomplete checkpoint.
         CheckpointPassedOver = "checkpoint-passed-over",
         /// The disk is full.
         DiskFull = "disk-full",
-        /// A replica has no room for what its leader sends.
+        /// A follower drops an append for lack of space.
         AppendDropped = "append-dropped",
-        /// A damaged entry is filled with what another replica has.
+        /// A damaged entry is repaired from another replica.
         EntryRepaired = "entry-repaired",
-        /// A transferred state takes its place.
+        /// A replica installs a snapshot.
         StateTransferred = "state-transferred",
-        /// Segments before the start of their log go.
+        /// Segments before the log start offset are deleted.
         SegmentsTrimmed = "segments-trimmed",
         /// A compacted file takes the place of the segments before its end.
         LogCompacted = "log-compacted",
@@ -90,9 +90,9 @@ sites! {
         CompactionSpilled = "compaction-spilled",
         /// The index of a closed segment is dropped from memory.
         IndexEvicted = "index-evicted",
-        /// A replica copies what others compacted.
+        /// A replica copies a compacted file from another replica.
         CompactedCopied = "compacted-copied",
-        /// A replica missed what others let go of meanwhile.
+        /// A replica restarts its log, because the others have deleted records that it missed.
         LogBegunAnew = "log-begun-anew",
         /// A state transfer ends without having been needed.
         TransferAbandoned = "transfer-abandoned",
@@ -100,39 +100,39 @@ sites! {
         MoveServedByFollower = "move-served-by-follower",
         /// A replica is held before an entry that it cannot apply.
         ReplicaHeld = "replica-held",
-        /// Damage of a segment is written over with what another replica has.
+        /// A damaged segment is repaired from another replica.
         SegmentRepaired = "segment-repaired",
-        /// What no replica has whole is put together of several copies.
+        /// A chunk that is damaged on every replica is assembled from several copies.
         CopiesMerged = "copies-merged",
-        /// Checksums that were lost are made again from what they are for.
+        /// Lost checksums are recomputed from their segment.
         ChecksumsRebuilt = "checksums-rebuilt",
         /// The scrubber finds the newest checkpoint damaged.
         CheckpointDamaged = "checkpoint-damaged",
-        /// A node cannot know any more what it had promised.
+        /// A node may have lost votes or acknowledgements.
         PromisesForgotten = "promises-forgotten",
-        /// An empty directory takes the place of one that is gone.
+        /// An empty data directory replaces a lost one.
         DirectoryReplaced = "directory-replaced",
         /// A node ends because the cluster has finalized a feature level that its build does not know.
         BuildTooOld = "build-too-old",
-        /// What an earlier life of a directory left is removed.
+        /// Files of a previous incarnation are removed.
         LeftoversRemoved = "leftovers-removed",
-        /// A batch comes again that was written before.
+        /// A duplicate batch is detected.
         DuplicateRecognised = "duplicate-recognised",
-        /// A batch comes from a producer that another one has taken the place of.
+        /// A batch of a fenced producer is refused.
         ProducerFenced = "producer-fenced",
         /// A partition forgets a producer that is idle.
         ProducerExpired = "producer-expired",
         /// Leadership ends while reads wait for its confirmation.
         ReadsFailed = "reads-failed",
-        /// A node coordinates groups that another one did before.
+        /// A node takes over as the coordinator of consumer groups.
         CoordinatorReplaced = "coordinator-replaced",
-        /// A silent member is out of its group.
+        /// The session of a consumer group member expires.
         MemberExpired = "member-expired",
-        /// A member commits that is out of its group, or behind its generation.
+        /// An offset commit of an unknown member or an old generation is refused.
         StaleCommitRefused = "stale-commit-refused",
-        /// A replica is asked for its vote before its node knows of it.
+        /// A vote request arrives before its replica is created.
         EarlyVoteKept = "early-vote-kept",
-        /// Sequence numbers begin again at zero behind the largest one.
+        /// Sequence numbers wrap around to zero.
         SequenceWrapped = "sequence-wrapped",
         /// A batch comes before an earlier one of its producer.
         SequenceGapRefused = "sequence-gap-refused",
@@ -164,19 +164,19 @@ sites! {
     RareSites of Rare {
         /// An abort marker takes a short list of aborted transactions into the log.
         ShortAbortedPage = "short-aborted-page",
-        /// What is written to the log gets a write of its own instead of sharing one.
+        /// A WAL record gets a write of its own instead of sharing one.
         LoneWrite = "lone-write",
-        /// A message to another node finds no room on the way to it.
+        /// A message finds the send window to its peer full.
         WindowFull = "window-full",
         /// A linearizable read finds too many others waiting.
         ReadsBusy = "reads-busy",
         /// A fetch that waits for records ends without any.
         FetchEndsEarly = "fetch-ends-early",
-        /// A leader hands over to any other replica that has everything.
+        /// A leader transfers leadership to any replica that has caught up.
         LeadershipMoves = "leadership-moves",
-        /// A leader refuses a batch for a reason that is gone when the next one comes.
+        /// A leader refuses one batch with a transient error.
         BatchRefused = "batch-refused",
-        /// The same in a partition without records, where the leader knows no producer yet.
+        /// A leader refuses the first batch of an empty partition with a transient error.
         FirstBatchRefused = "first-batch-refused",
         /// A coordinator sends a marker once more, a second later.
         MarkerRepeated = "marker-repeated",
@@ -185,7 +185,7 @@ sites! {
     }
 }
 
-/// Of so many times that a chosen branch could be taken, it is taken once.
+/// An enabled branch is taken once in this many opportunities.
 const TAKEN_ONE_IN: u32 = 16;
 
 thread_local! {
@@ -194,14 +194,14 @@ thread_local! {
     static PASSED: Cell<u32> = const { Cell::new(0) };
 }
 
-/// A run begins on this thread, in which these branches are taken now and then.
+/// Begins a run on this thread, with the `chosen` rare branches enabled.
 pub fn begin(chosen: RareSites) {
     REACHED.set(Marks::default());
     CHOSEN.set(chosen);
     PASSED.set(0);
 }
 
-/// What was reached on this thread since the last [`begin`].
+/// The marks reached on this thread since the last [`begin`].
 pub fn reached() -> Marks {
     REACHED.get()
 }
@@ -216,8 +216,8 @@ pub fn is_taken(site: Rare) -> bool {
     }
     PASSED.set(PASSED.get().wrapping_add(1));
     if matches!(site, Rare::FirstBatchRefused | Rare::FewEpochsLeft) {
-        // A partition is empty only once, and an id is new only once, so half of the chances are used. This sequence has no period that retries
-        // could fall in step with.
+        // A partition is empty only once, and an id is new only once, so half of the chances are used. This sequence
+        // has no period that retries could fall in step with.
         return PASSED.get().count_ones().is_multiple_of(2);
     }
     PASSED.get().is_multiple_of(TAKEN_ONE_IN)

@@ -1,11 +1,11 @@
 //! Planted bugs, to see whether the simulator finds them. Compiled only with the feature `simulation`.
 //!
-//! Invariant: at most one bug is planted in a process, and none unless someone asked for it by name. A bug is one branch
+//! Invariant: at most one bug is planted in a process, and none unless it was selected by name. A bug is one branch
 //! behind `planted!` at the place that it breaks.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// All bugs, each with the name it is asked for by. What is said of one is its documentation and what users are told.
+/// Declares the bugs with their command-line names. Users see each doc comment as the bug's description.
 macro_rules! mutants {
     ($($(#[doc = $says:literal])+ $bug:ident = $name:literal,)*) => {
         /// One bug.
@@ -23,7 +23,7 @@ macro_rules! mutants {
                 }
             }
 
-            /// What is wrong, in a sentence.
+            /// Describes the bug in one sentence.
             pub fn says(self) -> &'static str {
                 match self {
                     $(Self::$bug => concat!($($says),+).trim_ascii(),)*
@@ -46,7 +46,7 @@ mutants! {
     NewestTransactionHoldsOffset = "newest-transaction-holds-offset",
     /// A fetch names only the aborted transactions whose markers it returns.
     AbortedOnlyWithinFetch = "aborted-only-within-fetch",
-    /// Compaction takes an aborted record for the newest of its key.
+    /// Compaction treats an aborted record as the newest of its key.
     AbortedKeyCounts = "aborted-key-counts",
     /// Compaction passes the last stable offset.
     CompactionPassesOpenTransaction = "compaction-passes-open-transaction",
@@ -68,21 +68,21 @@ mutants! {
     OffsetExpiresWhilePending = "offset-expires-while-pending",
     /// Markers wait for room on a full disk, as batches do.
     MarkersWaitForRoom = "markers-wait-for-room",
-    /// A coordinator drops offsets that are old by its own clock, whatever all others show.
+    /// A coordinator drops offsets that are old by its own clock, ignoring the clocks of other nodes.
     OwnClockTrusted = "own-clock-trusted",
-    /// The leader of a partition deletes records that are old by its own clock, whatever all others show.
+    /// The leader of a partition deletes records that are old by its own clock, ignoring the clocks of other nodes.
     OwnClockDeletes = "own-clock-deletes",
-    /// The leader of a partition forgets producers that are idle by its own clock, whatever all others show.
+    /// The leader of a partition forgets producers that are idle by its own clock, ignoring the clocks of other nodes.
     OwnClockExpires = "own-clock-expires",
-    /// While no majority agrees on the time, entries are stamped with that of the leader's own clock.
+    /// While no majority agrees on the time, entries get timestamps from the leader's own clock.
     OwnClockStamps = "own-clock-stamps",
-    /// The WAL calls a write durable when it is done and its sync is not.
+    /// The WAL reports a write as durable before its sync completes.
     AcknowledgeBeforeSync = "acknowledge-before-sync",
-    /// A failed sync of the WAL is taken for one that succeeded.
+    /// A failed sync of the WAL is treated as successful.
     SyncErrorIgnored = "sync-error-ignored",
     /// A vote is sent before it is durable.
     VoteBeforeSync = "vote-before-sync",
-    /// An answer that needs no write of its own does not wait for the writes before it.
+    /// A response that needs no write of its own does not wait for the writes before it.
     AnswerOvertakesWrites = "answer-overtakes-writes",
     /// An entry is applied once it is durable here, whether it is committed or not.
     AppliedBeforeCommit = "applied-before-commit",
@@ -94,35 +94,35 @@ mutants! {
     CheckpointWithoutProducers = "checkpoint-without-producers",
     /// A checkpoint names bytes of segments that were never synced.
     CheckpointAheadOfSync = "checkpoint-ahead-of-sync",
-    /// A checkpoint under way names entries in an older one, which is removed all the same.
+    /// An older checkpoint is removed although the checkpoint in progress refers to its entries.
     CheckpointLosesOlderOne = "checkpoint-loses-older-one",
-    /// WAL files are used again although entries that are not applied lie in them.
+    /// WAL files are reused although they hold unapplied entries.
     WalReleasedUnderTail = "wal-released-under-tail",
-    /// Segments that a log let go are removed before it is durable that it begins behind them.
+    /// Trimmed segments are removed before the new log start offset is durable.
     SegmentsRemovedEarly = "segments-removed-early",
     /// Compaction drops the newest record of a key instead of those before it.
     NewestOfKeyDropped = "newest-of-key-dropped",
-    /// A replica that was away does without what others compacted meanwhile.
+    /// A replica that was down does not copy the file that the others compacted meanwhile.
     CompactedNotCopied = "compacted-not-copied",
-    /// Compaction forgets deleted keys at once, whoever is reading of them.
+    /// Compaction drops tombstones at once, before consumers can read them.
     TombstonesForgottenEarly = "tombstones-forgotten-early",
-    /// The log start offset is forgotten by a start.
+    /// A restart loses the log start offset.
     LogStartForgotten = "log-start-forgotten",
-    /// Where a log begins is recorded without the commit index from which that follows.
+    /// A trim is recorded without the commit index that justifies it.
     TrimWithoutCommit = "trim-without-commit",
     /// A state transfer ends without the last batches that its state has applied.
     TransferLosesLastChunk = "transfer-loses-last-chunk",
-    /// A transferred state takes its place before its record is on disk.
+    /// A snapshot is installed before its WAL record is durable.
     SwitchBeforeSync = "switch-before-sync",
-    /// Recovery takes what an earlier life of a WAL file left for a write of this one.
+    /// Recovery accepts a stale write in a reused WAL file.
     StaleRecordAccepted = "stale-record-accepted",
-    /// Recovery goes on in the file that a crash cut short instead of in another one.
+    /// Recovery appends to the file that a crash cut short, instead of starting a new one.
     ContinueCutFile = "continue-cut-file",
     /// Recovery ends the log at the first damage, as if the write had been torn.
     DamageTakenForTorn = "damage-taken-for-torn",
     /// A write begins in the block in which the one before it ends.
     SharedBlock = "shared-block",
-    /// The end of a segment that a killed process was writing to is not written again if the segment grows no more.
+    /// After a crash, the unsynced end of a segment is not rewritten unless the segment grows.
     EndLeftInDoubt = "end-left-in-doubt",
     /// A replica acknowledges entries whose payload it has lost.
     FaultyAcknowledged = "faulty-acknowledged",
@@ -138,57 +138,57 @@ mutants! {
     LaterReplicaStartsAsMember = "later-replica-starts-as-member",
     /// Another replica's bytes are sent, and written over damaged ones, without a look at their checksums.
     RepairUnverified = "repair-unverified",
-    /// Nobody looks for damage in the last finished chunk of a segment.
+    /// Scrubbing skips the last finished chunk of a segment.
     ScrubSkipsLastChunk = "scrub-skips-last-chunk",
-    /// A replica that finds damage while it helps another one keeps it to itself.
+    /// A replica ignores damage of its own that it finds while serving a repair request.
     HelperHidesDamage = "helper-hides-damage",
-    /// The only verified copy of a chunk is not taken, though all others say that they have none.
+    /// Repair refuses the only verified copy of a chunk, although no other replica has one.
     OnlyCopyRefused = "only-copy-refused",
-    /// A follower takes nothing of an append for which its log has no room as a whole.
+    /// A follower drops a whole append when only a part of it fits into its log.
     LargeAppendRefused = "large-append-refused",
-    /// A replica passes over an entry that it cannot apply.
+    /// A replica skips an entry that it cannot apply.
     PoisonSkipped = "poison-skipped",
-    /// Of the copies that a disaster left, the one that ends first goes on.
+    /// Disaster recovery continues from the shortest remaining copy.
     RecoverTakesShorterCopy = "recover-takes-shorter-copy",
     /// A recovered group keeps the members it had.
     RecoveredKeepsMembers = "recovered-keeps-members",
     /// A new leader serves before it has applied its own first entry.
     ServesBeforeFirstEntry = "serves-before-first-entry",
-    /// A leader tells the end of its log without asking whether it still leads.
+    /// A leader reports its log end offset without confirming its leadership.
     StaleLeaderAnswers = "stale-leader-answers",
-    /// A leader calls an offset wrong that lies behind its end, without asking whether it still leads.
+    /// A leader rejects an offset beyond its log end without confirming its leadership.
     StaleLeaderDenies = "stale-leader-denies",
-    /// A replica serves consumers without a leader that talks to it, so one that was removed never stops.
+    /// A replica serves consumers without contact to a leader, so a removed replica never stops.
     RemovedReplicaServes = "removed-replica-serves",
     /// A follower serves the next batch of its Raft log before it is committed.
     FollowerServesUncommitted = "follower-serves-uncommitted",
     /// A follower calls an offset out of range that it has not applied yet.
     FollowerDeniesOffset = "follower-denies-offset",
-    /// A follower takes its high watermark for the last stable offset.
+    /// A follower uses its high watermark as the last stable offset.
     StableOffsetIsWatermark = "stable-offset-is-watermark",
     /// Batches of an earlier epoch of a producer are accepted.
     EpochIgnored = "epoch-ignored",
-    /// Sequence numbers go on below zero behind the largest one.
+    /// Sequence numbers overflow to negative values instead of wrapping to zero.
     SequenceWrapLost = "sequence-wrap-lost",
     /// Batches of a producer are accepted in any order.
     SequenceOrderIgnored = "sequence-order-ignored",
-    /// A batch that was written before is said to lie where the last one does.
+    /// A duplicate batch is acknowledged with the offset of the last batch.
     DuplicateAtWrongOffset = "duplicate-at-wrong-offset",
     /// A group takes commits of members of earlier generations.
     OldGenerationCommits = "old-generation-commits",
-    /// A coordinator tells what is committed without asking whether it still leads.
+    /// A coordinator returns committed offsets without confirming its leadership.
     StaleCoordinatorAnswers = "stale-coordinator-answers",
-    /// A leader that refused a batch judges the next one of the same producer, already on its way, as if nothing had been.
+    /// A leader forgets that it refused a batch when it checks the producer's next batch in flight.
     RefusalForgotten = "refusal-forgotten",
-    /// Clients are told of a partition, or that it was created, before it has a leader that takes records.
+    /// A new partition is announced to clients before it has a leader that accepts records.
     LeaderAnnouncedEarly = "leader-announced-early",
-    /// A node that starts tells clients of topics before it has heard of them.
+    /// A starting node reports topics as unknown before it has loaded the metadata.
     TopicsDeniedTooEarly = "topics-denied-too-early",
-    /// Each new leader of the metadata begins anew to miss nodes that are away.
+    /// Each new controller restarts the timers of nodes that are down.
     AbsenceForgotten = "absence-forgotten",
     /// Fetch sessions are numbered from one in every process.
     FetchSessionsFromOne = "fetch-sessions-from-one",
-    /// What was proposed about a node in vain is never proposed again.
+    /// A failed proposal about a node's liveness is never retried.
     LivenessProposedOnce = "liveness-proposed-once",
     /// A rule that allows wins against one that denies.
     AllowBeatsDeny = "allow-beats-deny",
@@ -204,7 +204,7 @@ mutants! {
     ForeignProducerAccepted = "foreign-producer-accepted",
     /// Metadata says that a topic does not exist before it asks whether the client may know.
     ExistenceBeforeAuthorization = "existence-before-authorization",
-    /// Only the target of a move may talk; the replicas that leave are cut off at once.
+    /// Only the target replicas of a move may exchange messages, so leaving replicas are cut off at once.
     PlacesFollowTarget = "places-follow-target",
     /// A leader orders assignments by their highest replica id, so a cancelled move looks outdated.
     CancelTakenForOutdated = "cancel-taken-for-outdated",
@@ -212,7 +212,7 @@ mutants! {
     VoterLeavesFirst = "voter-leaves-first",
     /// A leader that a move removes does not hand over.
     LeaderNeverLeaves = "leader-never-leaves",
-    /// Nobody leaves a joint configuration.
+    /// A group never leaves a joint configuration.
     JointNeverLeft = "joint-never-left",
     /// A replica is deleted only if it has applied its own removal.
     RemovalUnheard = "removal-unheard",
@@ -228,7 +228,7 @@ mutants! {
     TwoLeavingNodesSwap = "two-leaving-nodes-swap",
     /// The balancer does not count the bytes that are on their way to a node.
     DiskBookedTwice = "disk-booked-twice",
-    /// The balancer counts a replica that moves on the node that it leaves.
+    /// The balancer still counts a moving replica on its old node.
     BalanceForgetsMovesUnderWay = "balance-forgets-moves-under-way",
     /// The balancer moves a partition for traffic again without a pause.
     TrafficNeverPauses = "traffic-never-pauses",
@@ -236,11 +236,11 @@ mutants! {
     OrderOfHashes = "order-of-hashes",
 }
 
-/// The place in [`Mutant::ALL`] counted from 1; zero is none.
+/// The planted bug's position in [`Mutant::ALL`], counted from 1. Zero means none.
 static PLANTED: AtomicU8 = AtomicU8::new(0);
 
 impl Mutant {
-    /// Whether nothing is wrong with a run, but that the next one differs.
+    /// Whether the bug only makes runs differ from each other, while each run is correct.
     pub fn is_about_determinism(self) -> bool {
         self == Self::OrderOfHashes
     }

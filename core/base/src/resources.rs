@@ -1,11 +1,11 @@
 //! How a node divides its memory, cores and file descriptors.
 //!
-//! Invariant: every limit that depends on the machine is derived here, from a [`Machine`]. Replicas need not agree on any of
-//! them. Does not look at the machine: a driver does.
+//! Invariant: every limit that depends on the machine is derived here, from a [`Machine`]. Replicas need not agree on
+//! any of them. Does not look at the machine: a driver does.
 
 const MIB: usize = 1 << 20;
 
-/// What one node may use.
+/// The share of a machine that one node may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Machine {
     /// The `memory` setting. It does not include the page cache.
@@ -16,7 +16,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Less memory counts as this much: a request of the largest size must fit.
+    /// The minimum memory. A request of the largest size must fit.
     pub const MEMORY_BYTES_MIN: usize = 256 * MIB;
     /// The machine of tests and simulations.
     pub const REFERENCE: Self = Self { memory_bytes: 1024 * MIB, cores: 2, open_files: 1 << 16 };
@@ -25,7 +25,7 @@ impl Machine {
 /// The limits of one node. Memory is allocated when it is needed, not ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// What the other fields were derived from.
+    /// The machine from which the other fields derive.
     pub machine: Machine,
     /// Connections of clients (Kafka's max.connections).
     pub connections: usize,
@@ -53,12 +53,12 @@ pub struct Resources {
     pub network_threads: usize,
     /// Threads for disk operations other than the WAL's (Kafka's num.io.threads).
     pub io_threads: usize,
-    /// Threads for TLS handshakes. Twice as many hash passwords.
+    /// Threads for TLS handshakes. Password hashing gets twice as many.
     pub crypto_threads: usize,
 }
 
 impl Resources {
-    /// Those of [`Machine::REFERENCE`].
+    /// The limits for [`Machine::REFERENCE`].
     pub const REFERENCE: Self = Self::of(Machine::REFERENCE);
     /// Holds a request of the largest size, and small ones beside it.
     pub const REQUEST_BYTES_MIN: usize = 128 * MIB;
@@ -74,22 +74,23 @@ impl Resources {
             fetch_session_partitions: at_least(memory / MIB * 200_000 / 1024, 200_000),
             request_bytes: at_least(memory / 8, Self::REQUEST_BYTES_MIN),
             response_bytes: memory / 16,
-            // These two only bridge the time until a write. Beyond that, the page cache makes better use of memory.
+            // The entry cache and the tails only hold data until it is written. Beyond that, the page cache uses memory
+            // better.
             entry_cache_bytes: clamp(memory / 16, 0, 256 * MIB),
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
             compaction_threads: clamp(machine.cores / 2, 1, 8),
             background_bytes_per_second: (clamp(machine.cores, 2, 16) * 8 * MIB) as u64,
-            // One thread runs the core, and more than these cannot keep it busier.
+            // The core has one thread, so more network threads would add no throughput.
             network_threads: clamp(machine.cores / 2, 2, 8),
             io_threads: clamp(machine.cores, 4, 32),
             crypto_threads: clamp(machine.cores / 4, 1, 8),
         }
     }
 
-    /// Applied batches that a checkpoint may carry, so that thousands of small tails cost no sync each. Every checkpoint
-    /// writes them again, so more memory does not raise it.
+    /// Applied batches that a checkpoint may carry, so that thousands of small tails cost no sync each. Every
+    /// checkpoint writes them again, so more memory does not raise it.
     pub const fn checkpoint_tail_bytes(&self) -> u64 {
         clamp(self.tail_bytes / 2, 0, 32 * MIB) as u64
     }

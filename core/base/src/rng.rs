@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_of_other_names_are_other_streams() {
+    fn streams_with_different_names_differ() {
         let mut a = Stream::new(1, NodeId(1), "election", 7);
         let mut b = Stream::new(1, NodeId(1), "election", 8);
         let mut c = Stream::new(1, NodeId(1), "dial", 7);

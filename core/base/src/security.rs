@@ -1,4 +1,4 @@
-//! What a node is told about security at its start, and what its driver reports about the identity of clients.
+//! The security configuration of a node, and the driver's reports about the identity of clients.
 //!
 //! TLS, PBKDF2 and signatures are the driver's work. The core gets their results as data and makes every decision.
 
@@ -40,7 +40,7 @@ pub enum Mode {
     On,
 }
 
-/// What the claims of every token must name.
+/// The claims that every token must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OAuthConfig {
     pub issuer: String,
@@ -74,7 +74,7 @@ pub fn admin_password(key: &Secret) -> Secret {
 pub enum Transport {
     #[default]
     Plaintext,
-    /// `user`: whom the client's verified certificate names.
+    /// `user` is the name from the client's verified certificate.
     Tls { user: Option<String> },
 }
 
@@ -85,10 +85,10 @@ pub struct Verification {
     pub proof: Proof,
 }
 
-/// What a client has sent to log in.
+/// The credential that a client has sent to log in.
 #[derive(Debug)]
 pub enum Proof {
-    /// The driver applies PBKDF2 to it.
+    /// A password, to which the driver applies PBKDF2.
     Password { hash: Hash, password: Secret, salt: Vec<u8>, iterations: u32 },
     /// A JSON Web Token. The driver checks its signature and reads its claims.
     Token(Secret),

@@ -1,16 +1,17 @@
 //! How much of a bounded resource each user holds.
 //!
-//! A user gets more only while it holds no more than what stays free. So one user takes at most half, a second one half of the
-//! rest, and a user who holds little still finds room. Nobody has to configure a limit for each user. Network switches divide
-//! their buffers this way (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+//! A user gets more only while it holds no more than the remaining free capacity. So one user takes at most half, a
+//! second one half of the rest, and a user who holds little still finds room. Nobody has to configure a limit for each
+//! user. Network switches divide their buffers this way (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
 //!
-//! Invariant: the total is the sum of all shares and of what has no owner. Does not know the capacity: callers name it.
+//! Invariant: the total is the sum of all shares plus the unowned usage. Callers pass the capacity.
 
 use std::collections::BTreeMap;
 
 use crate::ids::UserId;
 
-/// See the module head. An owner is `None` where nobody has logged in; only the capacity limits it.
+/// The usage of one resource, by user. The owner `None` stands for clients without a login, which only the capacity
+/// limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
     total: usize,
@@ -22,7 +23,7 @@ impl Shares {
         self.total
     }
 
-    /// 0 for `None`.
+    /// The owner's share, or 0 for `None`.
     pub fn of(&self, owner: Option<UserId>) -> usize {
         owner.and_then(|owner| self.by_owner.get(&owner)).copied().unwrap_or(0)
     }
@@ -32,7 +33,7 @@ impl Shares {
         self.by_owner.values().copied().max().unwrap_or(0)
     }
 
-    /// Something of this owner that took `before` takes `after` now.
+    /// Records that an item of this owner has changed its size from `before` to `after`.
     pub fn resize(&mut self, owner: Option<UserId>, before: usize, after: usize) {
         self.total = self.total - before + after;
         let Some(user) = owner.filter(|_| before != after) else { return };
@@ -42,7 +43,7 @@ impl Shares {
         };
     }
 
-    /// The same for something whose owner may have changed.
+    /// Like [`Self::resize`], for an item whose owner may have changed too.
     pub fn replace(&mut self, before: (Option<UserId>, usize), after: (Option<UserId>, usize)) {
         self.resize(before.0, before.1, 0);
         self.resize(after.0, 0, after.1);
@@ -53,7 +54,7 @@ impl Shares {
         self.has_room_times(1, owner, growth, capacity)
     }
 
-    /// The same if a user may hold `factor` times what stays free.
+    /// Like [`Self::has_room`], but a user may hold `factor` times the free capacity.
     pub fn has_room_times(&self, factor: usize, owner: Option<UserId>, growth: usize, capacity: usize) -> bool {
         let free = capacity.checked_sub(self.total + growth);
         free.is_some_and(|free| owner.is_none() || self.of(owner) + growth <= factor * free)

@@ -1,4 +1,4 @@
-//! The two clocks the core is told about, and nothing that could read one.
+//! The two kinds of time that the driver passes to the core. Nothing here reads a clock.
 //!
 //! Invariant: [`Monotonic`] drives timers and nothing else; [`Wall`] goes into record timestamps and time-based
 //! commands and never decides anything that safety rests on.
@@ -26,7 +26,7 @@ pub struct Now {
 }
 
 impl Monotonic {
-    /// How long ago `earlier` was; zero if it lies ahead.
+    /// How long ago `earlier` was; zero if it is in the future.
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

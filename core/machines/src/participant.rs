@@ -1,6 +1,7 @@
-//! What a partition or a group coordinator remembers of the transactions that write to it.
+//! The transaction state of a participant: a partition or group coordinator that transactions write to.
 //!
-//! The transaction coordinator numbers the transactions of each producer. Every write and every marker carries that number.
+//! The transaction coordinator numbers the transactions of each producer. Every write and every marker carries that
+//! number.
 //!
 //! Invariant: a producer has at most one open transaction here, and only the marker with its number ends it. After that
 //! marker no write with the number is admitted. So late writes reopen nothing, and repeated markers end nothing twice.
@@ -25,11 +26,11 @@ record! {
         pub epoch: ProducerEpoch,
     }
 
-    /// The coordinator's decision on one transaction. It never changes, so anybody may repeat it.
+    /// The coordinator's decision on one transaction. It never changes, so it is safe to resend.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Marker {
         pub producer: ProducerIdentity,
-        /// The epoch is above the transaction's own.
+        /// Whether the marker bumps the producer epoch.
         pub fences: bool,
         pub number: u64,
         pub is_commit: bool,
@@ -44,11 +45,11 @@ pub struct OpenTransaction<T> {
     pub producer: ProducerIdentity,
     pub tag: TransactionTag,
     pub since: Wall,
-    /// What its marker will commit or abort.
+    /// The writes that the marker will commit or abort.
     pub written: T,
 }
 
-/// See the module head.
+/// A participant's open transactions, and the last marker of each producer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transactions<T> {
     open: BTreeMap<ProducerId, OpenTransaction<T>>,
@@ -107,7 +108,8 @@ impl<T> Transactions<T> {
     ///
     /// # Errors
     ///
-    /// INVALID_TXN_STATE if it has ended or another one is open; NOT_ENOUGH_REPLICAS, which clients retry, if too many are.
+    /// INVALID_TXN_STATE if it has ended or another one is open; NOT_ENOUGH_REPLICAS, which clients retry, if too many
+    /// are.
     pub(crate) fn admit(&self, producer: ProducerId, number: u64) -> Result<(), ErrorCode> {
         if self.has_ended(producer, number) && !planted!(EndedTransactionWrites) {
             return Err(ErrorCode::InvalidTxnState);
@@ -119,7 +121,7 @@ impl<T> Transactions<T> {
         }
     }
 
-    /// What an admitted transaction has written. `first.written` is the value if this write opens it.
+    /// Returns the writes of an admitted transaction. Opens it as `first` if it is not open yet.
     pub(crate) fn write(&mut self, first: OpenTransaction<T>) -> &mut T {
         &mut self.open.entry(first.producer.id).or_insert(first).written
     }
@@ -192,7 +194,6 @@ impl<T: Codec> Codec for Transactions<T> {
 }
 
 impl ProducerIdentity {
-    /// From the numbers of a request.
     pub fn new(id: i64, epoch: i16) -> Self {
         Self { id: ProducerId(id), epoch: ProducerEpoch(epoch) }
     }

@@ -1,4 +1,4 @@
-//! What it costs to check a producer's batch before it is taken: the checksum alone, and with all records.
+//! Measures the cost of validating a produced batch: the checksum alone, and all records.
 //!
 //!     cargo run --release -p kauri-protocol --example validate_batches
 
@@ -11,7 +11,7 @@ use kauri_protocol::records::{BatchBuilder, BatchView, Compression, NO_PRODUCER}
 fn main() {
     println!("record     batch  codec    packed    checksum         all    per record   records' bytes");
     for record_bytes in [100, 1024] {
-        // What Java's producer and librdkafka send when they are busy, unless they are told otherwise.
+        // The default batch sizes of Java's producer and of librdkafka.
         for batch_bytes in [16 << 10, 1 << 20] {
             for compression in Compression::ALL {
                 measure(record_bytes, batch_bytes, compression);
@@ -51,7 +51,7 @@ fn measure(record_bytes: usize, batch_bytes: usize, compression: Compression) {
     );
 }
 
-/// The shortest of several means: others may use the machine.
+/// The lowest of several mean times, to reduce noise from other processes.
 fn time_of(work: &dyn Fn()) -> Duration {
     work();
     let mean = || {

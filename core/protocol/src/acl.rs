@@ -6,7 +6,8 @@ pub const ANY: i8 = 1;
 pub const MATCH: i8 = 2;
 /// The name of the one resource of type [`Resource::Cluster`].
 pub const CLUSTER_NAME: &str = "kafka-cluster";
-/// Kauri's own resource of type [`Resource::Cluster`]: whoever is allowed [`Operation::All`] on it is a super user.
+/// Kauri's own resource of type [`Resource::Cluster`]: a principal that is allowed [`Operation::All`] on it is a super
+/// user.
 pub const SUPER_USERS_NAME: &str = "kauri-super-users";
 /// As a literal resource name or a host it matches all; so does the principal `User:*`.
 pub const WILDCARD: &str = "*";
@@ -85,7 +86,7 @@ enumeration! {
 }
 
 impl Resource {
-    /// What can be done to a resource of this type.
+    /// The operations that apply to this resource type.
     #[must_use]
     pub const fn operations(self) -> &'static [Operation] {
         use Operation::*;

@@ -1,16 +1,16 @@
 //! The wire-level table of APIs (`core/src/api/table.rs` names their handlers): keys, names, versions, headers.
 //!
-//! To add an API: a line here, a file in [`crate::messages`], and the list of versions is complete everywhere:
-//! decoding, the ApiVersions answer, headers, tests and fuzzers. Kafka's rules for versions: KIP-35, KIP-482
-//! (flexible), KIP-511 (ApiVersions), KIP-896 (minima).
+//! To add an API, add a line here and a file in [`crate::messages`]. Decoding, the ApiVersions response, headers, tests
+//! and fuzzers all follow the table. Kafka's rules for versions: KIP-35, KIP-482 (flexible), KIP-511 (ApiVersions),
+//! KIP-896 (minima).
 
 use std::fmt;
 
 use crate::schema::Versions;
 
-/// Calls `$callback!` with the table. `supported` versions can be decoded and encoded; `advertised` ones are told to
-/// clients. They differ where clients in use switch features off when a range starts too high, and the request itself
-/// is then refused.
+/// Calls `$callback!` with the table. `supported` versions can be decoded and encoded; `advertised` versions appear in
+/// ApiVersions. They differ where clients disable features if a range starts too high. Requests in such versions are
+/// refused.
 macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
@@ -30,7 +30,7 @@ macro_rules! with_api_table {
                 offset_fetch::{OffsetFetchRequest, OffsetFetchResponse};
             FindCoordinator = 10, supported 0..=6, advertised from 0, flexible from 3,
                 find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
-            // librdkafka uses groups only where version 0 of all of these is there.
+            // librdkafka enables consumer groups only if all of these APIs advertise version 0.
             JoinGroup = 11, supported 0..=9, advertised from 0, flexible from 6,
                 join_group::{JoinGroupRequest, JoinGroupResponse};
             Heartbeat = 12, supported 0..=4, advertised from 0, flexible from 4,
@@ -227,7 +227,7 @@ static LACKING: &[(i16, &str)] = &[
     (94, "UnregisterController"),
 ];
 
-/// What Kafka calls the API of a key, whether Kauri speaks it or not.
+/// Kafka's name for an API key, even if Kauri does not support the API.
 #[must_use]
 pub fn name(key: i16) -> Option<&'static str> {
     match ApiKey::try_from(key) {
@@ -248,7 +248,7 @@ impl fmt::Display for ApiKey {
     }
 }
 
-/// The number is no API that Kauri speaks.
+/// An API key that Kauri does not support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("API key {key} is not known")]
 pub struct UnknownApiKey {
@@ -260,16 +260,16 @@ pub struct UnknownApiKey {
 pub struct Api {
     pub key: ApiKey,
     pub name: &'static str,
-    /// Versions that are understood.
+    /// The versions that can be decoded and encoded.
     pub supported: Versions,
-    /// Versions told in the ApiVersions answer.
+    /// The versions listed in the ApiVersions response.
     pub advertised: Versions,
     /// The first version with compact lengths and tagged fields.
     pub flexible_from: i16,
 }
 
 impl Api {
-    /// Whether Apache Kafka lacks it.
+    /// Whether this API is specific to Kauri.
     #[must_use]
     pub const fn is_own(&self) -> bool {
         self.key as i16 >= ApiKey::AlterNodes as i16
@@ -287,8 +287,8 @@ impl Api {
         if self.is_flexible(version) { 2 } else { 1 }
     }
 
-    /// Version of the header in front of a response of `version`. ApiVersions always answers with the oldest one,
-    /// because the client does not know yet what this broker understands (KIP-511).
+    /// Version of the header in front of a response of `version`. ApiVersions always uses version 0, because the client
+    /// does not know yet what this broker understands (KIP-511).
     #[must_use]
     pub const fn response_header_version(&self, version: i16) -> i16 {
         if self.is_flexible(version) && !matches!(self.key, ApiKey::ApiVersions) { 1 } else { 0 }
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_to_api_versions_never_has_a_flexible_header() {
+    fn the_api_versions_response_never_has_a_flexible_header() {
         assert_eq!(ApiKey::ApiVersions.api().request_header_version(3), 2);
         assert_eq!(ApiKey::ApiVersions.api().response_header_version(4), 0);
         assert_eq!(ApiKey::Metadata.api().response_header_version(8), 0);

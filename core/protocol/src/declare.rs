@@ -2,8 +2,8 @@
 //!
 //! A field reads `name: Type [versions, attributes] = default,` where versions are `3..` or `8..=10` and the
 //! attributes, in this order, are `null 1..` (versions in which an `Option` may be `None`; all if absent), `tag 0` and
-//! `ignorable`. The default is that of the type if none is given. Which versions a message has, and from which on it is
-//! flexible, is said once, in the table of [`crate::api`].
+//! `ignorable`. The default is that of the type if none is given. A message's versions and its first flexible version
+//! are declared in the table of [`crate::api`].
 
 /// Turns `[0.., null 1.., tag 0, ignorable]` into a [`crate::schema::Presence`].
 macro_rules! presence {
@@ -33,7 +33,7 @@ macro_rules! default_value {
     };
 }
 
-/// Lets a structure be absent: fields of it may be an `Option`.
+/// Allows fields of this structure type to be an `Option`.
 macro_rules! nullable {
     ($name:ident) => {
         impl $crate::wire::Wire for Option<$name> {

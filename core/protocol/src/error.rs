@@ -1,4 +1,4 @@
-//! Kafka's error codes: what a broker tells a client in a response.
+//! Kafka's error codes.
 //!
 //! Codes are part of the protocol and never change their meaning. A code that a newer peer sends is kept as it is.
 
@@ -32,7 +32,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// A sentence for people.
+            /// A human-readable description.
             #[must_use]
             pub const fn message(self) -> &'static str {
                 match self {
@@ -331,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_code_survives_its_number() {
+    fn every_code_round_trips() {
         for code in i16::MIN..=i16::MAX {
             assert_eq!(ErrorCode::from(code).code(), code);
         }

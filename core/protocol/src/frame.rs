@@ -1,12 +1,12 @@
-//! Cuts the bytes of a connection into frames: four bytes of length, then as many bytes.
+//! Splits a connection's bytes into frames, each prefixed with a four-byte length.
 //!
-//! Pure: whoever reads the socket asks where to put bytes, says how many arrived, and takes out whole frames. Small
-//! frames share a read buffer of at most 64 KiB. A large frame gets an allocation of its own, filled in place, so that
-//! its payload is never copied.
+//! This module does no I/O: the caller reads into the splitter's buffer, reports the count, and takes whole frames.
+//! Small frames share a read buffer of at most 64 KiB. A large frame gets an allocation of its own, filled in place, so
+//! that its payload is never copied.
 //!
-//! Invariant: memory follows the bytes that arrived, not the length that was claimed: what is touched is at most a step
-//! ahead of them, and what is allocated a quarter. Nothing is known here of what a frame means, except that the API key
-//! of a request decides how long it may be.
+//! Invariant: memory grows with the received bytes, not with the claimed length. Touched memory is at most one step
+//! ahead of them, and after a fixed first allocation, allocated memory is at most a quarter ahead. Frames are opaque
+//! here, except that a request's API key selects its length limit.
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
@@ -23,7 +23,7 @@ const READ_BUFFER_BYTES_MIN: usize = 4 * 1024;
 const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 /// Below this much room a new read buffer is cheaper than a short read.
 const SPARE_BYTES_MIN: usize = 1024;
-/// What a claimed length may allocate before a byte of it arrived.
+/// The most that is allocated for a frame before its body arrives.
 const LARGE_FRAME_BYTES_UP_FRONT: usize = 2 * 1024 * 1024;
 /// How much of a large frame is offered for one read. Memory that was allocated and not touched costs nothing yet.
 const LARGE_FRAME_STEP_BYTES: usize = 256 * 1024;
@@ -39,7 +39,7 @@ pub enum FrameLimits {
     ByApi { produce_bytes_max: usize, other_bytes_max: usize },
 }
 
-/// The connection cannot be understood any further and must be closed.
+/// A framing error. The connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
     #[error("a frame has the negative length {length}")]
@@ -99,7 +99,7 @@ impl FrameSplitter {
         &mut spare[..length]
     }
 
-    /// Takes note that the first `count` bytes of [`FrameSplitter::spare`] were received.
+    /// Records that the first `count` bytes of [`FrameSplitter::spare`] were received.
     pub fn commit(&mut self, count: usize) {
         if let Some(large) = &mut self.large {
             large.filled += count;
@@ -115,7 +115,7 @@ impl FrameSplitter {
         }
     }
 
-    /// The next whole frame without its length prefix, or `None` if it has not arrived yet. An error stays.
+    /// The next whole frame without its length prefix, or `None` if it has not arrived yet. Errors are permanent.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         if let Some(large) = self.large.take_if(|large| large.filled == large.length) {
             return Ok(Some(Bytes::from(large.bytes)));
@@ -142,8 +142,7 @@ impl FrameSplitter {
         Ok(None)
     }
 
-    /// Puts `chunk` through the splitter and appends the frames that it completes: the driver's loop, for those who
-    /// hold bytes already.
+    /// Copies `chunk` into the splitter and appends the completed frames, for callers that already hold the bytes.
     pub fn push(&mut self, mut chunk: &[u8], frames: &mut Vec<Bytes>) -> Result<(), FrameError> {
         while !chunk.is_empty() {
             let spare = self.spare();
@@ -170,7 +169,7 @@ impl FrameSplitter {
         self.large.as_ref().map_or(self.filled, |large| LENGTH_BYTES + large.filled)
     }
 
-    /// The length that the next frame claims, and what was received behind that length.
+    /// The claimed length of the next frame, and the part of its body received so far.
     #[must_use]
     pub fn partial_frame(&self) -> Option<(usize, &[u8])> {
         match &self.large {
@@ -185,7 +184,7 @@ impl FrameSplitter {
         self.filled == 0 && self.large.is_none()
     }
 
-    /// Gives the read buffer back if no part of a frame is in it, for connections that have been quiet for a while.
+    /// Frees the read buffer if it holds no partial frame. Meant for idle connections.
     pub fn release_if_idle(&mut self) {
         if self.is_idle() {
             self.buffer = BytesMut::new();
@@ -244,7 +243,7 @@ impl LargeFrame {
 
     fn spare(&mut self, step: usize) -> &mut [u8] {
         if self.filled == self.bytes.capacity() {
-            // A quarter at a time: what many unfinished frames have allocated for nothing stays small.
+            // Grow by a quarter, so that many unfinished frames waste little memory.
             let grown = (self.filled + self.filled.div_ceil(4)).min(self.length);
             self.bytes.reserve_exact(grown - self.bytes.len());
         }
@@ -293,7 +292,7 @@ mod tests {
         let claim = |api_key: u16| [&(length as u32).to_be_bytes()[..], &api_key.to_be_bytes()].concat();
         assert_eq!(frames_of(LIMITS, &claim(0)), Ok(vec![]));
         assert_eq!(frames_of(LIMITS, &claim(3)), Err(FrameError::TooLong { length, bytes_max: 64 << 10 }));
-        // Not decided before the key is there.
+        // The limit is unknown until the API key has arrived.
         assert_eq!(frames_of(LIMITS, &claim(3)[..5]), Ok(vec![]));
         assert_eq!(
             frames_of(LIMITS, &(9u32 << 20).to_be_bytes()),
@@ -302,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_negative_length_is_an_error_that_stays() {
+    fn a_negative_length_is_a_permanent_error() {
         let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: 100 });
         let error = FrameError::NegativeLength { length: -1 };
         assert_eq!(splitter.push(&[0xff; 4], &mut Vec::new()), Err(error));
@@ -360,7 +359,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "frames must be taken out")]
-    fn reading_on_over_a_whole_frame_is_a_bug() {
+    fn reading_with_a_complete_frame_pending_panics() {
         let mut splitter = FrameSplitter::new(LIMITS);
         let bytes = framed(b"hello");
         splitter.spare()[..bytes.len()].copy_from_slice(&bytes);
@@ -370,7 +369,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting(
+        fn frames_survive_any_chunking(
             lengths in prop::collection::vec(prop_oneof![0usize..64, 0usize..5000, 30_000usize..100_000], 1..12),
             cuts in prop::collection::vec(1usize..70_000, 1..20),
         ) {

@@ -14,7 +14,7 @@ const NOT_FLEXIBLE: Context = Context { version: 1, flexible: false };
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestHeader {
     pub api_key: ApiKey,
-    /// Supported, except for ApiVersions: there an unknown version must be answered, not refused (KIP-511).
+    /// A supported version, except for ApiVersions, where an unknown version must get a response (KIP-511).
     pub api_version: i16,
     pub correlation_id: i32,
     pub client_id: Option<Str>,
@@ -25,7 +25,7 @@ impl RequestHeader {
     ///
     /// For an unknown version of ApiVersions only the first three fields are read, because nothing behind them is
     /// known; the caller checks [`RequestHeader::version_is_supported`] before it reads a body. An unknown version of
-    /// any other API is an error, to which Kafka's answer is a closed connection.
+    /// any other API is an error, for which Kafka closes the connection.
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let key = reader.i16()?;
         let api_version = reader.i16()?;
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_survive_their_bytes() {
+    fn headers_round_trip() {
         for api in crate::API_TABLE {
             for api_version in api.supported.min..=api.supported.max {
                 let header = RequestHeader {

@@ -79,7 +79,7 @@ pub enum Type {
         nullable: bool,
     },
     Struct(&'static Struct),
-    /// A byte says whether it is there: negative if not.
+    /// A structure preceded by a presence byte, which is negative for null.
     NullableStruct(&'static Struct),
 }
 

@@ -129,7 +129,7 @@ impl Snapshot {
     bytes!(data, get_data, set_data, take_data);
     nested!(metadata: SnapshotMetadata, NOWHERE, has_metadata, get_metadata, set_metadata, mut_metadata, take_metadata);
 
-    /// A snapshot at no index stands for none.
+    /// Index 0 means that there is no snapshot.
     pub fn is_empty(&self) -> bool {
         self.get_metadata().index == 0
     }

@@ -1,17 +1,17 @@
-//! Membership changes: both generations as one, and what a change does to a configuration.
+//! Membership changes: one interface for `ConfChange` and `ConfChangeV2`, and the rules for joint configurations.
 
 use std::{borrow::Cow, collections::BTreeSet};
 
 use crate::messages::{ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState};
 
-/// A membership change of either generation.
+/// A `ConfChange` or a `ConfChangeV2`.
 pub trait ConfChangeI {
     /// The change in the newer form.
     fn as_v2(&self) -> Cow<'_, ConfChangeV2>;
 
     fn into_v2(self) -> ConfChangeV2;
 
-    /// The change in the older form, if it has it; raft-rs then proposes it so.
+    /// The change as a `ConfChange`, if it is one. raft-rs then proposes it in that form.
     fn as_v1(&self) -> Option<&ConfChange>;
 }
 

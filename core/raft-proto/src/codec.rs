@@ -1,7 +1,7 @@
 //! The codec trait that raft-rs asks of its messages.
 //!
 //! raft 0.7.0 is bound to the trait of the `protobuf` crate whatever codec is chosen: it measures entries with it and
-//! encodes membership changes through it. Here that trait is a thin face over prost; no byte is parsed by the
+//! encodes membership changes through it. Here that trait is a thin adapter over prost; no byte is parsed by the
 //! `protobuf` crate, whose parser has an advisory (RUSTSEC-2024-0437).
 
 use std::any::Any;

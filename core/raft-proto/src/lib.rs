@@ -6,7 +6,7 @@
 //! and no protoc.
 //!
 //! Does not check what it decodes beyond the encoding: enum fields may hold unknown numbers, and raft-rs panics on
-//! those. Whoever takes messages from a peer validates them first.
+//! those. Callers must validate messages from peers first.
 #![forbid(unsafe_code)]
 
 mod accessors;
@@ -24,7 +24,7 @@ pub mod eraftpb {
     };
 }
 
-/// What raft-rs re-exports in its own prelude.
+/// The types that raft-rs re-exports in its prelude.
 pub mod prelude {
     pub use crate::eraftpb::{
         ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, Entry, EntryType,

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-/// What an entry carries.
+/// The type of an entry's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum EntryType {
@@ -14,7 +14,7 @@ pub enum EntryType {
     EntryConfChangeV2 = 2,
 }
 
-/// What a message asks for or answers. Some are steps of the local state machine and never travel.
+/// The type of a Raft message. Some types are local and never sent to peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 #[allow(clippy::enum_variant_names, reason = "raft-rs names them so")]
@@ -72,14 +72,14 @@ pub struct Entry {
     pub index: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub data: Bytes,
-    /// Unused; its number stays taken.
+    /// Unused; the field number is reserved.
     #[prost(bool, tag = "5")]
     pub sync_log: bool,
     #[prost(bytes = "bytes", tag = "6")]
     pub context: Bytes,
 }
 
-/// Where a snapshot stands and who the members were there.
+/// The index, term and membership of a snapshot.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct SnapshotMetadata {
     #[prost(message, optional, tag = "1")]
@@ -98,7 +98,7 @@ pub struct Snapshot {
     pub metadata: Option<SnapshotMetadata>,
 }
 
-/// What replicas say to each other; which fields count depends on the type.
+/// A Raft message. Its type decides which fields are used.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct Message {
     #[prost(enumeration = "MessageType", tag = "1")]
@@ -145,18 +145,19 @@ pub struct Anchor {
     pub index: u64,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// Of all entries up to `index`.
+    /// The running hash of all entries up to `index`.
     #[prost(fixed64, tag = "3")]
     pub hash: u64,
     /// The hash at the last milestone up to `index`, for a receiver that has compacted the entry.
     #[prost(fixed64, tag = "4")]
     pub milestone: u64,
-    /// The sender's term when the message left. The message may have waited for the disk since an earlier one.
+    /// The sender's term at the time of sending. The message may date from an earlier term if it waited for a disk
+    /// sync.
     #[prost(uint64, tag = "5")]
     pub sender_term: u64,
 }
 
-/// What a replica has to remember for ever; the commit index only for convenience.
+/// The persistent state of a replica. Safety needs the term and the vote, but not the commit index.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct HardState {
     #[prost(uint64, tag = "1")]
@@ -182,7 +183,7 @@ pub struct ConfState {
     pub auto_leave: bool,
 }
 
-/// A membership change of one step, as raft-rs first had it.
+/// A single-step membership change, in raft-rs's older format.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ConfChange {
     #[prost(uint64, tag = "1")]

@@ -1,4 +1,4 @@
-//! What Kauri relies on: the bytes never change, decoding copies no payload, and raft-rs's codec trait agrees.
+//! Tests that the bytes never change, decoding copies no payload, and raft-rs's codec trait agrees.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -66,7 +66,7 @@ fn decoding_from_a_frame_copies_no_payload() {
 }
 
 #[test]
-fn the_bytes_on_the_wire_are_these() {
+fn encoding_matches_the_golden_bytes() {
     let mut small = Entry { term: 3, index: 300, data: Bytes::from_static(b"d"), ..Entry::default() };
     small.context = Bytes::from_static(b"c");
     assert_eq!(small.encode_to_vec(), [0x10, 3, 0x18, 0xac, 2, 0x22, 1, b'd', 0x32, 1, b'c']);

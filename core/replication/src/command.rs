@@ -1,8 +1,7 @@
-//! What a Raft entry means to a state machine.
+//! The interface between Raft entries and state machines.
 //!
-//! Owns the header that every entry of ours carries beside its payload, and the trait that every replicated state
-//! machine implements. The header travels as the entry's context and the payload as its data, so that a produced
-//! batch stays the slice it arrived in.
+//! Owns the command header and the trait that every replicated state machine implements. The header is the entry's
+//! context and the payload is its data, so a produced batch is never copied.
 //!
 //! Invariant: apply is a pure function of (state, entry). It knows no clock, configuration, metadata image or
 //! randomness; whatever it needs from outside was put into the command by the leader that proposed it.
@@ -18,8 +17,7 @@ use kauri_base::{
 use kauri_log::segment::AppliedBatch;
 
 record! {
-    /// Names the request of a client that waits at the replica that proposed its command. Unique for that replica while
-    /// its process lives.
+    /// Identifies a client request that waits at the proposing replica. Unique per replica and process.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct WaiterToken(pub u64);
 }
@@ -34,11 +32,11 @@ impl WaiterToken {
 pub struct CommandHeader {
     /// The level at which header and payload are written. Applying the command raises the group to this level.
     pub level: FeatureLevel,
-    /// Which command of its state machine it is; each state machine numbers its own.
+    /// The command type. Each state machine numbers its own commands.
     pub kind: u8,
-    /// The replica that proposed it.
+    /// The replica that proposed the command.
     pub origin: ReplicaId,
-    /// Whom to respond to at `origin`.
+    /// The request that waits for the result at `origin`.
     pub token: WaiterToken,
     /// The proposer's wall clock: the only time that apply ever sees.
     pub stamp: Wall,
@@ -52,7 +50,7 @@ record! {
     /// Names one transaction of a producer.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct TransactionTag {
-        /// Counts the transactions of a transactional id.
+        /// Grows with each transaction of a transactional id.
         pub number: u64,
         /// The Raft group of its coordinator.
         pub coordinator: GroupId,
@@ -126,13 +124,13 @@ pub struct Entry {
 
 /// A replicated state machine. Its default is the state before the first command.
 pub trait StateMachine: Default {
-    /// What a client's request is answered with.
+    /// The result of a command, for the client that waits for it.
     type Response;
     /// Work that the state asks of the group's leader, such as running a timer or proposing another command.
     type Intent;
 
-    /// Applies the next entry. Replicas, followers and recovery included, all call this in the order of the log;
-    /// whoever is not the proposer discards `out`.
+    /// Applies the next entry. Every replica calls this in log order, also during recovery. Only the proposer uses the
+    /// responses.
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Self::Intent>);
 
     /// The intents that are still open. They follow from the state alone, so a new leader resumes them.
@@ -162,7 +160,7 @@ pub trait StateMachine: Default {
         })
     }
 
-    /// Equal on two replicas exactly if their states are (but for collisions). For checks, never for decisions.
+    /// A hash of the state, for comparing replicas in checks. Never used for decisions.
     fn state_hash(&self) -> u64 {
         let mut image = Vec::new();
         self.encode_image(&mut image);
@@ -170,7 +168,7 @@ pub trait StateMachine: Default {
     }
 }
 
-/// What applying entries tells the outside.
+/// The results of applying entries.
 #[derive(Debug)]
 pub struct ApplyOutput<R, I = Infallible> {
     pub responses: Vec<Response<R>>,
@@ -179,7 +177,7 @@ pub struct ApplyOutput<R, I = Infallible> {
     pub batches: Vec<AppliedBatch>,
 }
 
-/// The answer to a request; it reaches the client only if origin, term and token name a waiter of this replica.
+/// The result of a command. It is delivered only if origin, term and token match a request that waits at this replica.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Response<R> {
     pub origin: ReplicaId,
@@ -195,7 +193,7 @@ impl<R, I> Default for ApplyOutput<R, I> {
 }
 
 impl<R, I> ApplyOutput<R, I> {
-    /// Answers the request that `entry` was proposed for, if anybody waits.
+    /// Responds to the request that `entry` was proposed for, if there is one.
     pub fn respond(&mut self, entry: &Entry, response: R) {
         if entry.header.token != WaiterToken::NONE {
             self.responses.push(Response {
@@ -258,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn only_those_who_wait_are_answered() {
+    fn only_commands_with_a_waiter_get_a_response() {
         let entry = |token| Entry {
             index: LogIndex(5),
             term: Term(2),

@@ -1,7 +1,7 @@
-//! The messages with which a replica copies what others have compacted, as bytes.
+//! The messages by which a replica copies a compacted file from another replica.
 //!
-//! A file is named by whoever has it, and never changes: what was asked for is what comes, or the file is gone. Invariant:
-//! what is decoded is bounded by the bytes that came; bytes of files are a slice of the frame they came in.
+//! The sender numbers its files, and a file never changes: a request gets the expected bytes, or the file is gone.
+//! Invariant: decoding allocates no more than the input's size, and file bytes are a slice of the received frame.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -18,9 +18,9 @@ pub type PeerRequest = rpc::Request<Ask>;
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Ask where Self::check {
-        /// A file that holds everything before this offset, as far as it is left.
+        /// Requests the offer of a file that holds all remaining records before this offset.
         Before(Offset) = 1,
-        /// Bytes of the file with this number, from a place on.
+        /// Requests bytes of a file, starting at byte position `place`.
         Bytes { file: u64, place: u64, bytes_max: u32 } = 2,
     }
 }
@@ -34,9 +34,9 @@ pub enum Reply {
     Bytes(Bytes),
     /// Everything before the offset is deleted.
     Deleted,
-    /// It is not here, or not yet, or it cannot be read.
+    /// The replica does not have the file, or cannot read it.
     Unavailable,
-    /// Too much is under way already.
+    /// The replica is serving too many requests.
     Busy,
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         for ask in [Ask::Before(Offset(9)), Ask::Bytes { file: 1, place: 2, bytes_max: 3 }] {
             assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
@@ -136,7 +136,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_refused_or_mean_something(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
             if let Ok(question) = PeerRequest::decode(&bytes) {
                 prop_assert_eq!(question.encode(), bytes.clone());

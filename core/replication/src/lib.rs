@@ -1,5 +1,5 @@
-//! Replication: Raft groups, and what lies between two nodes below them. The only module that names the raft crate;
-//! knows bytes, not Kafka.
+//! Raft groups, and the peer protocol below them. The only crate that uses the raft crate. It handles opaque bytes and
+//! knows nothing of Kafka.
 #![forbid(unsafe_code)]
 
 #[macro_use]
@@ -14,12 +14,12 @@ pub mod rpc;
 pub mod segment_repair;
 pub mod transfer;
 
-/// A message between two replicas, to be carried and not to be looked into.
+/// A Raft message. Other crates treat it as opaque.
 pub type RaftMessage = raft::prelude::Message;
-/// What such a message appends, or a log holds.
+/// A Raft log entry.
 pub type RaftEntry = raft::prelude::Entry;
 
-/// Whether a message announces a state that its receiver has to fetch.
+/// Whether a message announces a snapshot that its receiver has to fetch.
 pub fn announces_state(message: &RaftMessage) -> bool {
     message.msg_type == raft::prelude::MessageType::MsgSnapshot as i32
 }
@@ -32,12 +32,12 @@ pub fn is_from_leader(message: &RaftMessage) -> bool {
     of_leaders.into_iter().any(|kind| message.msg_type == kind as i32)
 }
 
-/// Whether an entry holds a command: neither a change of members nor what a new leader begins with.
+/// Whether an entry holds a command, rather than a membership change or a new leader's empty entry.
 pub fn is_command(entry: &RaftEntry) -> bool {
     entry.entry_type == raft::prelude::EntryType::EntryNormal as i32 && !entry.data.is_empty()
 }
 
-/// Whether a message asks for a vote and carries nothing else, so that keeping it costs next to nothing.
+/// Whether a message is a vote request without any payload, and so is cheap to buffer.
 pub fn asks_for_vote_only(message: &RaftMessage) -> bool {
     use raft::prelude::MessageType;
 

@@ -16,7 +16,7 @@ pub struct Request<A> {
     pub group: GroupId,
     pub from: ReplicaId,
     pub to: ReplicaId,
-    /// The response repeats it.
+    /// The correlation number, which the response repeats.
     pub number: u64,
     pub ask: A,
 }
@@ -33,7 +33,7 @@ pub struct Response<R> {
 pub trait ResponseBody: Sized {
     /// Writes the fields, and returns the payload that follows them.
     fn encode(self, out: &mut Vec<u8>) -> Vec<Bytes>;
-    /// `from` reads `bytes`, of which the payload is a slice.
+    /// Decodes from `from`, a decoder over `bytes`. The payload becomes a slice of `bytes`.
     fn decode(from: &mut Decoder<'_>, bytes: &Bytes) -> Result<Self, CodecError>;
 }
 

@@ -1,7 +1,7 @@
-//! The messages with which replicas repair each other's segments, as bytes.
+//! The messages by which replicas repair each other's segments.
 //!
-//! What is asked for is named by its position in the bytes of the partition, which are the same on all replicas.
-//! Invariant: what is decoded is bounded by the bytes that came; bytes of segments are a slice of the frame they came in.
+//! A request names a range of the partition's bytes, which are the same on all replicas. Invariant: decoding allocates
+//! no more than the input's size, and segment bytes are a slice of the received frame.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -14,7 +14,7 @@ use crate::rpc;
 pub type PeerRequest = rpc::Request<RangeAsk>;
 
 record! {
-    /// What is asked about a range of the bytes of a partition.
+    /// A request about a byte range of a partition.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct RangeAsk where Self::check {
         pub kind: Ask,
@@ -24,11 +24,11 @@ record! {
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Ask {
-        /// The bytes themselves, or the first of them.
+        /// The bytes of the range, or a prefix of them.
         Bytes = 1,
-        /// The same, also where they are damaged: nobody has them as they were.
+        /// The bytes of the range even if they are damaged. Used when no replica has an intact copy.
         BytesAsTheyAre = 3,
-        /// The checksum of the segment that begins at the position and has so many bytes.
+        /// The checksum of the segment that covers exactly this range.
         Digest = 2,
     }
 }
@@ -37,16 +37,15 @@ pub type PeerResponse = rpc::Response<Reply>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// In slices; at least one byte.
+    /// At least one byte of the range, in slices.
     Bytes(Vec<Bytes>),
-    /// CRC-32C.
+    /// The segment's CRC-32C.
     Digest(u32),
-    /// What was asked for is not here, not finished or not yet known, or damaged here, too.
+    /// The range is missing, incomplete, not loaded yet or damaged on this replica.
     Unavailable,
-    /// This replica let go of what was asked for: its first batch has this offset, and so many bytes of the partition
-    /// before it.
+    /// The range is deleted here. The first remaining batch has this offset and byte position.
     Begins { offset: Offset, position: u64 },
-    /// Too much is under way already.
+    /// The replica is serving too many requests.
     Busy,
 }
 
@@ -139,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         for ask in [Ask::Bytes, Ask::Digest, Ask::BytesAsTheyAre] {
             assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
@@ -157,7 +156,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_refused_or_mean_something(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_bytes_are_rejected_or_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
             if let Ok(question) = PeerRequest::decode(&bytes) {
                 prop_assert_eq!(question.encode(), bytes.clone());

@@ -1,8 +1,8 @@
 //! Adds the aborted transactions to a fetch response for a read_committed consumer, after its records were read.
 //!
-//! Invariant: the list fits the records. It names every aborted transaction with a batch among them, and none whose marker
-//! compaction has removed: the consumer would skip that producer's committed batches as well. If retention or compaction
-//! passed the records meanwhile, the response drops them and the consumer fetches again.
+//! Invariant: the list matches the records. It names every aborted transaction with a batch among them, and none whose
+//! marker compaction has removed: the consumer would skip that producer's committed batches as well. If retention or
+//! compaction passed the records meanwhile, the response drops them and the consumer fetches again.
 
 use std::ops::Range;
 
@@ -24,28 +24,28 @@ use crate::{
     waits::ReadOutcome,
 };
 
-/// The partitions of one response that have records. It reads one page at a time.
+/// Collects aborted transactions for the partitions of one response, reading one index page at a time.
 #[derive(Debug, Default)]
 pub(super) struct AbortedTransactions {
     parts: Vec<Part>,
-    /// Rows in the lists that are complete.
+    /// The number of rows in the completed lists.
     listed: usize,
 }
 
 #[derive(Debug)]
 struct Part {
-    /// Its place in the response.
+    /// The partition's position in the response.
     part: u32,
-    /// When the records were read.
+    /// The partition's state when the records were read.
     view: View,
-    /// Of the records; empty until they are there.
+    /// The offsets of the records; empty until they have been read.
     offsets: Range<Offset>,
-    /// The pages to read; `None` before the index was asked.
+    /// The pages left to read; `None` before the index lookup.
     pages: Option<Vec<Offset>>,
 }
 
 impl AbortedTransactions {
-    /// A read of records from `from` on begins. Parts ascend.
+    /// Registers a read that starts at `from`. Calls must come in ascending order of `part`.
     pub(super) fn begin(&mut self, part: u32, view: View, from: Offset) {
         let from = from.max(view.compacted);
         self.parts.push(Part { part, view, offsets: from..from, pages: None });
@@ -59,7 +59,8 @@ impl AbortedTransactions {
         }
     }
 
-    /// Fills the lists. `false`: a page is being read, and its outcome goes to [`AbortedTransactions::page_read`].
+    /// Fills the lists. Returns `false` if a page is being read; its outcome goes to
+    /// [`AbortedTransactions::page_read`].
     pub(super) fn fill(&mut self, broker: &mut Broker, request: RequestId, answers: &mut [FetchPartitionData]) -> bool {
         while let Some(Part { part, view, offsets, pages }) = self.parts.last_mut() {
             let answer = &mut answers[*part as usize];
@@ -113,7 +114,7 @@ impl AbortedTransactions {
         }
     }
 
-    /// The last part gets no records.
+    /// Drops the last part's records from the response and sets its error.
     fn give_up(&mut self, answers: &mut [FetchPartitionData], error: ErrorCode) {
         let answer = &mut answers[self.parts.pop().expect("the caller works on one").part as usize];
         (answer.error_code, answer.records, answer.aborted_transactions) =

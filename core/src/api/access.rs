@@ -1,7 +1,7 @@
 //! Authorization: whether a connection is served, and whether its user may do something to a resource.
 //!
-//! Invariant: a handler asks before it validates anything or looks at what exists, and only for what its row of
-//! [`super::table`] names. The decision comes from this node's image at that moment.
+//! Invariant: a handler checks access before it validates a request or looks at what exists, and checks only the
+//! operations in its row of the API table. Decisions use this node's current metadata image.
 
 use std::fmt;
 
@@ -24,10 +24,10 @@ use crate::{
 
 pub(super) use kauri_protocol::acl::{Operation, Resource};
 
-/// Before a login. Kafka takes one, and a second one from a client that has to fall back to an older version.
+/// ApiVersions requests allowed before login. Kafka allows one, or two if the client must retry with an older version.
 const VERSION_REQUESTS_MAX: u64 = 3;
 
-/// The rights of one request.
+/// The access checks of one request.
 #[derive(Clone, Copy)]
 pub(super) struct Access<'a> {
     broker: &'a Broker,
@@ -65,7 +65,7 @@ impl Access<'_> {
         self.check(operation, Resource::Topic, name, None).ok_or(ErrorCode::TopicAuthorizationFailed)
     }
 
-    /// The same, or the operation `on_cluster`, which stands for all topics.
+    /// Checks `operation` on the topic. Also accepts `on_cluster` on the cluster, which covers all topics.
     pub(super) fn topic_or_cluster(
         self,
         operation: Operation,
@@ -87,7 +87,7 @@ impl Access<'_> {
         self.check(operation, Resource::Cluster, CLUSTER_NAME, None).ok_or(ErrorCode::ClusterAuthorizationFailed)
     }
 
-    /// The same, or the operation `instead`.
+    /// Checks that `operation` or `instead` is allowed on the cluster.
     pub(super) fn cluster_or(self, operation: Operation, instead: Operation) -> Result<(), ErrorCode> {
         self.check(operation, Resource::Cluster, CLUSTER_NAME, Some(instead))
             .ok_or(ErrorCode::ClusterAuthorizationFailed)
@@ -102,7 +102,7 @@ impl Access<'_> {
         self.cluster(Operation::IdempotentWrite)
     }
 
-    /// Whether a check would pass. It leaves no audit record: it is for lists, which leave out what the client may not see.
+    /// Whether a check would pass. Writes no audit record, so it can be used to filter lists.
     pub(super) fn may(self, operation: Operation, resource: Resource, name: &str) -> bool {
         self.assert_in_table(operation, resource);
         self.passes(operation, resource, name)
@@ -112,7 +112,7 @@ impl Access<'_> {
         self.may(operation, Resource::Cluster, CLUSTER_NAME)
     }
 
-    /// The field of a response that tells what the client may do, one bit each, if it asks (KIP-430).
+    /// The authorized operations bit field of a response, if the client requested it (KIP-430).
     pub(super) fn operations(self, is_asked: bool, resource: Resource, name: &str) -> i32 {
         if !is_asked {
             return AUTHORIZED_OPERATIONS_OMITTED;
@@ -147,7 +147,7 @@ impl Access<'_> {
         (outcome != Outcome::Refused).then_some(())
     }
 
-    /// A rehearsal protects the users and rules: whoever could change them would keep that access when security is on.
+    /// Changes to users and ACLs are checked even in rehearsal mode, or a client could grant itself lasting access.
     fn is_enforced(self, config: &SecurityConfig) -> bool {
         config.mode == Mode::On
             || matches!(self.context.api, ApiKey::CreateAcls | ApiKey::DeleteAcls | ApiKey::AlterUserScramCredentials)
@@ -180,7 +180,7 @@ impl<'a> Access<'a> {
             Decision::NoMatch => false,
             Decision::NoRules => config.allow_without_acl,
         };
-        // With security on, a client without a login gets no further.
+        // With security enforced, a client that has not logged in is always denied.
         Verdict::Acls { decision, is_allowed: is_allowed && (is_known || !self.is_enforced(config)) }
     }
 }

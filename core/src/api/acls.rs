@@ -1,5 +1,5 @@
-//! DescribeAcls, CreateAcls and DeleteAcls (KIP-140). Without a cluster key each responds with SECURITY_DISABLED, as Kafka does
-//! without an authorizer: MirrorMaker 2 and administration tools take that for "no rules here".
+//! DescribeAcls, CreateAcls and DeleteAcls (KIP-140). Without a cluster key each responds with SECURITY_DISABLED, as
+//! Kafka does without an authorizer: MirrorMaker 2 and administration tools take that for "no rules here".
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ use crate::{
     time::Now,
 };
 
-/// Comparisons of a filter with a rule in one request, on the core's thread.
+/// The limit on filter-to-ACL comparisons per request, because they block the core's thread.
 const COMPARISONS_MAX: usize = 200 * SECURITY_ENTRIES_MAX;
 
 pub(super) fn describe(

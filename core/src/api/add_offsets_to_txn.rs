@@ -18,7 +18,7 @@ use crate::{
 };
 
 waits_for! {
-    /// The topic of consumer groups was created, or will not be.
+    /// The creation of the consumer groups' internal topic succeeded or failed.
     enum Created {
         Controller,
     }

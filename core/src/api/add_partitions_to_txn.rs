@@ -54,7 +54,7 @@ pub(super) fn start(
     }
 }
 
-/// `error` is for the partitions that have none of their own.
+/// Responds with `error` for every partition that has no error of its own.
 fn finish(context: &RequestContext, mut response: AddPartitionsToTxnResponse, error: ErrorCode) -> Progress {
     let all = response.results_by_topic_v3_and_below.iter_mut().flat_map(|topic| &mut topic.results_by_partition);
     for partition in all.filter(|partition| partition.partition_error_code == ErrorCode::None) {

@@ -1,7 +1,7 @@
 //! AlterConfigs and IncrementalAlterConfigs: change the configurations of topics and brokers.
 //!
-//! The answer is given when this node's image shows the change; partitions follow when their leaders hear of it. As in
-//! [`super::delete_topics`], the metadata group is asked first which topic has the name now.
+//! The response is sent when this node's image shows the change; partitions adopt it when their leaders see it. As in
+//! DeleteTopics, topic names are resolved after a linearizable metadata read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ use crate::{
     waits::ControllerError,
 };
 
-/// These requests name no time.
+/// How long to wait for the change. These requests carry no timeout.
 const CHANGE_WAIT: Duration = Duration::from_secs(30);
 
 struct Changing {
@@ -52,7 +52,7 @@ struct Asked {
     name: Str,
     replaces: bool,
     authorized: Result<(), ErrorCode>,
-    /// Name, operation and value, as the client said it.
+    /// Name, operation and value, as the client sent them.
     configs: Vec<(Str, i8, Option<Str>)>,
 }
 
@@ -196,7 +196,7 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
     wait(Changing { responses, open }, resume)
 }
 
-/// What is to be proposed, if it is possible as far as this node knows.
+/// Builds the metadata command and validates it against this node's image.
 fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<MetadataCommand, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidRequest, message);
     let mut names = BTreeSet::new();
@@ -208,7 +208,8 @@ fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<M
         let value = value.as_ref().map(|value| value.to_string());
         let operation = match (operation, value) {
             (1, _) => ConfigOperation::Delete,
-            // `kafka-reassign-partitions --throttle` names every replica that moves. The limit applies to all moves anyway.
+            // `kafka-reassign-partitions --throttle` names every replica that moves. The limit applies to all moves
+            // anyway.
             (0, Some(value)) if value.len() > CONFIG_VALUE_BYTES_MAX && name.ends_with(".throttled.replicas") => {
                 ConfigOperation::Set("*".to_owned())
             }
@@ -221,7 +222,7 @@ fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<M
         changes.push(ConfigChange { name: name.to_string(), operation });
     }
     let replaces = asked.replaces;
-    // A configuration that cannot be set has its default already.
+    // Deleting an unsupported key is a no-op: it already has its default.
     let is_deletion = |change: &ConfigChange| change.operation == ConfigOperation::Delete;
     match asked.kind {
         TOPIC => {
@@ -258,7 +259,7 @@ fn response(asked: &Asked, error: Option<&ControllerError>) -> AlterConfigsResou
 }
 
 fn fail(response: &mut AlterConfigsResourceResponse, error: &ControllerError) {
-    // The topic was known by its name.
+    // The client identified the topic by name, not by id.
     response.error_code = match error.code {
         ErrorCode::UnknownTopicId => ErrorCode::UnknownTopicOrPartition,
         code => code,

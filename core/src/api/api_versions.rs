@@ -1,4 +1,4 @@
-//! ApiVersions: what this broker speaks.
+//! ApiVersions: the API versions and features that this broker supports.
 
 use std::ops::RangeInclusive;
 
@@ -20,7 +20,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     Progress::Done(answer(context, request, Some(broker)))
 }
 
-/// Without a broker the node has no metadata yet, and tells only its APIs.
+/// Builds the response. `broker` is `None` while the node has no metadata; then only the APIs are listed.
 pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, broker: Option<&Broker>) -> Reply {
     if let Err(error_code) = check(context, &request, broker) {
         return respond(context, &ApiVersionsResponse { error_code, ..Default::default() });
@@ -77,7 +77,7 @@ fn add_feature(
     }
 }
 
-/// The answer to a version that is not supported: version 0, naming the versions of this API (KIP-511).
+/// The response to an unsupported version: encoded as version 0, it lists the versions of this API (KIP-511).
 pub(super) fn unsupported(context: &RequestContext) -> Reply {
     let advertised = ApiKey::ApiVersions.api().advertised;
     let range =

@@ -1,4 +1,4 @@
-//! A producer's batch on its way into a partition's log.
+//! Validates a produced batch and proposes it to its partition.
 
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, records::BatchHeader};
@@ -29,7 +29,7 @@ pub(crate) struct Produced<'a> {
 /// The first version of Produce that adds its partitions to the transaction itself (KIP-890).
 const JOINS_TRANSACTION_FROM: i16 = 12;
 
-/// Checks a batch and queues it for its partition's group. The waiter hears of it when it is applied.
+/// Checks a batch and queues it for its partition's group. The waiter is notified when the batch is applied.
 pub(crate) fn append(
     broker: &mut Broker,
     now: Now,
@@ -60,7 +60,7 @@ pub(crate) fn append(
         records,
         ..error.into()
     })?;
-    // A small batch must not keep a frame alive that is much larger.
+    // Copy a small batch, so that it does not keep a much larger frame alive.
     let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
     let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
     let header = BatchHeader::parse(&batch).expect("it was just validated");
@@ -79,7 +79,7 @@ pub(crate) fn append(
     let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
     let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
     let fingerprint = header.producer.base_sequence.unsigned_abs().into();
-    // From version 2 on, a late batch has the epoch of an earlier transaction.
+    // Transaction version 2 needs no such check: a delayed batch has the epoch of an earlier transaction.
     if version == 1 && !broker.coordinators.admits_request(&broker.replicas, group, id, producer, context, fingerprint)
     {
         return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
@@ -113,8 +113,8 @@ fn check_producer_id(
     Err(Refusal { message, ..ErrorCode::ClusterAuthorizationFailed.into() })
 }
 
-/// The group of a partition that this node leads. A leader that does not serve yet will in a moment: batches wait in
-/// its queue, because a client whose first batch is refused has sent the next one already.
+/// The group of a partition that this node leads, even if it does not serve yet. Batches are then queued rather than
+/// refused, because the client may already have sent the next one.
 fn group_to_append(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, Refusal> {
     match views::unserved(broker, topic, index, LeaderEpoch::UNKNOWN) {
         Some(group) => Ok(group),
@@ -122,8 +122,7 @@ fn group_to_append(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, 
     }
 }
 
-/// Has the records before an offset deleted, or all that are committed if none is named. The waiter hears of the new
-/// log start offset when it is applied.
+/// Proposes to delete the records before an offset, or all committed records. The waiter gets the new log start offset.
 pub(super) fn delete_records(
     broker: &mut Broker,
     (topic, index): (&str, i32),
@@ -138,7 +137,7 @@ pub(super) fn delete_records(
     let Machine::Partition(partition) = &broker.replicas[&group].machine else {
         return Err(ErrorCode::InvalidTopicException.into());
     };
-    // Whether there are so many is judged when it is applied: this node may have been deposed, and not know it.
+    // The offset is validated on apply, because a deposed leader may have a stale end offset.
     let to = before.unwrap_or(partition.state.next_offset());
     broker.replicas.propose_to_partition(
         &broker.network,

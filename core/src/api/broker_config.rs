@@ -1,7 +1,7 @@
-//! The configuration of a broker in Kafka's names, for DescribeConfigs: what this node really does.
+//! The effective configuration of this node under Kafka's names, for DescribeConfigs.
 //!
-//! Invariant: a value is what the node does, whoever chose it. Values are set at run time (see
-//! [`dynamic_config`]), come from the node's own configuration, or are built in.
+//! Invariant: each value describes the node's actual behaviour. It is set at run time (see [`dynamic_config`]), comes
+//! from the node's configuration, or is built in.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Checks that the values fit each other on every node, assuming that the nodes' files are like this one's.
+/// Checks that the dynamic configs are consistent on every node, assuming that all share this node's static config.
 pub(super) fn check_dynamic_configs(broker: &Broker, dynamic: &DynamicConfigs) -> Result<(), ConfigError> {
     broker.cluster.image().nodes().try_for_each(|node| {
         dynamic.applied_to(&NodeConfig { node: node.id, ..broker.static_config.clone() }).check_dynamic()

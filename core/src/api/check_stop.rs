@@ -1,7 +1,6 @@
 //! CheckStop: the groups that would have no majority if some nodes stopped.
 //!
-//! Any node responds, from an image that has every maintenance which began before the request. The decision is
-//! [`crate::metadata::outage`].
+//! Any node responds, after a linearizable read so that it sees all nodes in maintenance.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
-//! CreatePartitions: more partitions for topics that exist.
+//! CreatePartitions: adds partitions to existing topics.
 //!
-//! As in [`super::delete_topics`], the metadata group is asked first which topic has the name now; and as in
-//! [`super::create_topics`], the answer waits a little for the leaders of what is new, so that a client which asks next can
-//! produce.
+//! As in DeleteTopics, topic names are resolved after a linearizable metadata read. As in CreateTopics, the response
+//! waits briefly for the new leaders, so that the client can produce at once.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +30,7 @@ use crate::{
 #[derive(Debug)]
 struct Adding {
     response: CreatePartitionsResponse,
-    /// Place in the response of each topic that is still open.
+    /// Response positions of the topics that still wait for the controller.
     open: BTreeSet<u32>,
     leaders: NewLeaders,
 }
@@ -55,7 +54,7 @@ pub(super) fn start(
     }
     let give_up = context.deadline(request.timeout_ms);
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
-    // Who does not want to wait for the partitions waits for this all the same.
+    // The metadata read gets `CONFIRM_WAIT` even if the client's timeout is shorter.
     broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
     wait(request, confirmed)
 }
@@ -126,7 +125,7 @@ fn add(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateP
     wait(pending, resume)
 }
 
-/// `partitions`: how many the request adds so far, at least one for each topic.
+/// Plans the new partitions of a topic. `partitions` is the request's running total; a topic counts at least one.
 fn plan(
     broker: &mut Broker,
     context: &RequestContext,
@@ -139,7 +138,7 @@ fn plan(
     if asked.count > TOPIC_PARTITIONS_MAX {
         return Err(crate::metadata::refusal::Refusal::InvalidPartitions.into());
     }
-    // Planning costs more the more there are, whatever becomes of them.
+    // Count them first: planning takes time per partition, even if the command is later refused.
     let new = usize::try_from(asked.count).unwrap_or(0).saturating_sub(topic.partitions.len());
     *partitions += new.max(1);
     if *partitions > TOPIC_PARTITIONS_MAX as usize {

@@ -1,8 +1,8 @@
 //! CreateTopics: placement is chosen here, everything else is decided when the command is applied to the metadata.
 //!
-//! The answer is given when this node's own image shows the topic and each partition has had a leader that takes records, so
-//! that a client that goes on can produce at once, whether it retries or not. A name that is taken here may have been freed by a
-//! deletion that this node has not heard of: the metadata group's leader is asked before the client is told so.
+//! The response is sent when this node's image shows the topic and every partition has had a serving leader, so that
+//! even a client without retries can produce at once. This node may have missed a deletion, so it does a linearizable
+//! metadata read before it reports that a name is taken.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -31,13 +31,13 @@ use crate::{
     waits::ControllerError,
 };
 
-/// A cluster that was just formed is looked at this often for nodes that are still to register.
+/// How often a request checks whether the remaining nodes of a new cluster have registered.
 const REGISTRATION_LOOK: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 struct Creating {
     response: CreateTopicsResponse,
-    /// Place in the response of each part that is still open.
+    /// Response positions of the topics that still wait for the controller.
     open: BTreeSet<u32>,
     leaders: NewLeaders,
 }
@@ -50,8 +50,8 @@ waits_for! {
     }
 }
 
-/// Starts as soon as there are enough nodes. A cluster that was just formed lacks some for a moment, and clients take
-/// INVALID_REPLICATION_FACTOR for final.
+/// Waits for enough nodes first: in a new cluster some may not have registered yet, and clients do not retry
+/// INVALID_REPLICATION_FACTOR.
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
     if now.monotonic < give_up && lacks_nodes(broker, &request) {
@@ -64,7 +64,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     if request.topics.iter().any(|topic| may_create(&topic.name) && broker.image().topic_by_name(&topic.name).is_some())
     {
         broker.cluster.controller_client_mut().confirm_metadata(context.id);
-        // Who does not want to wait for the topic waits for this all the same.
+        // The metadata read gets `CONFIRM_WAIT` even if the client's timeout is shorter.
         broker.waits.set_deadline(context.id, give_up.max(now.monotonic + CONFIRM_WAIT));
         return wait(request, confirmed);
     }
@@ -81,7 +81,7 @@ fn not_confirmed(request: CreateTopicsRequest) -> CreateTopicsResponse {
     CreateTopicsResponse { topics: request.topics.into_iter().map(result).collect(), ..Default::default() }
 }
 
-/// Whether a topic wants more replicas than there are nodes, and the nodes that are still to register would do.
+/// Whether a topic needs more nodes than are live, but would have enough once the expected nodes register.
 fn lacks_nodes(broker: &Broker, request: &CreateTopicsRequest) -> bool {
     let (live, expected) = (views::live_nodes(broker), views::expected_nodes(broker));
     expected > 0
@@ -95,7 +95,7 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
     let give_up = context.deadline(request.timeout_ms);
     let mut pending =
         Creating { response: CreateTopicsResponse::default(), open: BTreeSet::new(), leaders: NewLeaders::default() };
-    // It reads every partition, so a request that is refused makes none.
+    // Created lazily, because building a placer scans every partition.
     let mut placer = None;
     let mut partitions = 0;
     let mut names = BTreeSet::new();
@@ -138,13 +138,15 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 let command =
                     topics::plan_topic(broker, placer, &topic.name, &demand, configs, context.client.owner())?;
                 let checked = topics::check_topic(broker, &command);
-                // A user beyond its share costs the controller nothing. After a deletion on another node it may have to ask again.
+                // Refuse a user over its share locally, to spare the controller. It may have to retry after a recent
+                // deletion.
                 if request.validate_only
                     || checked.as_ref().is_err_and(|error| error.code == ErrorCode::PolicyViolation)
                 {
                     return checked;
                 }
-                // Applications create their topics at every start. The controller decides all the same.
+                // Existing topics cost no quota: applications create theirs at every start. The controller still
+                // decides.
                 let created = checked.map_or(0, |()| command.partitions.len());
                 charge_mutations(broker, now, context, created, &mut pending.response.throttle_time_ms)?;
                 topics::create_topic(broker, now, command, waiter)
@@ -209,8 +211,8 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Cr
     done(context, &pending.response)
 }
 
-/// Which replicas are asked for: an assignment of the client's own, or numbers, or the defaults (KIP-464). -1 is the
-/// default in all versions, as in Kafka: it is clients that do not send it in versions 2 and 3, and some do.
+/// The requested replicas: an explicit assignment, counts, or the defaults (KIP-464). As in Kafka, -1 means the default
+/// in all versions; some clients send it in versions 2 and 3.
 fn demand(broker: &Broker, topic: &CreatableTopic) -> Result<Demand, ControllerError> {
     if !topic.assignments.is_empty() {
         if topic.num_partitions != -1 || topic.replication_factor != -1 {

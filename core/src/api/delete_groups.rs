@@ -1,4 +1,4 @@
-//! DeleteGroups: groups without members, and what they committed.
+//! DeleteGroups: deletes empty consumer groups and their committed offsets.
 
 use kauri_protocol::{
     error::ErrorCode,

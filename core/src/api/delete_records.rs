@@ -1,6 +1,6 @@
-//! DeleteRecords: the log start offset of partitions moves, and what lies before it is gone for readers.
+//! DeleteRecords: advances the log start offset of partitions, which hides earlier records from readers.
 //!
-//! An answer says that a majority has it, and that the leader has applied it: as with everything that is acknowledged.
+//! The response is sent when the change is committed and the leader has applied it.
 
 use std::time::Duration;
 
@@ -20,14 +20,14 @@ use crate::{
     time::Now,
 };
 
-/// Everything that is committed is to go.
+/// The offset that requests deletion of all committed records.
 const HIGH_WATERMARK: i64 = -1;
 
 #[derive(Debug)]
 struct Pending {
-    /// Partitions that wait have the error that they keep if the time runs out.
+    /// Pending partitions are preset to REQUEST_TIMED_OUT.
     response: DeleteRecordsResponse,
-    /// Places of topic and partition in the response.
+    /// The topic's and partition's position in the response, for each pending part.
     waiting: Vec<(usize, usize)>,
     open: usize,
 }
@@ -65,7 +65,7 @@ pub(super) fn start(
                     waiting.push((response.topics.len(), partitions.len()));
                     ErrorCode::RequestTimedOut
                 }
-                // Kafka's clients look for another leader then.
+                // This error makes Kafka's clients look up the leader and retry.
                 Err(refusal) if refusal.error == ErrorCode::OffsetNotAvailable => ErrorCode::NotLeaderOrFollower,
                 Err(refusal) => refusal.error,
             };
@@ -77,7 +77,7 @@ pub(super) fn start(
     if waiting.is_empty() {
         return done(context, &response);
     }
-    // Kafka deletes for clients that give it no time, too; here a majority has to have it first.
+    // Kafka deletes even with a timeout of 0. Here the change must commit first, so allow a minimum time.
     let timeout = Duration::from_millis(request.timeout_ms.max(0).unsigned_abs().into());
     broker.waits.set_deadline(context.id, now.monotonic + timeout.max(CONFIRM_WAIT));
     wait(Pending { response, open: waiting.len(), waiting }, resume)

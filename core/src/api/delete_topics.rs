@@ -1,6 +1,6 @@
-//! DeleteTopics: by name or id; the topic is gone for this node's readers when the answer is given, and its files
-//! follow on every node. This node may not have heard of the topic, or of another one that has its name by now: the metadata
-//! group's leader is asked first.
+//! DeleteTopics: deletes topics by name or id. By the time of the response, this node no longer serves the topic; all
+//! nodes delete its files later. This node's image may be stale, so names are resolved after a linearizable metadata
+//! read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,7 @@ struct Deleting {
     open: BTreeSet<u32>,
 }
 
-/// How often a request names a topic and was not answered about it.
+/// How often a request names a topic. Reset to `Never` once the duplicate has been reported.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Times {
     Never,
@@ -66,7 +66,7 @@ pub(super) fn start(
         return delete(broker, now, context, request);
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
-    // Who does not want to wait for the deletion waits for this all the same.
+    // The metadata read gets `CONFIRM_WAIT` even if the client's timeout is shorter.
     broker.waits.set_deadline(context.id, now.monotonic + timeout(&request).max(CONFIRM_WAIT));
     wait(request, confirmed)
 }
@@ -91,7 +91,7 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
         match times {
             Times::Once => {}
             Times::More => {
-                // As in Kafka: what was meant is not clear, so nothing happens, and that is said once.
+                // As in Kafka, a topic that is named twice is not deleted and gets one error.
                 *times = Times::Never;
                 let error = ControllerError::new(ErrorCode::InvalidRequest, "the topic is named more than once");
                 fail(context, &mut result, &error);
@@ -166,7 +166,8 @@ fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse { responses: request.topics.into_iter().map(result).collect(), ..Default::default() }
 }
 
-/// The topic and the number of its partitions, if the client may delete it. `result` gets what the client may know of it.
+/// Returns the topic's id and partition count, if the client may delete it. Fills the fields of `result` that the
+/// client may see.
 fn find(
     broker: &Broker,
     context: &RequestContext,

@@ -1,6 +1,7 @@
 //! DescribeBalance: the nodes, the moves under way and the balancer's plan.
 //!
-//! Only the controller has the nodes' load reports. Every other node responds with NOT_CONTROLLER and names it.
+//! Only the controller has the nodes' load reports. Every other node responds with NOT_CONTROLLER and the controller's
+//! id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +32,7 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeBalanceResponse { error_code, ..Default::default() });
     }
-    // A controller that was deposed would report a removal as not begun.
+    // Use a linearizable read: a deposed controller would report a removal as not started.
     confirmed(broker, now, context, request, |broker, now, context, request, read| match read {
         Ok(()) => done(context, &describe(broker, now, request)),
         Err((error_code, message)) => {

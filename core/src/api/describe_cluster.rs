@@ -22,7 +22,7 @@ pub(super) fn start(
 ) -> Progress {
     let endpoint_type = if context.version >= 1 { request.endpoint_type } else { BROKERS };
     if endpoint_type != BROKERS {
-        // Controllers are not reachable by themselves: every broker forwards to them.
+        // There are no controller endpoints: every broker forwards to the controller.
         return done(
             context,
             &DescribeClusterResponse {

@@ -1,5 +1,6 @@
-//! DescribeConfigs: topics from the metadata, brokers from this node's own configuration; groups, client metrics and loggers
-//! have none. As in [`super::metadata`], a topic is called unknown only if it did not exist when the request came.
+//! DescribeConfigs: topics from the metadata, brokers from this node's own configuration; groups, client metrics and
+//! loggers have none. As in [`super::metadata`], a topic is reported as unknown only if it did not exist when the
+//! request arrived.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +33,7 @@ pub(super) const BROKER: i8 = 4;
 pub(super) const BROKER_LOGGER: i8 = 8;
 pub(super) const GROUP: i8 = 32;
 
-/// Waits for the certainty that a topic does not exist.
+/// Waits for a linearizable metadata read to confirm that a topic does not exist.
 #[derive(Debug)]
 struct Pending(DescribeConfigsRequest);
 
@@ -59,9 +60,9 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pendin
     answer(broker, context, &pending.0, matches!(event, MetadataRead::MetadataConfirmed))
 }
 
-/// Topics that are not known here do not exist if `is_confirmed`.
+/// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
 fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRequest, is_confirmed: bool) -> Progress {
-    // Once each: a name costs a few bytes, and the answer to it is long.
+    // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
     let resources = request.resources.iter();
     let once = resources.filter(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
@@ -87,7 +88,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRe
     done(context, &DescribeConfigsResponse { results: results.collect(), ..Default::default() })
 }
 
-/// Brokers, their loggers and client metrics belong to the cluster.
+/// Checks access to a config resource. Brokers, loggers and client metrics need access to the cluster.
 pub(super) fn authorize(
     broker: &Broker,
     context: &RequestContext,
@@ -127,7 +128,7 @@ fn describe(
         BROKER_LOGGER | CLIENT_METRICS | GROUP if resource.resource_name.is_empty() => {
             return Err((ErrorCode::InvalidRequest, "the name of the resource is missing"));
         }
-        // Tools ask for them whether they exist or not.
+        // These resources have no configs, but tools request them anyway.
         BROKER_LOGGER | CLIENT_METRICS | GROUP => Vec::new(),
         _ => return Err((ErrorCode::InvalidRequest, "there is no such type of resource")),
     };
@@ -153,7 +154,7 @@ fn describe(
     Ok(configs.collect())
 }
 
-/// The value in force, and then those that it overrides (KIP-226). Tools show the last one as the default.
+/// The effective value, followed by the values it overrides (KIP-226). Tools show the last one as the default.
 fn synonyms(dynamic: &DynamicConfigs, kind: i8, config: &DescribedConfig) -> Vec<DescribeConfigsSynonym> {
     let synonym = |name: &'static str, value: &str, source: ConfigSource| DescribeConfigsSynonym {
         name: Str::from_static(name),

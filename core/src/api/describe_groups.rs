@@ -1,4 +1,4 @@
-//! DescribeGroups: state and members of groups, as of now.
+//! DescribeGroups: a linearizable read of the state and members of consumer groups.
 
 use std::collections::BTreeSet;
 
@@ -24,16 +24,16 @@ use crate::{
     time::Now,
 };
 
-/// What Kafka calls a group that is not there.
+/// Kafka's state name for a consumer group that does not exist.
 const DEAD: &str = "Dead";
 
 #[derive(Debug)]
 struct Pending {
-    /// Each group with where it is, until a majority has confirmed who coordinates it.
+    /// Each group's result, plus its name and coordinator partition while its read index is pending.
     groups: Vec<(DescribedGroup, Option<(GroupName, GroupId)>)>,
-    /// What members have said, as far as it is described.
+    /// The size of the member metadata and assignments described so far.
     bytes: usize,
-    /// Whether the client wants to know what it may do.
+    /// Whether the client requested its authorized operations.
     asks_operations: bool,
 }
 
@@ -44,7 +44,7 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: DescribeGroupsRequest) -> Progress {
-    // Once each: a name costs a few bytes, and the answer to it may be long.
+    // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
     let asked = request.groups.into_iter().filter(|group| seen.insert(group.clone()));
     let groups = asked.zip(0..).map(|(group_id, part)| {
@@ -73,7 +73,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             if pending.bytes <= GROUPS_DESCRIBED_BYTES_MAX {
                 describe(described, group);
             } else {
-                // Fewer groups at once can be described.
+                // The response would be too large; the client can retry with fewer groups.
                 described.error_code = ErrorCode::InvalidRequest;
             }
         }

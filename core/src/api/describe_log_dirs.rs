@@ -1,4 +1,4 @@
-//! DescribeLogDirs: what the partitions of this node take on its disk.
+//! DescribeLogDirs: the disk usage of this node's partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +48,7 @@ pub(super) fn start(
         log_dir: Str::from(broker.config.directory.as_str()),
         topics: topics.collect(),
         total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
-        // Writes also fail for a quota, and before the driver's next report.
+        // Report 0 if writes fail: the driver's free space may be stale, and ignores disk quotas.
         usable_bytes: if broker.replicas.has_full_disk() {
             0
         } else {

@@ -1,6 +1,6 @@
-//! DescribeProducers: what the replicas on this node remember of idempotent producers (KIP-664).
+//! DescribeProducers: the idempotent producer state of this node's replicas (KIP-664).
 //!
-//! A follower responds too, with what it has applied: `kafka-transactions find-hanging` asks a node about all its replicas.
+//! Followers respond too, from their applied state: `kafka-transactions find-hanging` queries all replicas of a node.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ pub(super) fn start(
 ) -> Progress {
     let mut response = DescribeProducersResponse::default();
     let mut listed = 0;
-    // Once each: an index costs four bytes, and the answer to it may be long.
+    // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
     for topic in request.topics {
         let indexes = topic.partition_indexes.iter().filter(|index| seen.insert((topic.name.clone(), **index)));

@@ -18,7 +18,7 @@ use crate::{
     time::Now,
 };
 
-/// What Kafka calls the log of the metadata.
+/// Kafka's name for the metadata log.
 const TOPIC: &str = "__cluster_metadata";
 
 pub(super) fn start(
@@ -107,7 +107,7 @@ fn describe_replica(quorum: &Quorum, member: &GroupMember) -> QuorumReplica {
     }
 }
 
-/// Kafka names the offset behind the last one.
+/// Converts a last index to Kafka's exclusive end offset.
 fn behind(index: LogIndex) -> i64 {
     i64::try_from(index.0).map_or(i64::MAX, |index| index.saturating_add(1))
 }

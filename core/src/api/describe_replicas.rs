@@ -1,4 +1,4 @@
-//! DescribeReplicas: what the replicas on this node know of their Raft groups.
+//! DescribeReplicas: the Raft status of this node's replicas.
 
 use kauri_protocol::messages::{DescribeReplicasRequest, DescribeReplicasResponse};
 

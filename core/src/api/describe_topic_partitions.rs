@@ -1,5 +1,5 @@
-//! DescribeTopicPartitions: topics in the order of their names, in pages (KIP-966). What it says of a partition is what
-//! [`super::metadata`] says. Replicas that could lead outside of the in-sync set do not exist here: a majority decides.
+//! DescribeTopicPartitions: topics sorted by name, in pages (KIP-966). Partitions are described as in Metadata. The
+//! list of eligible leader replicas is always empty, because Raft elects leaders.
 
 use std::collections::BTreeSet;
 
@@ -18,10 +18,10 @@ use super::{
 };
 use crate::{broker::Broker, time::Now};
 
-/// Of one answer, as in Kafka (`max.request.partition.size.limit`).
+/// The most partitions in one response, as in Kafka (`max.request.partition.size.limit`).
 const PARTITIONS_MAX: i32 = 2000;
 
-/// Waits for the certainty that a topic does not exist.
+/// Waits for a linearizable metadata read to confirm that a topic does not exist.
 #[derive(Debug)]
 struct Pending(DescribeTopicPartitionsRequest);
 
@@ -45,7 +45,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pendin
     done(context, &answer(broker, context, pending.0, matches!(event, MetadataRead::MetadataConfirmed)))
 }
 
-/// Topics that are not known here do not exist if `is_confirmed`.
+/// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
 fn answer(
     broker: &Broker,
     context: &RequestContext,
@@ -77,7 +77,7 @@ fn answer(
         let Some(topic) = image.topic_by_name(&name).filter(|_| refused.is_none()) else {
             let unknown = if is_confirmed { ErrorCode::UnknownTopicOrPartition } else { ErrorCode::LeaderNotAvailable };
             let error_code = refused.unwrap_or(unknown);
-            // It costs as much as a partition, so that no request makes an answer of any length.
+            // A failed topic counts as one partition, which bounds the response size.
             left -= 1;
             response.topics.push(DescribedTopic {
                 error_code,

@@ -24,7 +24,7 @@ pub(super) fn start(
     context: &RequestContext,
     request: DescribeTransactionsRequest,
 ) -> Progress {
-    // Once each: an id costs a few bytes, and its description may be long.
+    // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
     let states = request.transactional_ids.into_iter().filter(|id| seen.insert(id.clone())).map(|transactional_id| {
         let failed = |error_code| TransactionState { error_code, ..Default::default() };

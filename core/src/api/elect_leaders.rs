@@ -1,7 +1,7 @@
-//! ElectLeaders: partitions go back to their preferred leaders now, which they do a little later by themselves.
+//! ElectLeaders: moves leadership to the preferred replicas now, without waiting for the automatic transfer.
 //!
-//! The answer waits a little until they lead. Nobody is ever elected who lacks records, so that there is nothing to do for clients that
-//! ask for an unclean election.
+//! The response waits briefly for the transfers. An unclean election does nothing, because a replica that lacks
+//! committed records is never elected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,18 +24,18 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Clients name the time after which they stop waiting themselves. Whoever can take over does so at once.
+/// Caps the request's timeout, at which the client itself gives up. A caught-up replica takes over at once.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 
 const PREFERRED: i8 = 0;
 const UNCLEAN: i8 = 1;
 
-/// Why a partition got no leader, with a sentence where one says more.
+/// Why an election failed: an error code and a message, which may be empty.
 type Reason = (ErrorCode, &'static str);
 
 #[derive(Debug)]
 enum Pending {
-    /// For metadata as new as the request.
+    /// Waits for a linearizable metadata read.
     Confirming {
         request: ElectLeadersRequest,
         give_up: Monotonic,
@@ -45,9 +45,9 @@ enum Pending {
 
 #[derive(Debug, Default)]
 struct Electing {
-    /// Why it was not elected; some reasons go without saying.
+    /// The results of finished elections, by topic and partition.
     results: BTreeMap<(Str, i32), Result<(), Reason>>,
-    /// Partitions that are on their way, with the node that shall lead.
+    /// Elections in progress, with the preferred leader.
     open: BTreeMap<(Str, i32), (GroupId, NodeId)>,
 }
 
@@ -97,13 +97,13 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
     done(context, &electing.into_response())
 }
 
-/// The first version has no place for an error of the whole request, and is answered about no partition.
+/// Fails the whole request. Version 0 has no top-level error, so it gets an empty response.
 fn refuse(context: &RequestContext, error: ErrorCode) -> Progress {
     let error_code = if context.version >= 1 { error } else { ErrorCode::None };
     done(context, &ElectLeadersResponse { error_code, ..Default::default() })
 }
 
-/// As Kafka does, so that clients of the first version hear of it too.
+/// Sets the error on every partition, as Kafka does, so that version 0 clients see it too.
 fn refuse_each(context: &RequestContext, request: ElectLeadersRequest, error: ErrorCode) -> Progress {
     let asked = request.topic_partitions.into_iter().flatten();
     let asked = asked.flat_map(|topic| topic.partitions.into_iter().map(move |index| (topic.topic.clone(), index)));
@@ -135,7 +135,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
     for (topic, index) in asked {
         let known = broker.image().topic_by_name(&topic).and_then(|topic| topic.partition(PartitionIndex(index)));
         let Some((group, preferred)) = known.map(|partition| (partition.group, partition.replicas[0].node)) else {
-            // A number costs four bytes, and a sentence more.
+            // No message: it would make the response much larger than the request.
             electing.results.insert((topic, index), Err((ErrorCode::UnknownTopicOrPartition, "")));
             continue;
         };
@@ -155,7 +155,7 @@ fn elect(broker: &mut Broker, now: Now, context: &RequestContext, request: Elect
             _ => None,
         };
         match refused {
-            // Whoever asks for all wants to hear of those that moved.
+            // A request for all partitions omits those that need no election.
             Some((ErrorCode::ElectionNotNeeded, _)) if wants_all => {}
             Some(refused) => {
                 electing.results.insert((topic, index), Err(refused));
@@ -179,7 +179,7 @@ impl Electing {
         let results = &mut self.results;
         self.open.retain(|partition, wanted| {
             if broker.image().topic_of_group(wanted.0).is_none() {
-                // It was deleted meanwhile.
+                // The topic was deleted meanwhile.
                 results.insert(partition.clone(), Err((ErrorCode::UnknownTopicOrPartition, "")));
                 return false;
             }

@@ -1,4 +1,4 @@
-//! EndTxn: commits or aborts a transaction. The response follows the decision; the markers follow the response.
+//! EndTxn: commits or aborts a transaction. Responds once the decision is committed, before the markers are written.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -30,7 +30,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     if context.version >= RAISES_EPOCH_FROM && request.producer_epoch >= LAST_EPOCH.0 {
         return with_producer_id(broker, now, context, holder(context, Some(&request.transactional_id)), request, end);
     }
-    // No earlier epoch runs out, so the spare id is never used.
+    // This request cannot exhaust the epoch, so it needs no spare producer id.
     end(broker, now, context, request, Ok(ProducerId::NONE))
 }
 

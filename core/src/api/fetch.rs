@@ -1,14 +1,12 @@
 //! Fetch: committed records of partitions, as byte ranges of their logs. Leaders serve them, and so do followers in the
 //! consumer's rack: [`route_fetch`] decides.
 //!
-//! A request that finds less than it asked for waits: it registers once for each partition, is evaluated again at
-//! most once per turn when a high watermark moved, and answers with what there is when its time is over. Records that
-//! are no longer in memory are read from segments, in one read for each partition and within the same limits as everything
-//! else that an answer holds; the shard does not wait for that.
+//! A fetch that finds fewer bytes than its minimum waits. It watches its partitions, is evaluated again at most once
+//! per turn when a high watermark moves, and returns the available records at its deadline. Records that are no longer
+//! in memory are read from segments asynchronously, with one read per partition and within the response's limits.
 //!
-//! A partition that cannot be read ends the wait if the client does not know yet, because it has to look for another
-//! leader. What it was told before waits with the partitions that can be read: Java's consumer asks for a deleted topic
-//! as often as it is answered.
+//! A new partition error ends the wait, because the client must look for another leader. An error that the client has
+//! already received does not: Java's consumer would fetch a deleted topic in a tight loop.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -39,10 +37,10 @@ use crate::{
     waits::ReadOutcome,
 };
 
-/// A client that is told once more that a partition cannot be read waits this long for it: as long as clients pause between
-/// two attempts (Kafka's retry.backoff.ms).
+/// The delay before a partition error is sent to a client again. Matches Kafka's retry.backoff.ms.
 const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
-/// A waiting fetch that names a rack is evaluated at least this often, because no event says that a follower has become stale.
+/// A waiting fetch that names a rack is evaluated at least this often, because no event says that a follower has become
+/// stale.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A fetch that waits for records, or for the disk.
@@ -51,9 +49,9 @@ struct Pending {
     session: Session,
     targets: Vec<Target>,
     answers: Vec<FetchPartitionData>,
-    /// For each of `answers` that was not refused at once.
+    /// The route of each entry in `answers`; `None` if it was refused at once.
     routes: Vec<Option<Route>>,
-    /// The consumer's, if a node could be in it.
+    /// The consumer's rack, if it has a valid length.
     rack: Option<Str>,
     /// Memory that the records in `answers` keep alive.
     held_bytes: usize,
@@ -62,22 +60,22 @@ struct Pending {
     read_committed: bool,
     aborted: AbortedTransactions,
     deadline: Monotonic,
-    /// When failures that the client knows may be told again.
+    /// When errors that the client has already received may be sent again.
     repeat_at: Monotonic,
     phase: Phase,
-    /// The image by which it was registered for its partitions.
+    /// The image version at which the partition watches were registered.
     watched: Option<ImageVersion>,
-    /// Of its evaluations so far. They do not wait for the turn of its user, and its next request does.
+    /// The estimated cost of the evaluations so far. They bypass per-user scheduling; the user's next request does not.
     work: Duration,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// Too few bytes so far.
+    /// Waits for more records.
     Polling,
-    /// This many disk reads and confirmations are under way; the answer follows the last.
+    /// The number of pending disk reads and read index requests. The response follows the last one.
     Reading(usize),
-    /// The records are there, and a page of aborted transactions is being read.
+    /// The records have been read, and a page of aborted transactions is being read.
     Listing,
 }
 
@@ -98,17 +96,18 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         Err(error_code) => return done(context, &FetchResponse { error_code, ..Default::default() }),
     };
     if session == Session::None {
-        // Nobody knows what the client was told before. Kafka takes it that it has heard of topics that do not exist.
+        // Without a session, earlier errors are unknown. Like Kafka, assume that the client knows which topics are
+        // missing.
         for target in &mut targets {
             let error = target.group(broker.image()).err();
             target.told = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
         }
     }
-    // It must not outlast the login, or it would return records that were written after a token has expired.
+    // The wait must not outlast the login, or it would return records that were written after a token has expired.
     let login_ends = context.client.login.session.as_ref().and_then(|session| session.until);
     let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
         .min(login_ends.map_or(Duration::MAX, |until| until.since(now.monotonic)));
-    // One second of its quota: a larger response would make the next fetch wait beyond the client's timeout.
+    // Limit the response to one second of quota, or the next fetch could be throttled beyond the client's timeout.
     let quota = broker
         .security
         .quota(&broker.cluster, &context.client, QuotaKey::ConsumerBytes)
@@ -150,7 +149,8 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             if outstanding > 1 {
                 pending.phase = Phase::Reading(outstanding - 1);
             } else if pending.is_starved(broker, now) {
-                // What there was room for is less than one batch: to be asked again at once would read it in vain again.
+                // The memory budget fit no whole batch. Wait for room, or the client's retry would repeat the useless
+                // read.
                 pending.phase = Phase::Polling;
                 pending.watch(broker, context);
                 broker.waits.set_deadline(context.id, pending.next_check(now));
@@ -172,17 +172,17 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
                 return pending.finish(broker, now, context);
             }
             pending.wait(broker, context, &evaluated);
-            // A topic may have been deleted and created again: other groups then.
+            // A topic that was deleted and recreated has new groups to watch.
             pending.watch(broker, context);
         }
         (Event::Deadline, Phase::Polling) => {
-            // What is there now, even if it is less than asked for. Reads may start; the answer then follows them.
+            // Return the available records, even below the minimum. If this starts disk reads, respond after them.
             let evaluated = pending.evaluate(broker, now, context);
             if pending.is_complete(&evaluated, now) {
                 return pending.finish(broker, now, context);
             }
             if evaluated.reads == 0 {
-                // What was to be told again is not so any more, or only the routes were checked.
+                // Not the final deadline: the repeated error has cleared, or this was only a route check.
                 broker.waits.set_deadline(context.id, pending.next_check(now));
             }
             pending.wait(broker, context, &evaluated);
@@ -191,7 +191,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             pending.aborted.page_read(&mut pending.answers, outcome);
             return pending.finish(broker, now, context);
         }
-        // The disk decides when an answer that needs it is complete.
+        // While reads are pending, only their completion ends the fetch.
         (Event::Woken | Event::Deadline, Phase::Reading(_) | Phase::Listing) => {}
         (Event::Read { .. }, Phase::Polling) | (Event::Confirmed { .. }, Phase::Polling | Phase::Listing) => {
             unreachable!("a fetch polls only when its reads are complete")
@@ -203,7 +203,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
 fn authorize(broker: &Broker, context: &RequestContext, topic: &TopicKey) -> Result<(), ErrorCode> {
     let name = match topic {
         TopicKey::Name(name) => name.as_str(),
-        // Nobody can guess an id.
+        // Ids cannot be guessed, so looking one up before the access check leaks nothing.
         TopicKey::Id(_) => topic.find(broker.image())?.name.as_str(),
     };
     access(broker, context).topic(Operation::Read, name)
@@ -213,37 +213,37 @@ fn position(user: Option<UserId>, group: GroupId, target: &Target) -> Position {
     Position { group, epoch: LeaderEpoch(target.leader_epoch), offset: Offset(target.offset), user }
 }
 
-/// The sum of one evaluation.
+/// The totals of one evaluation of a fetch.
 struct Evaluated {
     room: Room,
-    /// Its user has too many partitions in waiting fetches, or this one has been evaluated too often.
+    /// The user has too many partitions in waiting fetches, or this fetch has been evaluated too often.
     must_end: bool,
-    /// Bytes that could be returned.
+    /// The most bytes that the response may contain.
     limit: usize,
     bytes: usize,
     /// Memory that the reads under way will take.
     read_bytes: usize,
     reads: usize,
-    /// A partition cannot be read here, and the client does not know.
+    /// A partition has a new error or a redirect for the client.
     has_news: bool,
-    /// The same, and the client knows.
+    /// A partition has an error that the client has already received.
     repeats: bool,
     /// Partitions that can be read, or will be in a moment.
     readable: usize,
-    /// Partitions of topics that do not exist, as the client knows.
+    /// Partitions of missing topics that the client has already been told about.
     unknown: usize,
 }
 
 impl Evaluated {
     fn count(&mut self, target: &mut Target, answer: &FetchPartitionData) {
         match Failure::of(answer) {
-            // A leader that does not serve yet will in a moment, and wakes who waits.
+            // A new leader starts serving shortly, and then wakes waiting fetches.
             None | Some(Failure { error: ErrorCode::OffsetNotAvailable, .. }) => {
                 self.readable += 1;
                 target.told = None;
             }
             failure if failure != target.told => self.has_news = true,
-            // Who waits is woken when there is such a topic.
+            // The fetch is woken when the topic is created.
             Some(Failure { error: ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId, .. }) => {
                 self.unknown += 1;
                 self.repeats |= self.unknown > FETCH_UNREADABLE_MAX;
@@ -254,12 +254,12 @@ impl Evaluated {
 }
 
 impl Pending {
-    /// When it is evaluated if nothing wakes it.
+    /// When the fetch is evaluated next if nothing wakes it.
     fn next_check(&self, now: Now) -> Monotonic {
         if self.rack.is_some() { self.deadline.min(now.monotonic + ROUTE_CHECK_INTERVAL) } else { self.deadline }
     }
 
-    /// What was found is not enough, or waits for reads.
+    /// Starts waiting for disk reads or for more records.
     fn wait(&mut self, broker: &mut Broker, context: &RequestContext, sum: &Evaluated) {
         if sum.reads > 0 {
             broker.response_budget.keep(context.id, self.held_bytes);
@@ -268,7 +268,8 @@ impl Pending {
             return;
         }
         self.phase = Phase::Polling;
-        // The client chooses how long it waits for more, and no budget counts these. The next evaluation finds them again.
+        // Drop the records: no budget counts them, and the client controls the wait. The next evaluation finds them
+        // again.
         self.answers.iter_mut().for_each(|answer| answer.records = None);
         if !sum.room.at_least_one {
             broker.response_budget.starve(context.id);
@@ -281,14 +282,14 @@ impl Pending {
             return;
         }
         for target in &self.targets {
-            // The topic may be created.
+            // For a missing topic, watch the metadata group: the topic may be created.
             let group = target.group(broker.image()).unwrap_or(GroupId::METADATA);
             broker.waits.watch(group, context.id);
         }
     }
 
-    /// Looks at every partition in order, within the byte limits. The first that has records gives at least one
-    /// batch, however large (KIP-74).
+    /// Reads the partitions in order, within the byte limits. The first with records returns at least one batch,
+    /// however large (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
         let work = super::work::of_partitions(self.targets.len());
         broker.clients.add_work(work);
@@ -314,7 +315,7 @@ impl Pending {
         self.held_bytes = 0;
         let (user, mut last_topic) = (context.client.owner(), None);
         for (part, target) in self.targets.iter_mut().enumerate() {
-            // In every evaluation, so that a revocation holds for a fetch that waits.
+            // Check access in every evaluation, so that a revocation also affects waiting fetches.
             let authorized = match &last_topic {
                 Some((topic, authorized)) if *topic == target.place.0 => *authorized,
                 _ => last_topic.insert((target.place.0.clone(), authorize(broker, context, &target.place.0))).1,
@@ -388,12 +389,13 @@ impl Pending {
                             sum.reads += 1;
                         }
                         ReadStart::Empty => {}
-                        // A state transfer has moved the start of its log beyond that of its state.
+                        // A snapshot has moved the start of the follower's log beyond the log start offset in its
+                        // state.
                         ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {
                             answer.error_code = ErrorCode::NotLeaderOrFollower;
                         }
-                        // A leader that was deposed and does not know it yet has an older end. Only a majority's
-                        // word makes an offset behind the end wrong: clients reset their position on this error.
+                        // A deposed leader may have a stale high watermark. Clients reset their position on
+                        // OFFSET_OUT_OF_RANGE, so confirm leadership before rejecting an offset past the end.
                         ReadStart::OutOfRange if planted!(StaleLeaderDenies) => {
                             answer.error_code = ErrorCode::OffsetOutOfRange;
                         }
@@ -425,7 +427,7 @@ impl Pending {
                 || rare!(FetchEndsEarly))
     }
 
-    /// There is nothing to tell, there is no room for more, and there is time to wait for it.
+    /// Whether the response is empty, the memory budget is exhausted, and there is still time to wait for room.
     fn is_starved(&self, broker: &Broker, now: Now) -> bool {
         let has_news = |answer: &FetchPartitionData| {
             answer.error_code != ErrorCode::None || answer.records.as_ref().is_some_and(|records| !records.is_empty())
@@ -435,13 +437,13 @@ impl Pending {
             && !self.answers.iter().any(has_news)
     }
 
-    /// An offset behind the end that this node knew, now that a majority said whether it leads.
+    /// Handles the read index result for an offset that was past the high watermark.
     fn judge(&mut self, part: u32, high_watermark: Result<Offset, ErrorCode>) {
         let asked = self.targets[part as usize].offset;
         let answer = &mut self.answers[part as usize];
         match high_watermark {
             Ok(high_watermark) if asked > high_watermark.0 => answer.error_code = ErrorCode::OffsetOutOfRange,
-            // The record has come meanwhile: the client's next fetch gets it.
+            // The offset has become valid meanwhile; the client's next fetch reads it.
             Ok(high_watermark) => answer.high_watermark = high_watermark.0,
             Err(error) => answer.error_code = error,
         }
@@ -481,7 +483,7 @@ impl Pending {
         let mut places: BTreeMap<TopicKey, usize> = BTreeMap::new();
         for ((target, mut answer), route) in self.targets.into_iter().zip(self.answers).zip(self.routes) {
             if route == Some(Route::Follower) && answer.error_code == ErrorCode::KafkaStorageError {
-                // The leader has a copy of its own.
+                // Send the client to the leader, whose copy may be readable.
                 answer.error_code = ErrorCode::NotLeaderOrFollower;
             }
             if answer.error_code == ErrorCode::NotLeaderOrFollower
@@ -507,7 +509,7 @@ impl Pending {
             {
                 broker.controller.count_fetched(&broker.config, group, self.rack.as_deref(), bytes);
             }
-            // A session must not leave out a redirect, which stands in for records.
+            // A redirect counts as records, so that an incremental response does not omit it.
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
             let failure = Failure::of(&answer);
             let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);

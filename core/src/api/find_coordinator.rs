@@ -1,7 +1,7 @@
 //! FindCoordinator: which node a group's members or a transactional producer talk to.
 //!
-//! The first request for a kind of coordinator creates its internal topic. The answer then waits for it,
-//! and for leaders of its partitions, so that a client which is told of a coordinator finds one.
+//! The first request for a kind of coordinator creates its internal topic. The response then waits for the topic and
+//! its leaders, so that the returned coordinator is ready.
 
 use std::time::Duration;
 
@@ -19,13 +19,12 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Clients ask again soon when they are told that there is no coordinator yet.
+/// How long to wait for a coordinator. Clients retry soon after COORDINATOR_NOT_AVAILABLE.
 const WAIT_MAX: Duration = Duration::from_secs(3);
-/// Coordinators that an error is explained with. A key takes a byte, and the reason a hundred: a small request must not
-/// make an answer that takes much of the memory for answers.
+/// Only this many keys get an error message: a key may take one byte and its message a hundred.
 const EXPLAINED_MAX: usize = 100;
 
-/// Why there is no coordinator to name.
+/// Why no coordinator was found.
 type Unfound = (ErrorCode, &'static str);
 
 #[derive(Debug)]
@@ -58,7 +57,7 @@ pub(super) fn start(
     if broker.image().topic_by_name(topic).is_none() {
         let waiter = Waiter { request: context.id, part: 0 };
         if topics::create_internal_topic(broker, now, topic, broker.config.coordinator_partitions, waiter).is_err() {
-            // Too few nodes are up for as many replicas as it shall have.
+            // Too few nodes are up for the topic's replication factor.
             return done(context, &answer(broker, context, request));
         }
         broker.waits.set_deadline(context.id, give_up);
@@ -69,7 +68,7 @@ pub(super) fn start(
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     match event {
-        // Whatever became of the topic, the image says whether there is one.
+        // Ignore the creation's result: the image shows whether the topic exists.
         Event::Controller | Event::Woken => wait_for_leaders(broker, now, context, pending),
         Event::Deadline => done(context, &answer(broker, context, pending.request)),
     }

@@ -1,4 +1,4 @@
-//! What the APIs of groups have in common: names as clients send them, and reads that miss nothing.
+//! Helpers for the consumer group APIs: name parsing, commands and linearizable reads.
 
 use kauri_protocol::{
     api::ApiKey,
@@ -26,8 +26,8 @@ use crate::{
     waits::Event,
 };
 
-/// Has a majority confirm that this node coordinates a group; an [`Event::Confirmed`](super::Event::Confirmed) follows.
-/// Returns the group, and the partition that holds it.
+/// Requests a read index to confirm that this node coordinates a group; an
+/// [`Event::Confirmed`](super::Event::Confirmed) follows. Returns the group, and the partition that holds it.
 pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(GroupName, GroupId), ErrorCode> {
     let group = GroupName::new(group);
     let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
@@ -35,12 +35,12 @@ pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Resul
     Ok((group, partition))
 }
 
-/// A group that has members, or shall have some: it needs a name.
+/// Parses the group name of a membership request, where it must not be empty.
 pub(super) fn group_with_members(name: &Str) -> Result<GroupName, ErrorCode> {
     if name.is_empty() { Err(ErrorCode::InvalidGroupId) } else { Ok(GroupName::new(name)) }
 }
 
-/// `None`: the client has no id yet, or none at all.
+/// Parses a member id. Returns `None` for an empty id.
 pub(super) fn member(id: &Str) -> Option<MemberId> {
     (!id.is_empty()).then(|| MemberId::new(id))
 }
@@ -79,12 +79,12 @@ pub(super) fn submit(
     broker.coordinators.submit::<GroupsState>(host!(broker, coordinators), partition, &command, caller);
 }
 
-/// A group as this node has applied it.
+/// The applied state of a consumer group.
 pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName) -> Option<&'a ClassicGroup> {
     broker.replicas.coordinator::<GroupsState>(partition)?.get(group)
 }
 
-/// Whether the groups of a partition, or those of this one's owner, are so large that it gets no new members and offsets.
+/// Whether the partition or the group's owner is at its size limit, so that new members and offsets are refused.
 pub(super) fn is_full(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> bool {
     let groups = broker.replicas.coordinator::<GroupsState>(partition);
     groups.is_some_and(|groups| groups.is_full(group, context.client.owner()))
@@ -94,14 +94,14 @@ pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Tim
     broker.coordinators.coordinator_leader::<GroupsState>(partition).map(|leader| &mut leader.timers)
 }
 
-/// Renews the session of a member. A deposed coordinator may do so a little longer, but none of its commits count.
+/// Renews the session of a member. A deposed coordinator may do so a little longer, but it cannot commit anything.
 pub(super) fn heard(broker: &mut Broker, now: Now, partition: GroupId, group: &GroupName, member: &MemberId) {
     if let Some(timers) = timers(broker, partition) {
         timers.heard(now.monotonic, group, member);
     }
 }
 
-/// Releases the id of a client that got one and did not join. `false`: there is no such id.
+/// Releases a member id that was issued but never joined. Returns `false` if the id is not pending.
 pub(super) fn take_id_back(
     broker: &mut Broker,
     now: Now,
@@ -112,7 +112,7 @@ pub(super) fn take_id_back(
     timers(broker, partition).is_some_and(|timers| timers.take_back(now.monotonic, group, member))
 }
 
-/// The name of a topic that a request about offsets names, by its id in the newest versions (KIP-848, KIP-1319).
+/// Resolves the topic name of an offset request. The newest versions send a topic id instead (KIP-848, KIP-1319).
 pub(super) fn topic_name<'a>(
     broker: &'a Broker,
     context: &RequestContext,

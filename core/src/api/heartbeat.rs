@@ -1,4 +1,4 @@
-//! Heartbeat: a member is there, and hears whether it has to join again. Answered at once, and not logged.
+//! Heartbeat: renews a member's session and reports whether it must rejoin. Responds at once, without a Raft entry.
 
 use kauri_protocol::{
     error::ErrorCode,

@@ -37,7 +37,7 @@ waits_for! {
 /// Continues a request with an unused producer id.
 type Next<S> = fn(&mut Broker, Now, &RequestContext, S, Result<ProducerId, ErrorCode>) -> Progress;
 
-/// `None` without a login: such a client gets ids without a tag.
+/// The holder that a producer id is tagged with. `None` without a login: such clients get untagged ids.
 pub(super) fn holder(context: &RequestContext, transactional_id: Option<&str>) -> Option<Holder> {
     context.client.user_id().map(|user| Holder::new(user, transactional_id))
 }
@@ -51,7 +51,7 @@ pub(super) fn with_producer_id<S: Send + 'static>(
     next: Next<S>,
 ) -> Progress {
     if let Some(id) = broker.cluster.controller_client_mut().take_producer_id(context.id) {
-        // `next` waits for other events.
+        // Cancel this wait, because `next` expects other events.
         broker.stop_waiting(context.id);
         let id = holder.map_or(Some(id), |holder| holder.tagged(id)).ok_or(ErrorCode::UnknownServerError);
         return next(broker, now, context, state, id);
@@ -125,7 +125,7 @@ fn submit(broker: &mut Broker, now: Now, context: &RequestContext, (id, action):
     wait((id, action), |broker, now, context, (id, action), TransactionEvent(outcome)| match outcome {
         Ok(Reply::Producer(producer)) => finish(context, Ok(producer)),
         Ok(reply) => unreachable!("Init replies with a producer, not with {reply:?}"),
-        // The command has aborted a transaction. Submitted again, it waits for the markers.
+        // The command aborted an open transaction. Resubmit it to wait for the markers.
         Err(ErrorCode::ConcurrentTransactions) if now.monotonic < context.started + TRANSACTION_WAIT => {
             submit(broker, now, context, (id, action))
         }

@@ -1,4 +1,4 @@
-//! JoinGroup: a member enters a group, or joins its next generation, and is answered when that is formed.
+//! JoinGroup: adds a member to a consumer group's next generation, and responds when that generation is formed.
 
 use std::time::Duration;
 
@@ -23,21 +23,20 @@ use crate::{
     time::Now,
 };
 
-/// From this version on a client joins with an id that it was given before, so that a lost answer leaves no member behind
-/// (KIP-394).
+/// From this version on, a client first obtains a member id, so that a lost response leaves no orphan (KIP-394).
 const NEEDS_ID_SINCE: i16 = 4;
-/// Of what a client calls itself, in the id of a member.
+/// The longest client id or instance id that is used as the prefix of a member id.
 const MEMBER_PREFIX_BYTES_MAX: usize = 200;
 
-/// The id that the client brought, for an answer that knows no better.
+/// Keeps the request's member id, which error responses echo.
 #[derive(Debug)]
 struct Pending {
     member: Str,
-    /// The id was given out for this, and is taken back if the client may not join: the others would wait for it.
+    /// A newly issued member id. It is released if the join fails, or the rebalance would wait for it.
     given: Option<(GroupId, GroupName, MemberId)>,
 }
 
-/// Why a client does not join, and the id that it shall know.
+/// Why a join was refused, and the member id to return.
 struct Refused {
     error: ErrorCode,
     member: Option<MemberId>,
@@ -72,14 +71,14 @@ fn join(
     if !(broker.config.group_session_min..=broker.config.group_session_max).contains(&session) {
         return Err(ErrorCode::InvalidSessionTimeout.into());
     }
-    // Choosing one costs each member's number of them times each other's.
+    // Protocol selection is quadratic in the number of protocols per member.
     if request.protocols.len() > GROUP_PROTOCOLS_MAX {
         return Err(ErrorCode::InvalidRequest.into());
     }
     let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
     let instance = groups::instance(request.group_instance_id.as_ref());
     if request.member_id.is_empty() && groups::is_full(broker, context, partition, &group) {
-        // A static member that starts again takes the place that it had.
+        // A restarted static member replaces itself, so it needs no room.
         let known = groups::get(broker, partition, &group);
         let is_back = instance.is_some()
             && known.is_some_and(|known| known.members().values().any(|member| member.profile.instance == instance));
@@ -122,7 +121,7 @@ fn join(
     let profile = Profile {
         instance,
         client: client.into(),
-        // Java writes addresses like this, and so do the tools that show them.
+        // Java's address format, which Kafka's tools display.
         host: format!("/{}", context.client.address.to_canonical()).into(),
         session_timeout: request.session_timeout_ms.unsigned_abs(),
         rebalance_timeout: rebalance_timeout.unsigned_abs(),
@@ -158,8 +157,8 @@ fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
     if let Some(before) = replaced
         && leader == member
     {
-        // The others keep what they have: the leader shall not assign anew. One that cannot be told so is told that the
-        // leader is somebody else.
+        // A restarted static leader must not reassign. Versions before 9 cannot say so, so name its old id as the
+        // leader.
         if context.version >= 9 {
             skip_assignment = true;
         } else {
@@ -185,12 +184,12 @@ fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
 }
 
 fn refused(context: &RequestContext, error_code: ErrorCode, member_id: Str) -> JoinGroupResponse {
-    // Without a protocol, in the words that the version has.
+    // "No protocol" is null from version 7 on, and an empty string before.
     let protocol_name = if context.version >= 7 { None } else { Some(Str::default()) };
     JoinGroupResponse { error_code, member_id, protocol_name, ..Default::default() }
 }
 
-/// A new id for a member, unique for ever: what the client calls itself, if that is not long, and 128 random bits.
+/// Generates a unique member id from the client's name, unless it is too long, and 128 random bits.
 fn new_member_id(broker: &mut Broker, client: &str) -> MemberId {
     let client = Some(client).filter(|client| client.len() <= MEMBER_PREFIX_BYTES_MAX).unwrap_or("member");
     MemberId::new(&format!("{client}-{}", broker.process.random_uuid()))

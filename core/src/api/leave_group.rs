@@ -1,4 +1,4 @@
-//! LeaveGroup: members go, or are sent away by an administrator.
+//! LeaveGroup: members leave a consumer group, or an administrator removes them.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -19,7 +19,7 @@ use crate::{
     time::Now,
 };
 
-/// Who leaves, in the order of the request; those without a result wait for it.
+/// The leaving members in request order, each with its result once that is known.
 #[derive(Debug)]
 struct Pending {
     members: Vec<(MemberIdentity, Option<ErrorCode>)>,
@@ -92,7 +92,7 @@ fn finish(context: &RequestContext, pending: Pending) -> Progress {
     });
     let members: Vec<MemberResponse> = members.collect();
     if context.version < 3 {
-        // One member, and no place for it but the whole.
+        // Old versions have a single member and only a top-level error.
         let error_code = members[0].error_code;
         return done(context, &LeaveGroupResponse { error_code, ..Default::default() });
     }

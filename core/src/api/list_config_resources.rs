@@ -30,7 +30,7 @@ pub(super) fn start(
         let error_code = ErrorCode::UnsupportedVersion;
         return done(context, &ListConfigResourcesResponse { error_code, ..Default::default() });
     }
-    // Version 0 asks for client metrics alone.
+    // Version 0 lists only client metrics.
     let is_asked =
         |kind| context.version >= 1 && (request.resource_types.is_empty() || request.resource_types.contains(&kind));
     let mut config_resources = Vec::new();

@@ -10,14 +10,14 @@ use kauri_protocol::{
 use super::{Operation, Progress, RequestContext, Resource, access, done};
 use crate::{broker::Broker, coordinator::group::state::GroupsState, time::Now};
 
-/// The one type of group that there is.
+/// The only supported group type.
 const CLASSIC: &str = "classic";
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ListGroupsRequest) -> Progress {
     let passes = |filter: &[Str], value: &str| {
         filter.is_empty() || filter.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
     };
-    // Once for each state, because a filter may be long.
+    // Cache the result per state, because a filter may be long.
     let (wants_classic, mut states) = (passes(&request.types_filter, CLASSIC), BTreeMap::new());
     let all = broker.coordinators.led_coordinators::<GroupsState>(&broker.replicas).flat_map(|groups| groups.iter());
     let wanted = all.filter(|(_, group)| {

@@ -1,8 +1,8 @@
 //! ListOffsets: where a log starts and ends, and which record is the first at or after a time.
 //!
 //! The end of a log is linearizable: a majority confirms that this node still leads (ReadIndex) after the request
-//! came, and the answer waits until everything committed by then is applied. Searches by time wait for the same, so
-//! that a record acknowledged before is always found.
+//! arrived, and the response waits until everything committed by then is applied. Searches by time wait for the same,
+//! so that a record acknowledged before is always found.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -27,14 +27,14 @@ use crate::{
     waits::{Found, ReadOutcome},
 };
 
-/// The request's own timeout is only for remote storage. This is the default of Kafka's clients for a request.
+/// The default request timeout of Kafka's clients. The timeout in the request applies only to remote storage.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// A new leader knows where its log ends after a moment. Not all clients ask again when they are told to.
+/// How long to wait for a new leader to learn its high watermark. Not all clients retry the error.
 const SERVING_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 enum Pending {
-    /// Some of the partitions have leaders that are too new.
+    /// Some partitions have a new leader that does not serve yet.
     Unserved {
         request: ListOffsetsRequest,
         give_up: Monotonic,
@@ -42,7 +42,7 @@ enum Pending {
     Asked(Asked),
 }
 
-/// The response as far as it is known.
+/// The response under construction.
 #[derive(Debug)]
 struct Asked {
     response: ListOffsetsResponse,
@@ -59,26 +59,26 @@ struct Part {
     group: GroupId,
     leader_epoch: LeaderEpoch,
     timestamp: i64,
-    /// Records from here on are not found.
+    /// Searches ignore records from this offset on.
     end: Offset,
     open: bool,
     bisection: Option<Bisection>,
 }
 
-/// Finds the largest timestamp by at most 64 searches by time, after the record that the index names was deleted. Reading the
-/// rest of its segment instead could take a gigabyte.
+/// Finds the largest timestamp by at most 64 searches by time, after the record that the index names was deleted.
+/// Reading the rest of its segment instead could take a gigabyte.
 #[derive(Debug)]
 struct Bisection {
     /// The record with the largest timestamp so far.
     best: Option<Found>,
     /// No record has a larger timestamp.
     limit: i64,
-    /// Of the search under way.
+    /// The target timestamp of the current search.
     goal: i64,
 }
 
 impl Bisection {
-    /// It begins with a search for any record.
+    /// The initial state, which searches for any record.
     const START: Self = Self { best: None, limit: i64::MAX, goal: i64::MIN };
 
     /// Takes the result of a search. Returns the goal of the next one, or `None` if `best` is final.
@@ -150,7 +150,7 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
             let started = authorized.and(check_timestamp(context.version, partition.timestamp)).and_then(|()| {
                 let view = views::fetch_view(broker, &topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
-                // Each may take many searches. Kafka refuses every repeated partition.
+                // Refuse repeats, since each may take many searches. Kafka refuses every repeated partition.
                 if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
                 }
@@ -206,7 +206,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
                 pending.close(part, |answer| answer.error_code = ErrorCode::RequestTimedOut);
             }
         }
-        // From the time when a leader was too new.
+        // A late wake-up from the wait for new leaders.
         Event::Woken => {}
     }
     if pending.open == 0 {
@@ -216,11 +216,10 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
 }
 
 impl Asked {
-    /// Answers a part whose leader was confirmed, or starts the search it needs.
+    /// Completes a part whose leader was confirmed, or starts the search it needs.
     fn answer(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, high_watermark: Offset) {
         let asked = &self.parts[part as usize];
-        // Leadership may have changed between the confirmation and now: then the group fails the read, and the view
-        // is refused here as well.
+        // Leadership may have changed since the confirmation, so check it again.
         let view =
             match broker.cluster.fetch_view_of(&broker.network, &broker.replicas, asked.group, asked.leader_epoch) {
                 Ok(view) => view,
@@ -298,7 +297,7 @@ impl Asked {
     }
 }
 
-/// Special times exist since certain versions; below them they are errors, as in Kafka.
+/// Rejects special timestamps that the request's version does not define, as Kafka does.
 fn check_timestamp(version: i16, timestamp: i64) -> Result<(), ErrorCode> {
     let since = match timestamp {
         MAX_TIMESTAMP => 7,
@@ -311,7 +310,7 @@ fn check_timestamp(version: i16, timestamp: i64) -> Result<(), ErrorCode> {
     if version >= since { Ok(()) } else { Err(ErrorCode::UnsupportedVersion) }
 }
 
-/// A new leader that does not know its high watermark yet says so in the words the version has.
+/// Maps OFFSET_NOT_AVAILABLE to LEADER_NOT_AVAILABLE for versions before 5.
 fn not_available(version: i16, error: ErrorCode) -> ErrorCode {
     if error == ErrorCode::OffsetNotAvailable && version < 5 { ErrorCode::LeaderNotAvailable } else { error }
 }

@@ -17,7 +17,7 @@ use crate::{
     time::Now,
 };
 
-/// Kafka's states. No id is ever in the last two here.
+/// Kafka's transaction states. Kauri never uses the last two.
 const STATES: [&str; 8] = [
     "Empty",
     "Ongoing",
@@ -29,7 +29,7 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-/// Matching takes the size of the compiled pattern times the length of the ids, on the core's thread. Both are bounded.
+/// Matching blocks the core's thread in proportion to compiled pattern size times id length, so both are bounded.
 const PATTERN_BYTES_MAX: usize = 8 << 10;
 const MATCHED_BYTES_MAX: usize = 1 << 20;
 
@@ -40,7 +40,7 @@ pub(super) fn start(
     request: ListTransactionsRequest,
 ) -> Progress {
     let mut response = ListTransactionsResponse::default();
-    // Flink aborts the transactions that it finds in this list, so a new leader must not leave its own out.
+    // Flink aborts the transactions in this list, so it must be complete: refuse while a new coordinator is loading.
     let partitions = broker.image().topic_by_name(TRANSACTIONS_TOPIC).map_or(0, |topic| topic.partitions.len());
     if (0..)
         .take(partitions)
@@ -88,6 +88,6 @@ fn refuse(context: &RequestContext, error_code: ErrorCode) -> Progress {
 /// A pattern that matches whole ids.
 fn compile(text: &str) -> Option<Regex> {
     let build = |text: &str| RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build().ok();
-    // Alone first: `a)|(b` is no pattern, and would be one in parentheses.
+    // Compile the bare pattern first: `a)|(b` is invalid, but would be valid in parentheses.
     build(text).and_then(|_| build(&format!("^(?:{text})$")))
 }

@@ -1,10 +1,9 @@
-//! Metadata: brokers, topics, partitions and who leads them, as this node's image and gossip have it.
+//! Metadata: brokers, topics, partitions and leaders, from this node's image and leader gossip.
 //!
-//! The answer never goes backwards on one node: the image is versioned and leaders are ordered by term. A topic that
-//! does not exist may be created on the way, if client and configuration both allow it; the answer then waits for it and for
-//! leaders that take records.
-//! Invariant: a topic is called unknown only if it did not exist when the request came, wherever that was decided, because
-//! clients may give up what they have for it.
+//! One node's responses never go backwards: the image is versioned and leaders are ordered by term. A missing topic is
+//! created if the client and the configuration allow it; the response then waits for the topic and its leaders.
+//! Invariant: a topic is reported as unknown only if it did not exist in the cluster when the request arrived, because
+//! clients may discard their state for it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -31,7 +30,7 @@ use crate::{
     time::Now,
 };
 
-/// A client that waits for a topic to be created asks again anyway: its own timeout is longer than this.
+/// How long to wait for an auto-created topic. Shorter than the client's timeout; the client then retries.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -44,9 +43,9 @@ struct Pending {
 enum Awaited {
     /// Topics that are being created.
     Topics(BTreeSet<u32>),
-    /// And then leaders of their partitions that take records.
+    /// Serving leaders for the created partitions.
     Leaders,
-    /// The certainty that others do not exist.
+    /// A linearizable metadata read, to confirm that unknown topics do not exist.
     Confirmation,
 }
 
@@ -65,7 +64,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         for topic in topics.iter_mut().filter(|topic| topic.topic_id != Uuid::ZERO) {
             topic.name.take_if(|name| name.is_empty());
         }
-        // Once each: a name costs a few bytes, and the answer to it may be long.
+        // Deduplicate, so that a small request cannot cause a huge response.
         let mut seen = BTreeSet::new();
         topics.retain(|topic| seen.insert(topic.name.clone().ok_or(TopicId(topic.topic_id))));
     }
@@ -77,13 +76,13 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             .flatten()
             .filter_map(|topic| topic.name.as_ref())
             .filter(|name| broker.image().topic_by_name(name).is_none() && TopicName::new(name).is_ok())
-            // That one comes to be with the first group.
+            // Internal topics are created when their coordinator is first needed.
             .filter(|name| kind_for_topic(name) == MachineKind::PARTITION)
             .filter(|name| access(broker, context).may(Operation::Describe, Resource::Topic, name))
             .take(AUTO_CREATED_TOPICS_MAX)
             .filter(|name| access(broker, context).topic_or_cluster(Operation::Create, name, Operation::Create).is_ok())
             .collect();
-        // Most requests name only what exists.
+        // Most requests name only existing topics and need no placer.
         let mut placer = (!missing.is_empty()).then(|| Placer::new(broker.image()));
         for (name, part) in missing.into_iter().zip(0..) {
             let waiter = Waiter { request: context.id, part };
@@ -107,7 +106,7 @@ fn creates_topics(broker: &Broker, context: &RequestContext, request: &MetadataR
     broker.config.auto_create_topics && (context.version < 4 || request.allow_auto_topic_creation)
 }
 
-/// The named topics that the client may know of. Others must not change how long the response takes.
+/// The requested topics that the client may describe. Other topics must not affect the response time.
 fn visible<'a>(
     broker: &'a Broker,
     context: &'a RequestContext,
@@ -123,7 +122,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             if let Awaited::Topics(open) = &mut pending.awaits {
                 open.remove(&part);
                 if open.is_empty() {
-                    // Whatever became of it, the image says what there is now.
+                    // Ignore the creations' results: the image shows which topics exist.
                     return wait_for_leaders(broker, now, context, pending.request);
                 }
             }
@@ -141,7 +140,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
     done(context, &answer(broker, context, pending.request, is_confirmed))
 }
 
-/// Goes on when the topics that were created can be shown. The deadline stays that of their creation.
+/// Waits until the created topics are visible to clients. The deadline set for their creation still applies.
 fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let names = visible(broker, context, &request).filter_map(|topic| topic.name.as_ref());
     let topics = names.filter_map(|name| broker.image().topic_by_name(name));
@@ -156,7 +155,7 @@ fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, req
     wait(Pending { request, awaits: Awaited::Leaders }, resume)
 }
 
-/// Answers, unless a topic is not known here: others may know it.
+/// Responds, after a linearizable metadata read if a topic is unknown to this node.
 fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let image = broker.image();
     let is_unknown = |asked: &MetadataRequestTopic| match &asked.name {
@@ -173,12 +172,12 @@ fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: Met
     wait(Pending { request, awaits: Awaited::Confirmation }, resume)
 }
 
-/// Topics that are not known here do not exist if `is_confirmed`.
+/// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
 fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, is_confirmed: bool) -> MetadataResponse {
     let image = broker.image();
     let all = match &request.topics {
         None => true,
-        // Version 0 has no null; an empty list asks for everything there.
+        // Version 0 has no null list; an empty list requests all topics.
         Some(topics) => context.version == 0 && topics.is_empty(),
     };
     let (of_cluster, of_topics) =
@@ -200,14 +199,14 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
         cluster_authorized_operations: access.operations(of_cluster, Resource::Cluster, CLUSTER_NAME),
         brokers: brokers(broker),
         cluster_id: broker.process.cluster_id().map(|id| Str::from(id.to_string())),
-        // Any node may be asked to administer the cluster: it forwards. Naming the one that was asked saves a hop.
+        // Every node forwards admin requests, so naming this node as the controller saves the client a hop.
         controller_id: broker.config.node.0,
         topics,
         ..Default::default()
     }
 }
 
-/// Every node that takes part. Nodes that are down for long are left out, because clients would try to reach them.
+/// The brokers to list. Nodes that have been down for long are omitted, because clients would try to reach them.
 fn brokers(broker: &Broker) -> Vec<MetadataResponseBroker> {
     broker
         .cluster
@@ -229,7 +228,7 @@ fn describe_asked(
     creates: bool,
 ) -> MetadataResponseTopic {
     let (image, access) = (broker.image(), access(broker, context));
-    // Clients that hear of a missing leader ask again soon.
+    // Clients soon retry after LEADER_NOT_AVAILABLE.
     let unknown = |error| if is_confirmed { error } else { ErrorCode::LeaderNotAvailable };
     let Some(name) = asked.name else {
         let topic = image.topic(TopicId(asked.topic_id)).filter(|_| asked.topic_id != Uuid::ZERO);
@@ -259,7 +258,7 @@ fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
     let partitions = topic.partitions.iter().take(shown).zip(0..);
     let partitions = partitions.map(|(partition, index)| describe_partition(broker, partition, index));
     MetadataResponseTopic {
-        // It is being created: clients ask again.
+        // A topic without visible partitions is still being created; clients retry.
         error_code: if shown == 0 { ErrorCode::LeaderNotAvailable } else { ErrorCode::None },
         name: Some(Str::from(topic.name.as_str())),
         topic_id: topic.id.0,
@@ -278,7 +277,7 @@ pub(super) fn describe_partition(
         partition.all_replicas().map(|replica| replica.node).filter(|node| filter(*node)).map(|node| node.0).collect()
     };
     let known = broker.cluster.leader_of(&broker.replicas, partition.group);
-    // A leader on a node that is gone is one that will be replaced in a moment.
+    // Omit a leader whose node is down or cannot lead: it is about to be replaced.
     let leader =
         known.as_ref().filter(|known| broker.cluster.is_live(known.node) && broker.network.can_lead(known.node));
     MetadataResponsePartition {

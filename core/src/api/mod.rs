@@ -1,10 +1,10 @@
-//! Kafka's APIs, one file each: what a request means, and the answer.
+//! The handlers of Kafka's APIs, one file each.
 //!
 //! Invariant: every started request ends in exactly one [`Reply`]. A handler either responds at once, or names the
 //! function that resumes it and the events it waits for (see `wait.rs`). Handlers never change durable state directly:
-//! they propose it through the [`Broker`], and it is decided when it is applied.
+//! they propose commands, whose results are decided on apply.
 //!
-//! [`table`] is the one place where an API key meets its handler.
+//! [`table`] maps API keys to handlers.
 
 mod aborted_transactions;
 mod access;
@@ -94,10 +94,9 @@ pub(crate) use self::{
     wait::{Pending, Progress},
 };
 
-/// So long a request waits at least for the certainty that this node's metadata are as new as any.
+/// The minimum time that a request waits for a linearizable metadata read.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);
 
-/// Starts a request.
 pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Progress {
     if !access(broker, &request.context).admits(now) {
         return Progress::Done(Reply::Close(CloseReason::NotLoggedIn));
@@ -112,7 +111,7 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     progress
 }
 
-/// Responds for a node that has no metadata yet: with its API versions, and to nothing else.
+/// Handles a request while the node has no metadata: serves ApiVersions, and otherwise closes the connection.
 pub(crate) fn turn_away(mut request: Request) -> Reply {
     if request.unknown_version {
         return api_versions::unsupported(&request.context);
@@ -123,24 +122,24 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
     decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, None))
 }
 
-/// Tells where a leader is that an error names, once: saves the client a request for metadata (KIP-951).
+/// Adds a leader's endpoint to the response, once. This saves the client a Metadata request (KIP-951).
 fn tell_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
     let is_told = endpoints.iter().any(|known| known.node_id == leader.0);
     endpoints.extend(broker.cluster.node_endpoint(leader).filter(|_| !is_told));
 }
 
-/// Bytes behind the end of a request are ignored, as Kafka does: librdkafka sends three when it asks for all topics.
+/// Decodes a request body. Ignores trailing bytes, as Kafka does: librdkafka sends three when it requests all topics.
 fn decode<M: Message>(request: &mut Request) -> Result<M, CloseReason> {
     let body = M::decode(&mut request.body, request.context.version).map_err(|_| CloseReason::Malformed)?;
     (request.body.comparison_bytes() <= REQUEST_COMPARISON_BYTES_MAX).then_some(body).ok_or(CloseReason::TooLarge)
 }
 
-/// The frame that answers `context`.
+/// Encodes the response frame.
 fn respond<M: Message>(context: &RequestContext, body: &M) -> Reply {
     respond_in_version(context, body, context.version)
 }
 
-/// Its records keep `beside_bytes` alive that they are not made of.
+/// Encodes a response whose records keep `beside_bytes` of additional buffer memory alive.
 fn respond_with_records<M: Message>(context: &RequestContext, body: &M, beside_bytes: usize) -> Reply {
     match respond(context, body) {
         Reply::Frame { slices, beside_bytes: own, errors } => {
@@ -157,7 +156,7 @@ fn respond_in_version<M: Message>(context: &RequestContext, body: &M, version: i
     let errors = writer.take_errors();
     match encoded.and_then(|()| writer.into_frame()) {
         Ok(slices) => Reply::Frame { slices, beside_bytes: 0, errors },
-        // A message may quote a name that the client chose.
+        // Not a bug: an error message may quote an overlong name from the client.
         Err(EncodeError::TooLong { .. }) => Reply::Close(CloseReason::TooLarge),
         Err(error) => panic!("a handler fills only what the version has: {error}"),
     }
@@ -179,8 +178,8 @@ mod tests {
     };
 
     #[test]
-    fn librdkafka_may_ask_for_all_topics() {
-        // The body of Metadata 12 as librdkafka 2.16 sends it: room for a wider count is left behind the fields.
+    fn trailing_bytes_from_librdkafka_are_ignored() {
+        // The body of Metadata 12 as librdkafka 2.16 sends it, with trailing bytes left from reserving a wider count.
         let body = Reader::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0, 0]));
         let id = RequestId { connection: ConnectionId(1), sequence: 0 };
         let address = core::net::Ipv4Addr::LOCALHOST.into();

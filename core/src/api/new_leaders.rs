@@ -1,4 +1,4 @@
-//! The wait of CreateTopics and CreatePartitions for the first leaders of new partitions.
+//! Lets CreateTopics and CreatePartitions wait for the first leaders of new partitions.
 //!
 //! Invariant: success means that Metadata on this node shows the partitions. The broker bounds how long it hides them.
 

@@ -1,6 +1,7 @@
-//! AlterNodes and UnregisterBroker: what an operator wants of nodes.
+//! AlterNodes and UnregisterBroker: an operator cordons, maintains or removes nodes.
 //!
-//! Invariant: neither drops a replica. Both only record an intent, and the controller removes a node when it has nothing left.
+//! Invariant: neither drops a replica. Both only record an intent, and the controller removes a node once it has no
+//! replicas.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -115,7 +116,7 @@ pub(super) fn unregister(
             return unregistered(context, started);
         }
         wait(node, |broker, now, context, node, Decided::Controller { outcome }| match outcome {
-            // A node that is removed stops, and could not respond.
+            // Do not wait for this node's own removal: it would stop before it could respond.
             Ok(_) if node != broker.config.node => {
                 await_removal(broker, now, context, node, now.monotonic + REMOVAL_WAIT)
             }

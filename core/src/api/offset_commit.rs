@@ -1,4 +1,5 @@
-//! OffsetCommit: up to where a member, or a client without a group, has read. Answered when a majority has it on disk.
+//! OffsetCommit: stores the offsets of a group member or a standalone consumer. Responds when a majority has synced
+//! them.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -40,8 +41,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     }
 }
 
-/// The response if the group takes the commit, and the positions of the partitions that have no error in it.
-/// `authorized`: the decision on everything but the topics.
+/// Returns the response for a successful commit, and the positions of the valid partitions. `authorized` is the result
+/// of the access checks other than those on topics.
 pub(super) fn positions(
     broker: &Broker,
     context: &RequestContext,
@@ -129,7 +130,7 @@ pub(super) fn coordinated_with_room(
     Ok(partition)
 }
 
-/// Gives `error` to the partitions that have none of their own.
+/// Sets `error` on every partition that has no error of its own.
 pub(super) fn set_error(partitions: &mut [OffsetCommitResponsePartition], error: ErrorCode) {
     for partition in partitions.iter_mut().filter(|partition| partition.error_code == ErrorCode::None) {
         partition.error_code = error;

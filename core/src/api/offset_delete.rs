@@ -1,4 +1,4 @@
-//! OffsetDelete: single commits of a group, of topics that no member reads.
+//! OffsetDelete: deletes a consumer group's committed offsets for topics that no member subscribes to.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -33,7 +33,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     }
 }
 
-/// The partitions that have no error in the response wait for the group.
+/// Proposes the deletion. Partitions without an error in the returned response await the coordinator's result.
 fn delete(
     broker: &mut Broker,
     context: &RequestContext,

@@ -1,5 +1,5 @@
-//! OffsetFetch: what groups have committed. Linearizable: a majority confirms after the request came that this node still
-//! coordinates, so that no commit is missed that was acknowledged before.
+//! OffsetFetch: the committed offsets of consumer groups. Linearizable: a read index confirms that this node is still
+//! the coordinator, so no acknowledged commit is missed.
 
 use std::collections::BTreeSet;
 
@@ -29,9 +29,8 @@ use crate::{
 
 /// The first version that knows UNSTABLE_OFFSET_COMMIT.
 const UNSTABLE_FROM: i16 = 7;
-/// The offset of a partition whose committed offset could not be read. Clients look at the error first. But librdkafka, if its
-/// assignment has changed meanwhile, takes the offset along as the place to start from: -1 would have it start by
-/// auto.offset.reset, this number has it ask again (its `RD_KAFKA_OFFSET_STORED`).
+/// The offset returned along with an error. If its assignment has changed meanwhile, librdkafka ignores the error and
+/// starts from this offset: -1 would trigger auto.offset.reset, while its `RD_KAFKA_OFFSET_STORED` makes it retry.
 const ASK_AGAIN: i64 = -1000;
 
 #[derive(Debug)]
@@ -43,7 +42,7 @@ struct Pending {
 #[derive(Debug)]
 struct Asked {
     request: OffsetFetchRequestGroup,
-    /// The group, and the partition that holds it, until a majority has confirmed who coordinates it.
+    /// The consumer group and its coordinator partition, while the read index is pending.
     waits: Option<(GroupName, GroupId)>,
     response: OffsetFetchResponseGroup,
 }
@@ -60,7 +59,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     } else {
         vec![OffsetFetchRequestGroup { group_id: request.group_id, topics: request.topics, ..Default::default() }]
     };
-    // Once each: a name costs a few bytes, and the answer to it may be long.
+    // Deduplicate, so that a small request cannot cause a huge response.
     let mut seen = BTreeSet::new();
     let asked = asked.into_iter().filter(|group| seen.insert(group.group_id.clone()));
     let groups = asked.zip(0..).map(|(request, part)| {
@@ -102,13 +101,14 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
 }
 
 impl Asked {
-    /// Tells the error for the group and for each partition, in the words that make every client ask again.
+    /// Sets the error on the group and on each partition, using the codes that every client retries.
     ///
-    /// Versions 0 and 1 have no place for it but at the partitions, and aiokafka, which uses versions up to 3, looks nowhere else:
-    /// without an error there it takes the group for one that has committed nothing. librdkafka, which uses version 7 and
-    /// later, asks again for partitions that are UNSTABLE_OFFSET_COMMIT, and for no others: they would stay unread.
+    /// Versions 0 and 1 have only partition errors, and aiokafka (up to version 3) checks only those: without one it
+    /// assumes that nothing was committed. librdkafka (version 7 and later) retries only partitions with
+    /// UNSTABLE_OFFSET_COMMIT, and would never consume the others.
     fn fail(&mut self, version: i16, error: ErrorCode) {
-        // Consumers give up on COORDINATOR_NOT_AVAILABLE here; on this one they look for the coordinator, and so wait for it.
+        // Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here. After NOT_COORDINATOR they find the coordinator and
+        // retry.
         let error = if error == ErrorCode::CoordinatorNotAvailable { ErrorCode::NotCoordinator } else { error };
         self.response.error_code = error;
         let error_code = if version >= UNSTABLE_FROM && error != ErrorCode::GroupAuthorizationFailed {
@@ -132,7 +132,8 @@ impl Asked {
             .collect();
     }
 
-    /// With `require_stable`, a partition that an open transaction has sent an offset for gets an error that clients retry.
+    /// With `require_stable`, a partition that an open transaction has sent an offset for gets an error that clients
+    /// retry.
     fn fill(
         &mut self,
         broker: &Broker,
@@ -165,7 +166,7 @@ impl Asked {
             all.retain(|topic| access(broker, context).may(Operation::Describe, Resource::Topic, &topic.name));
             all
         });
-        // Once each: an index costs four bytes, and its metadata may be long.
+        // Deduplicate, so that a small request cannot cause a huge response.
         let mut seen = BTreeSet::new();
         let describe = |mut asked: OffsetFetchRequestTopic| {
             let (sent, id) = (asked.name.clone(), asked.topic_id);
@@ -192,7 +193,7 @@ fn current<'a>(broker: &'a Broker, offsets: &'a Offsets) -> impl Iterator<Item =
     current.map(|(topic, index, _)| (topic, index))
 }
 
-/// One topic, with what is committed for each of its partitions that is asked for.
+/// Builds one topic's response from the committed offsets of the requested partitions.
 fn describe<'a>(
     asked: OffsetFetchRequestTopic,
     committed: impl Fn(PartitionIndex) -> Result<Option<&'a Committed>, ErrorCode>,

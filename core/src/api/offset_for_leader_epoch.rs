@@ -1,8 +1,7 @@
-//! OffsetForLeaderEpoch: whether what a consumer has read is still there.
+//! OffsetForLeaderEpoch: the end offset of a leader epoch, which consumers use to detect truncation.
 //!
-//! An end is told after a majority has confirmed the leader and what was committed by then is applied, as for
-//! ListOffsets. Otherwise a leader that does not know yet that it was replaced, or what its predecessor committed, would
-//! tell of an end before the consumer's position, and the consumer would believe that records were lost.
+//! The read is linearizable, as in ListOffsets. Otherwise a deposed or newly elected leader could return an end offset
+//! before the consumer's position, and the consumer would assume that records were lost.
 
 use std::time::Duration;
 
@@ -21,12 +20,12 @@ use crate::{
     time::Now,
 };
 
-/// The request names no time limit; this is the default of Kafka's clients for a request.
+/// The default request timeout of Kafka's clients. This request carries no timeout.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 struct Pending {
-    /// Partitions that wait have the error that they keep if the time runs out.
+    /// Pending partitions are preset to REQUEST_TIMED_OUT.
     response: OffsetForLeaderEpochResponse,
     waiting: Vec<Part>,
     open: usize,

@@ -1,6 +1,6 @@
-//! Produce: each partition's batch is checked for what needs no state, proposed to the partition's group, and
-//! answered when it is applied. acks=1 and acks=all are the same promise: on disk on a majority. acks=0 answers
-//! nothing; if such a request fails, the connection is closed, the only way to say so.
+//! Produce: runs the stateless checks on each batch, proposes it to the partition's group, and responds when it is
+//! applied. acks=1 and acks=all both mean synced on a majority. acks=0 gets no response, so a failure closes the
+//! connection.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -29,20 +29,21 @@ use crate::{
 
 /// The first version that names topics by id (KIP-516).
 const TOPIC_IDS_FROM: i16 = 13;
-/// Kafka uses the timeout only to wait for other replicas. Programs that never waited for those work there with any value.
+/// The minimum timeout for acks=1 or a missing timeout. Kafka uses it only for acks=all, so other clients may send any
+/// value.
 const UNSET_TIMEOUT_MS: i32 = 5_000;
 
-/// The response as far as it is known, and which places are still open.
+/// The response under construction, and its pending parts.
 #[derive(Debug)]
 struct Pending {
     response: ProduceResponse,
-    /// (topic, partition) place of each part in the response; `None` once answered.
+    /// Each part's (topic, partition) position in the response; `None` once it has a result.
     open: Vec<Option<(usize, usize)>>,
     open_count: usize,
-    /// acks=0: nothing is sent. The request waits all the same, so that a client cannot queue more than its window.
+    /// acks=0: no response is sent. The request still waits, so that a client cannot exceed its in-flight limit.
     silent: bool,
     failed: bool,
-    /// The client understands TRANSACTION_ABORTABLE, and can go on after it (KIP-890).
+    /// The client understands TRANSACTION_ABORTABLE, and can recover from it (KIP-890).
     is_abortable: bool,
 }
 
@@ -92,7 +93,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
                     failed = true;
                     fill_refusal(context, &mut response.node_endpoints, &mut answer, broker, &refusal);
                     if context.version >= 8 {
-                        // One of each batch in any case, so that its client gets on.
+                        // Each refused batch reports at least one record error, so that its client can make progress.
                         answer.record_errors = refusal.records;
                         record_errors_left = record_errors_left.saturating_sub(answer.record_errors.len());
                     }
@@ -144,8 +145,8 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
 }
 
 impl Pending {
-    /// A leader that refuses a batch behind a sequence gap names itself. Otherwise franz-go waits for its next metadata
-    /// refresh before each retry, 5 s by default.
+    /// A leader that refuses a batch after a sequence gap returns itself as the current leader. Otherwise franz-go
+    /// waits for its next metadata refresh before each retry, 5 s by default.
     fn name_this_leader(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];

@@ -1,9 +1,9 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546), and which requests wait for a quota.
 //!
-//! Invariant: no Produce or Fetch starts while its client is over that quota, on whichever connection, unless it was read
-//! before and others wait for its memory. Requests that create or
-//! delete partitions are refused over the mutation quota, or wait in old versions. The first request of a connection waits
-//! for the connection rate of its address, and every request for `request_percentage`, but at most [`DELAY_MAX`].
+//! Invariant: no Produce or Fetch starts while its client is over that quota, on any connection, unless the request is
+//! already buffered and others wait for its memory. Requests that create or delete partitions are refused over the
+//! mutation quota, or wait in old versions. The first request of a connection waits for the connection rate of its
+//! address, and every request for `request_percentage`, but at most [`DELAY_MAX`].
 
 use std::time::Duration;
 
@@ -34,10 +34,10 @@ use crate::{
 const USER: &str = "user";
 const CLIENT: &str = "client-id";
 const ADDRESS: &str = "ip";
-/// As in Kafka. Heartbeats wait too, and so does the request that removes a quota which is too low.
+/// The longest delay for `request_percentage`, as in Kafka. It also delays heartbeats and requests that lift the quota.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Until when a request must not start.
+/// The time until which quotas delay the start of a request, if they do.
 pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContext) -> Option<Monotonic> {
     let debt = |key| in_debt_until(broker, now, context, key);
     let of_address = if context.id.sequence == 0 { debt(QuotaKey::Connections) } else { None };
@@ -51,18 +51,18 @@ pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContex
     })
 }
 
-/// Counts a request that has started, with its estimated work.
+/// Charges a started request and its estimated work to the client's quotas.
 pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestContext, work: Duration) {
     if context.id.sequence == 0 {
         charge(broker, now, context, QuotaKey::Connections, 1);
     }
-    // A request that has waited for `DELAY_MAX` has paid with that. Otherwise the debt could grow without end.
+    // Do not charge a request that has already waited `DELAY_MAX`, or the debt could grow without bound.
     if in_debt_until(broker, now, context, QuotaKey::RequestTime).is_none() {
         charge(broker, now, context, QuotaKey::RequestTime, work.as_nanos() as usize);
     }
 }
 
-/// Until when a quota of bytes keeps a request from starting, and so from being read.
+/// The time until which a byte rate quota delays reading and starting a request, if it does.
 pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, api: ApiKey) -> Option<Monotonic> {
     let key = match api {
         ApiKey::Produce => QuotaKey::ProducerBytes,
@@ -85,7 +85,7 @@ pub(super) fn charge_mutations(
     if is_refused { Err(ErrorCode::ThrottlingQuotaExceeded.into()) } else { Ok(()) }
 }
 
-/// Older versions do not know THROTTLING_QUOTA_EXCEEDED, and wait instead.
+/// Whether the version supports THROTTLING_QUOTA_EXCEEDED. Older requests are delayed instead.
 fn knows_refusal(context: &RequestContext) -> bool {
     !matches!(
         (context.api, context.version),

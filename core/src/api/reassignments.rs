@@ -1,7 +1,7 @@
 //! AlterPartitionReassignments, ListPartitionReassignments (KIP-455) and UnpinPartitions.
 //!
-//! Each begins with a linearizable read, because tools send their steps to different nodes. A change is acknowledged when
-//! the metadata holds the new target, not when the data has moved.
+//! Each begins with a linearizable read, because tools send their steps to different nodes. A change is acknowledged
+//! when the metadata holds the new target, not when the data has moved.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -214,7 +214,7 @@ fn pinned(broker: &Broker, request: UnpinPartitionsRequest) -> Result<Vec<Reassi
         .collect())
 }
 
-/// One command at a time. `count`: the partitions of earlier commands.
+/// Proposes the changes one command at a time. `count` is the number of partitions unpinned so far.
 fn unpin_next(
     broker: &mut Broker,
     now: Now,

@@ -23,7 +23,7 @@ use crate::{
     time::Now,
 };
 
-/// From the request to its refusal. It is longer than any verification, so the time tells nothing about the user.
+/// The delay before a failed login is refused. It exceeds any verification, so timing reveals nothing about the user.
 const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
 waits_for! {
@@ -125,7 +125,7 @@ fn fail(broker: &mut Broker, context: &RequestContext, Failure { user, reason }:
     })
 }
 
-/// An exchange without headers has no place for an error or a lifetime.
+/// Encodes a login response. The headerless exchange after SaslHandshake v0 cannot carry an error or a lifetime.
 fn reply(context: &RequestContext, response: SaslAuthenticateResponse) -> Reply {
     if !context.client.login.is_headerless {
         return respond(context, &response);

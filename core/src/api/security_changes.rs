@@ -1,7 +1,7 @@
-//! What the APIs that change ACLs, users and quotas have in common.
+//! Helpers for the APIs that change ACLs, users and quotas.
 //!
-//! Invariant: a change is acknowledged when every node that can be reached enforces it, and the response names the others. A
-//! client may repeat a change that timed out.
+//! Invariant: a change is acknowledged when every node that can be reached enforces it, and the response names the
+//! others. A client may repeat a change that timed out.
 
 use std::time::Duration;
 
@@ -20,10 +20,10 @@ use crate::{
     waits::ControllerError,
 };
 
-/// For the other nodes to apply a change.
+/// How long to wait for the other nodes to apply a change.
 const NODES_WAIT: Duration = Duration::from_secs(5);
 
-/// Why a part of a request is not done.
+/// Why a part of a request failed.
 pub(super) type Invalid = (ErrorCode, &'static str);
 
 /// A response with a result for each part of its request.
@@ -60,7 +60,7 @@ pub(super) fn confirmed<R: Send + 'static>(
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((request, next), |broker, now, context, (request, next), read| {
-        // `next` waits for other events.
+        // Cancel this wait, because `next` expects other events.
         broker.stop_waiting(context.id);
         let unconfirmed = (ErrorCode::RequestTimedOut, "the controller did not respond; nothing was done");
         next(
@@ -73,8 +73,8 @@ pub(super) fn confirmed<R: Send + 'static>(
     })
 }
 
-/// Proposes the changes. The parts of `response` that have no error yet get the result. Without changes it still waits for
-/// the other nodes: this may be the repetition of a revocation that some of them lack.
+/// Proposes the changes. The parts of `response` that have no error yet get the result. Without changes it still waits
+/// for the other nodes: this may be the retry of a revocation that some have not applied.
 pub(super) fn submit<R: Results>(
     broker: &mut Broker,
     now: Now,
@@ -117,7 +117,7 @@ fn spread<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, r
     })
 }
 
-/// Whether a part depends on the other nodes. A credential that is gone here may still be there.
+/// Whether a part must wait for the other nodes. A credential that is missing here may still exist on them.
 fn is_open(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::None | ErrorCode::ResourceNotFound)
 }

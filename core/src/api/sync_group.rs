@@ -1,4 +1,4 @@
-//! SyncGroup: a member is told what it is assigned, once the leader has said it.
+//! SyncGroup: returns a member's assignment once the group leader has sent it.
 
 use kauri_protocol::{
     error::ErrorCode,

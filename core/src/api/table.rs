@@ -1,8 +1,8 @@
 //! The table of APIs: for each one its versions, handler, access rule, memory budget and behaviour after a disconnect.
 //!
-//! Invariant: every [`ApiKey`] has a complete row, or the crate does not compile. Versions are declared with the messages in
-//! [`kauri_protocol::api`], because the client shares them. A handler can check only the access that its row names, and a test
-//! sends every API as a user without rights.
+//! Invariant: every [`ApiKey`] has a complete row, or the crate does not compile. Versions are declared with the
+//! messages in [`kauri_protocol::api`], because the client shares them. A handler can check only the access that its
+//! row names, and a test sends every API as a user without rights.
 
 use kauri_protocol::{api::ApiKey, schema::Versions};
 
@@ -17,18 +17,18 @@ use crate::{
 pub struct Row {
     pub versions: Versions,
     pub(super) handler: fn(&mut Broker, Now, &mut Request) -> Progress,
-    /// The operation that the principal needs on each resource of a type that the request names, as in Apache Kafka. Where
-    /// a row has an operation on the cluster beside one on topics or groups, it stands for all of them.
+    /// The operation that the principal needs on each resource of a type that the request names, as in Apache Kafka. A
+    /// cluster operation listed next to a topic or group operation covers all topics or groups.
     pub access: &'static [(Operation, Resource)],
     pub budget: Budget,
     pub after_disconnect: AfterDisconnect,
 }
 
-/// What becomes of a request that has arrived, and not started, when its connection closes.
+/// How a received request that has not started is treated when its connection closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterDisconnect {
     Drop,
-    /// Clients send it and close without waiting for the response.
+    /// Run the request anyway: clients send it and close without waiting for the response.
     Run,
 }
 

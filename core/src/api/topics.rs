@@ -17,7 +17,7 @@ use crate::{
     waits::ControllerError,
 };
 
-/// The command that creates a topic, placed beside others of the same request.
+/// Builds the command that creates a topic. `placer` accounts for the other topics of the same request.
 pub(super) fn plan_topic(
     broker: &mut Broker,
     placer: &mut Placer,
@@ -26,7 +26,7 @@ pub(super) fn plan_topic(
     configs: Vec<(String, String)>,
     owner: Option<UserId>,
 ) -> Result<CreateTopic, ControllerError> {
-    // The name comes before the placement, as in Kafka: a topic that exists is the more useful answer.
+    // Check the name before the placement, as Kafka does: "topic exists" is the more useful error.
     let key = TopicName::new(name)?.collision_key();
     // Internal topics are created at their first use, so their names must stay free.
     if let Some(internal) = REGISTRY.iter().find(|known| known.topic == &*key && known.topic != name) {
@@ -64,7 +64,7 @@ pub(super) fn create_topic(
     )
 }
 
-/// The command that gives a topic so many partitions as the client wants, or on the nodes that it names.
+/// Builds the command that grows a topic to `count` partitions, on the given `nodes` if the client chose them.
 pub(super) fn plan_partitions(
     broker: &mut Broker,
     placer: &mut Placer,
@@ -93,7 +93,7 @@ pub(super) fn plan_partitions(
     Ok(AddPartitions { topic: topic.id, to: has.cast_unsigned(), partitions, are_pinned, user })
 }
 
-/// Whether the topic could get them, as far as this node knows.
+/// Validates the new partitions against this node's metadata.
 pub(super) fn check_partitions(broker: &Broker, command: &AddPartitions) -> Result<(), ControllerError> {
     if let Some(Machine::Metadata(state)) = broker.replicas.get(&GroupId::METADATA).map(|replica| &replica.machine) {
         command.check(state)?;
@@ -128,7 +128,7 @@ pub(super) fn create_internal_topic(
     create_topic(broker, now, command, waiter)
 }
 
-/// Creates a topic that a client asked about, with the defaults.
+/// Auto-creates a topic with the default settings.
 pub(super) fn create_default_topic(
     broker: &mut Broker,
     now: Now,

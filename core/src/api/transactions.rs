@@ -1,4 +1,4 @@
-//! What the APIs of the transaction coordinator have in common.
+//! Helpers for the transaction coordinator's APIs.
 
 use kauri_protocol::{api::ApiKey, error::ErrorCode};
 
@@ -47,7 +47,7 @@ pub(super) fn submit(
     action: Action,
 ) -> Result<(), ErrorCode> {
     let partition = coordinated(broker, id)?;
-    // Within one epoch, only its connection tells a late request from a new one.
+    // Within one epoch, only the connection distinguishes a delayed request from a new one.
     if let Action::Join { producer, .. } | Action::End { producer, spare: None, .. } = action {
         let is_commit = matches!(action, Action::End { is_commit: true, .. });
         let fingerprint = (context.api as u64) << 1 | u64::from(is_commit);
@@ -73,7 +73,7 @@ fn is_current(broker: &Broker, partition: GroupId, id: &str, producer: ProducerI
     known.is_some_and(|known| known.producer == producer)
 }
 
-/// The code that the request's version has for an error.
+/// Maps an error to a code that the request's version supports.
 pub(super) fn code_for(context: &RequestContext, error: ErrorCode) -> ErrorCode {
     let knows_fenced = context.version >= if context.api == ApiKey::InitProducerId { 4 } else { 2 };
     if error == ErrorCode::ProducerFenced && !knows_fenced { ErrorCode::InvalidProducerEpoch } else { error }

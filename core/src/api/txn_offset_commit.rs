@@ -71,7 +71,7 @@ fn commit(
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
     let partition = offset_commit::coordinated_with_room(broker, context, &group, &topics)?;
-    // In every version: a late copy within the same transaction would move offsets back.
+    // Check in every version: a delayed duplicate within the same transaction would move offsets back.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
     if !broker.coordinators.admits_request(
         &broker.replicas,
@@ -81,7 +81,7 @@ fn commit(
         context,
         fingerprint(&topics),
     ) {
-        // kafkajs, which sends version 1, repeats this request after no other error. Not all newer clients do so after this one.
+        // kafkajs (version 1) retries only after UNKNOWN_TOPIC_OR_PARTITION, which not all newer clients retry.
         return Err(if context.version <= 1 {
             ErrorCode::UnknownTopicOrPartition
         } else {
@@ -102,7 +102,7 @@ fn commit(
     Ok(())
 }
 
-/// Equal for the same offsets in any order.
+/// A hash of the offsets that does not depend on their order.
 fn fingerprint(topics: &Positions) -> u64 {
     let hashes = topics.iter().flat_map(|(_, partitions)| partitions).map(|(_, position)| {
         let mut bytes = Vec::new();

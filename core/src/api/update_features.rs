@@ -1,6 +1,6 @@
 //! UpdateFeatures: an operator finalizes the feature level after an upgrade.
 //!
-//! Invariant: no level falls. `transaction.version` rises by itself, so only its present level is accepted.
+//! Invariant: levels never decrease. `transaction.version` rises automatically, so only its current level is accepted.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ pub(super) fn start(
     })
 }
 
-/// As in Kafka, one invalid update fails all of them. `None`: nothing changes.
+/// Builds the command, or `None` if nothing changes. As in Kafka, one invalid update fails all.
 fn command(image: &MetadataImage, request: &UpdateFeaturesRequest) -> Result<Option<FinalizeLevel>, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidUpdateVersion, message);
     let (mut command, mut seen) = (None, BTreeSet::new());
@@ -74,7 +74,7 @@ fn command(image: &MetadataImage, request: &UpdateFeaturesRequest) -> Result<Opt
             }
             TRANSACTION_VERSION if level == image.transaction_version().into() => {}
             TRANSACTION_VERSION => return Err(invalid("the cluster sets transaction.version itself")),
-            // Off, which it is.
+            // Disabling an unsupported feature is a no-op.
             _ if level == 0 => {}
             _ => return Err(invalid("the only features are kauri.version and transaction.version")),
         }

@@ -1,4 +1,4 @@
-//! What handlers see of partitions and nodes, put together from the owners that know it.
+//! Views of partitions and nodes for handlers, combined from several owners.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ pub(super) fn local_group(broker: &Broker, topic: &str, index: i32) -> Result<Gr
     if broker.replicas.contains_key(&group) { Ok(group) } else { Err(ErrorCode::NotLeaderOrFollower) }
 }
 
-/// The group of a partition whose leader is this node and too new to say where its log ends.
+/// The group of a partition that this node leads but does not serve yet.
 pub(super) fn unserved(broker: &Broker, topic: &str, index: i32, epoch: LeaderEpoch) -> Option<GroupId> {
     let group = broker.cluster.image().topic_by_name(topic)?.partition(PartitionIndex(index))?.group;
     let refusal = broker.cluster.check_led(&broker.network, &broker.replicas, group, epoch).err()?;
@@ -38,7 +38,7 @@ pub(super) fn fetch_view(broker: &Broker, topic: &str, index: i32, epoch: Leader
     broker.cluster.fetch_view_of(&broker.network, &broker.replicas, group, epoch)
 }
 
-/// The state that belongs to records which were read with `view`; `None` if term or compaction have moved on.
+/// The state for records that were read with `view`; `None` if the term or the compacted offset has changed since.
 pub(super) fn state_of_view(broker: &Broker, view: View) -> Option<&PartitionState> {
     let replica = broker.replicas.get(&view.group).filter(|replica| !replica.is_rebuilding())?;
     let partition = replica.partition()?;
@@ -47,7 +47,7 @@ pub(super) fn state_of_view(broker: &Broker, view: View) -> Option<&PartitionSta
     is_same.then_some(&partition.state)
 }
 
-/// Where the records of `asked`, or of an older epoch, ended; `None` if there was no such epoch. See
+/// The newest epoch up to `asked` and its end offset; `None` if there was no such epoch. See
 /// [`LeaderEpochs::end_of`](crate::partition::LeaderEpochs::end_of).
 pub(super) fn epoch_end(
     broker: &Broker,
@@ -59,12 +59,12 @@ pub(super) fn epoch_end(
     if asked < LeaderEpoch(0) || asked > LeaderEpoch::from_term(replica.group.term()) {
         return Ok(None);
     }
-    // Consumer groups: readers find no records there.
+    // A coordinator's partition appears empty to consumers.
     let Some(partition) = replica.partition() else { return Ok(Some((asked, Offset(0)))) };
     Ok(Some(partition.state.epochs().end_of(asked, partition.state.next_offset())))
 }
 
-/// Wakes the request when a partition of the topic moves or gets a leader; the topic's groups.
+/// Wakes the request when the high watermark or leader of any of the topic's partitions changes. Returns their groups.
 pub(super) fn watch_topic(broker: &mut Broker, topic: TopicId, request: RequestId) -> Vec<GroupId> {
     let partitions = broker.cluster.image().topic(topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
     let groups: Vec<GroupId> = partitions.iter().map(|partition| partition.group).collect();
@@ -74,7 +74,7 @@ pub(super) fn watch_topic(broker: &mut Broker, topic: TopicId, request: RequestI
     groups
 }
 
-/// Whether a client that asks now is told who leads the group, and finds it serving if that is this node.
+/// Whether the group has a known leader. If that is this node, it must also be serving.
 pub(super) fn is_led(broker: &Broker, group: GroupId) -> bool {
     match broker.replicas.get(&group) {
         Some(replica) if replica.group.is_leader() => replica.is_serving(),
@@ -89,7 +89,8 @@ pub(super) fn outage_after_stop(broker: &Broker, stopping: &BTreeSet<NodeId>) ->
         .get(&GroupId::METADATA)
         .map(|replica| replica.group.membership().voters.iter().filter_map(|voter| replica.node_of(*voter)).collect());
     let facts = Facts {
-        // `leader_of` calls all replicas in sync, learners included, until it has heard from a new leader.
+        // Use gossip only: until a new leader announces itself, `leader_of` reports all replicas as in sync, even
+        // learners.
         in_sync: &|group| {
             broker.cluster.leaders().leader(group).map(|leader| leader.in_sync.clone()).unwrap_or_default()
         },
@@ -99,12 +100,12 @@ pub(super) fn outage_after_stop(broker: &Broker, stopping: &BTreeSet<NodeId>) ->
     Outage::of(broker.cluster.image(), &facts, stopping)
 }
 
-/// Nodes that can take replicas.
+/// The number of nodes that can take replicas.
 pub(super) fn live_nodes(broker: &Broker) -> usize {
     broker.cluster.image().nodes().filter(|node| node.is_live() && node.intent != NodeIntent::Leaving).count()
 }
 
-/// Nodes that never registered as far as this node knows. They will when they start.
+/// The number of known nodes that have never registered. They will when they start.
 pub(super) fn expected_nodes(broker: &Broker) -> usize {
     let registered = |node: NodeId| broker.cluster.image().node(node).is_some_and(|node| node.registration.is_some());
     broker.network.others().chain([broker.config.node]).filter(|node| !registered(*node)).count()
@@ -118,7 +119,7 @@ pub(super) fn stored_partitions(broker: &Broker) -> impl Iterator<Item = (&str, 
     })
 }
 
-/// What an answer may have now.
+/// The memory available for a response now.
 pub(super) fn response_room(broker: &Broker) -> Room {
     broker.response_budget.room(broker.storage.reads().fetch_bytes())
 }
@@ -135,7 +136,7 @@ pub(super) fn route_fetch(
     match (led, broker.config.rack.as_deref() == Some(rack)) {
         (Ok(view), true) => Ok((view, Route::Leader)),
         (Ok(view), false) => {
-            // Only the leader judges an offset that is out of range.
+            // Do not redirect an out-of-range offset: only the leader can reject it reliably.
             let exists = (view.log_start..=view.high_watermark).contains(&position.offset);
             let follower = exists
                 .then(|| {
@@ -170,7 +171,7 @@ pub(super) fn route_fetch(
     }
 }
 
-/// Whether the replica has everything that it has applied, and goes on applying.
+/// Whether the replica can read all its applied records and is still applying new ones.
 fn is_intact(broker: &Broker, group: GroupId) -> bool {
     let Some(replica) = broker.replicas.get(&group) else { return false };
     !(replica.is_paused()
@@ -181,7 +182,7 @@ fn is_intact(broker: &Broker, group: GroupId) -> bool {
         || broker.process.is_stopping())
 }
 
-/// The batch that follows the applied ones, with its future offset, and the offset behind it. For a planted bug.
+/// The batch that follows the applied ones, with its future offset, and its end offset. For a planted bug.
 #[cfg(feature = "simulation")]
 pub(super) fn uncommitted_batch(broker: &Broker, view: View) -> Option<(bytes::Bytes, Offset)> {
     let payload = broker.replicas.get(&view.group)?.group.uncommitted_payload()?;
@@ -214,7 +215,7 @@ pub(super) fn coordinated<C: Coordinator>(broker: &Broker, key: &str) -> Result<
     }
 }
 
-/// The same for commands that make the state larger. Clients retry those while disks are full.
+/// Finds a key's coordinator partition for a command that grows the state. Fails, retriably, while disks are full.
 pub(super) fn coordinated_with_room<C: Coordinator>(broker: &Broker, key: &str) -> Result<GroupId, ErrorCode> {
     let partition = coordinated::<C>(broker, key)?;
     broker.replicas.check_coordinator_room(&broker.network, partition).map(|()| partition)

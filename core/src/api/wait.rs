@@ -13,7 +13,7 @@ use crate::{
 pub(crate) enum Progress {
     Done(Reply),
     Waiting(Pending),
-    /// The connection has this login from now on, or is closed behind the reply.
+    /// Sends the reply, then sets the connection's login state or closes the connection.
     Login(Reply, Result<Login, CloseReason>),
 }
 
@@ -55,7 +55,7 @@ macro_rules! waits_for {
 pub(super) use waits_for;
 
 waits_for! {
-    /// The end of a linearizable read of the metadata.
+    /// The result of a linearizable read of the metadata.
     pub(super) enum MetadataRead {
         MetadataConfirmed,
         Deadline,

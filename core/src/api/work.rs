@@ -1,7 +1,7 @@
-//! Estimates how much of the node's thread a request takes, so that the session layer can let users take turns.
+//! Estimates the processor time of requests, so that the session layer can schedule users fairly.
 //!
-//! The core measures no time. The estimates for Produce, Fetch and the other frequent requests are below their real cost, so they
-//! end a turn and do not limit throughput.
+//! The core measures no time. The estimates for Produce, Fetch and the other frequent requests are below their real
+//! cost, so they end a turn and do not limit throughput.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use kauri_protocol::api::ApiKey;
 use crate::session::RequestContext;
 
 const REQUEST: Duration = Duration::from_micros(2);
-/// A short request that may read all topics, groups or users.
+/// The base cost of a request that may scan all topics, groups or users.
 const SEARCH: Duration = Duration::from_micros(200);
 const ELEMENT_NANOS: u64 = 1000;
-/// A fetch looks at a partition that has nothing new.
+/// The cost for a fetch to check a partition without new records.
 const PARTITION_NANOS: u64 = 100;
 /// Records are checked and copied. Other bytes are encoded field by field.
 const RECORD_BYTES_PER_NANO: u64 = 4;
 const RESPONSE_BYTE_NANOS: u64 = 4;
 
-/// Decoding and starting a request with so many array elements.
+/// The cost of decoding and starting a request with `elements` array elements.
 pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration {
     use ApiKey::{
         AddOffsetsToTxn, AddPartitionsToTxn, ApiVersions, EndTxn, Fetch, FindCoordinator, Heartbeat, ListOffsets,
@@ -33,12 +33,12 @@ pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration 
     base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
 }
 
-/// One look of a fetch at its partitions. Those of a fetch session are not in the request.
+/// The cost of one evaluation of a fetch. Counted separately, because a session's partitions are not in the request.
 pub(super) fn of_partitions(count: usize) -> Duration {
     Duration::from_nanos(count as u64 * PARTITION_NANOS)
 }
 
-/// Encoding a response. A fetch shares its records, and does not copy them.
+/// The cost of encoding a response. Zero for a fetch, which does not copy its records.
 pub(crate) fn of_response(api: ApiKey, bytes: usize) -> Duration {
     if api == ApiKey::Fetch { Duration::ZERO } else { Duration::from_nanos(bytes as u64 * RESPONSE_BYTE_NANOS) }
 }

@@ -1,7 +1,8 @@
-//! WriteTxnMarkers: an operator aborts a transaction that a partition shows as open (`kafka-transactions abort`, KIP-664).
+//! WriteTxnMarkers: an operator aborts a transaction that a partition shows as open (`kafka-transactions abort`,
+//! KIP-664).
 //!
-//! The coordinator aborts the whole transaction, as after a timeout, unless it has decided already. Kafka writes a marker to
-//! this partition only, and lets the others commit. Nobody but a coordinator can commit.
+//! The coordinator aborts the whole transaction, as after a timeout, unless it has decided already. Kafka writes a
+//! marker to this partition only, and lets the others commit. Only a coordinator can commit.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -19,13 +20,13 @@ use crate::{
     time::Now,
 };
 
-/// Transactions that one request may abort. The tool names one.
+/// The most transactions that one request may abort. Kafka's tool sends one.
 const ABORTS_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 struct Pending {
     response: WriteTxnMarkersResponse,
-    /// For each part: the place of its marker, topic and partition.
+    /// Each part's (marker, topic, partition) position in the response.
     places: Vec<(usize, usize, usize)>,
     ended: usize,
 }

@@ -18,16 +18,16 @@ impl Cluster {
         host.process.save_identity(host.ids, effects);
     }
 
-    /// The node that forms the cluster campaigns before the others have the metadata group, and they drop its request. It
-    /// campaigns again when all have the group, so that the first election does not wait for the next voter's turn.
+    /// The node that forms the cluster campaigns before the others have the metadata group, and they drop its request.
+    /// It campaigns again when all have the group, so that the first election does not wait for the next voter's turn.
     pub(crate) fn on_formation(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) {
         if self.joining.on_formation(from, bytes) {
             host.replicas.repeat_pre_vote(host.network, host.process, now, GroupId::METADATA);
         }
     }
 
-    /// This node's replica of the metadata group begins, if the cluster was formed with this directory. Any other is
-    /// told its replica when it registers.
+    /// Creates this node's metadata replica if the cluster was formed with this directory. Other directories get their
+    /// replica id when they register.
     pub(crate) fn join_metadata(&mut self, host: &mut Host<'_>, now: Now) {
         if host.replicas.contains_key(&GroupId::METADATA) {
             return;

@@ -21,14 +21,14 @@ impl Cluster {
         }
     }
 
-    /// A leader of this node serves: everybody may send clients to it.
+    /// Announces that a local leader has begun to serve, so that all nodes can send clients to it.
     pub(crate) fn announce_leader(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let Some(replica) = host.replicas.get(&id) else { return };
         self.announce(host.network, now, id, replica);
         self.reveal_partition(host, now, id);
     }
 
-    /// The highest term of the topic's partitions that this node has heard of.
+    /// The highest term of the topic's partitions that this node knows.
     pub(crate) fn last_term_of(&self, topic: TopicId) -> Term {
         let partitions = self.image.topic(topic).into_iter().flat_map(|topic| &topic.partitions);
         partitions
@@ -43,12 +43,12 @@ impl Cluster {
         self.leaders.announce(id, replica.creation.origin(), replica.group.term(), in_sync, voters(replica));
     }
 
-    /// This node's replica, which led the group in `term`, is removed.
+    /// Withdraws the announcement of a removed replica that led the group in `term`.
     pub(crate) fn withdraw_leader(&mut self, id: GroupId, term: Term) {
         self.leaders.withdraw(id, term);
     }
 
-    /// This node's replica does not lead the group.
+    /// Withdraws this node's announcement, if any, for a group that it does not lead.
     pub(crate) fn on_follower(&mut self, id: GroupId) {
         if let Some(known) = self.leaders.leader(id).filter(|known| known.node == self.node) {
             self.withdraw_leader(id, known.term);
@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     pub(crate) fn on_gossip(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) -> Decoded {
-        // Whoever created a topic waits for its leaders.
+        // Requests that created a topic wait for its leaders.
         for group in self.leaders.merge(from, bytes, &self.image)? {
             self.reveal_partition(host, now, group);
             host.waits.wake(group);

@@ -1,7 +1,7 @@
-//! Which nodes are up: the controller records in the metadata what its failure detector sees.
+//! Node liveness: the controller records the results of its failure detector in the metadata.
 //!
-//! Invariant: nothing here affects safety, and at most one command about a node is under way. A controller that reaches no
-//! majority reports nothing; [`super::lost_majority`] takes over then.
+//! Invariant: nothing here affects safety, and at most one command about a node is under way. A controller that reaches
+//! no majority reports nothing; [`super::lost_majority`] takes over then.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,24 +16,22 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// The leader of the metadata group calls a node down that it missed for so long: it may just have started itself, and not
-/// be connected yet.
+/// The controller marks a node as down only after this long, since it may not have connected yet after its own start.
 pub(super) const CONNECT_MAX: Duration = Duration::from_secs(2);
-/// A node that went down is still named to clients for so long: Kafka's is the session of a broker.
+/// A node that went down is still listed to clients for this long, like Kafka's broker session timeout.
 pub(super) const LISTED_AFTER_DOWN: Duration = Duration::from_secs(30);
 
-/// What the leader of the metadata group proposed about nodes.
+/// This node's observations of liveness, and its pending liveness commands as the controller.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    /// Nodes about which a command is under way. One that is refused, as while leadership is handed over, is proposed
-    /// again.
+    /// Nodes with a pending liveness command. A refused command, as during a leader transfer, is proposed again.
     proposed: BTreeSet<NodeId>,
-    /// Nodes that are not up as this node sees it, and since when. It is seen by all: whoever begins to lead the metadata
-    /// group knows it, however soon the next one does.
+    /// Unreachable nodes, and since when. Every node tracks this, so that a controller change does not restart the
+    /// timer.
     missed: BTreeMap<NodeId, Monotonic>,
-    /// Nodes that went down, as the metadata have it, and when this node saw that.
+    /// Nodes that the metadata marks as down, and when this node first saw that.
     went_down: BTreeMap<NodeId, Monotonic>,
-    /// Those of them that clients are still told about.
+    /// Nodes that are down but still listed to clients.
     lately_down: BTreeSet<NodeId>,
 }
 
@@ -43,14 +41,14 @@ impl Liveness {
         self.lately_down.contains(&node)
     }
 
-    /// Zero for a node that is up. It counts from this node's start at the earliest.
+    /// How long the node has been down, counted from this process's start at the earliest. Zero if it is up.
     pub(crate) fn down_for(&self, now: Monotonic, node: NodeId) -> Duration {
         self.went_down.get(&node).map(|since| now.since(*since)).unwrap_or_default()
     }
 }
 
 impl Cluster {
-    /// The leader of the metadata group tells it which nodes are up.
+    /// Updates the liveness observations and, on the controller, proposes changes to the metadata.
     pub(crate) fn watch_nodes(&mut self, host: &mut Host<'_>, now: Now) {
         self.liveness.went_down.retain(|node, _| self.image.node(*node).is_some());
         self.liveness.missed.retain(|node, _| self.image.node(*node).is_some());
@@ -60,7 +58,7 @@ impl Cluster {
             } else {
                 self.liveness.went_down.entry(node.id).or_insert(now.monotonic);
             }
-            // A process with another directory is not this node yet.
+            // A peer with a different data directory does not count as that node yet.
             if host.network.is_up_with(node.id, node.directory) {
                 self.liveness.missed.remove(&node.id);
             } else {
@@ -69,7 +67,7 @@ impl Cluster {
         }
         let is_alone = !self.reaches_metadata_voters(host);
         if is_alone {
-            // It is this node that is missed by the others, and it can say nothing of them.
+            // This node is the isolated one, so its observations say nothing about the others.
             self.liveness.missed.clear();
         }
         self.lost_majority.watch(now.monotonic, is_alone, host.network);
@@ -106,7 +104,7 @@ impl Cluster {
         }
     }
 
-    /// Whether this node reaches a majority of the voters that the metadata group should have, or of those that it has.
+    /// Whether this node reaches a majority of the metadata group's target voters, or of its current voters.
     fn reaches_metadata_voters(&self, host: &Host<'_>) -> bool {
         let voters: Vec<NodeId> = match self.joining.members() {
             [] => host.config.peers.iter().filter(|peer| peer.voter).map(|peer| peer.node).collect(),
@@ -116,7 +114,7 @@ impl Cluster {
             || host.replicas.get(&GroupId::METADATA).is_some_and(|replica| is_electable(host.network, replica))
     }
 
-    /// What was proposed about a node is applied, or will not be by this leader.
+    /// Records that the liveness command for a node was applied or has failed.
     pub(crate) fn liveness_settled(&mut self, node: NodeId) {
         self.liveness.proposed.remove(&node);
     }

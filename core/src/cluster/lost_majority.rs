@@ -1,10 +1,10 @@
-//! What a node does that has lost its connections to a majority.
+//! Handles the loss of this node's connections to a majority.
 //!
-//! Others may elect new leaders meanwhile. So its own leaders step down as soon as that is possible, which is long before
-//! Raft's CheckQuorum ends, and their clients look for the new ones. Nor can anybody tell the metadata then which nodes are
-//! up, so clients are told what this node sees itself.
+//! The other nodes may elect new leaders, so local leaders step down long before Raft's CheckQuorum would make them,
+//! and their clients look for the new ones. Liveness in the metadata cannot be updated either, so clients get this
+//! node's own observations.
 //!
-//! Invariant: nothing here affects safety. A leader that steps down in vain costs an election.
+//! Invariant: nothing here affects safety. A leader that steps down needlessly costs an election.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,16 +25,16 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// See the module head.
+/// The unreachable nodes, and when to check for a lost majority.
 #[derive(Debug, Default)]
 pub(super) struct LostMajority {
     /// Nodes that this node cannot reach.
     down_since: BTreeMap<NodeId, Monotonic>,
-    /// When one of them has been down for long enough to look at the leaders that need it.
+    /// When a node will have been down for long enough to check the leaders that depend on it.
     check_at: Option<Monotonic>,
-    /// Nodes that are down as far as this node knows, while nobody can tell the metadata.
+    /// Nodes that this node considers down while it cannot reach a majority of the metadata voters.
     missed: BTreeSet<NodeId>,
-    /// Those of them that clients are not told of any more.
+    /// The nodes in `missed` that are no longer listed to clients.
     gone: BTreeSet<NodeId>,
 }
 
@@ -52,13 +52,13 @@ impl LostMajority {
         self.down_since.remove(&node);
     }
 
-    /// `is_alone`: this node reaches no majority of the voters of the metadata group.
+    /// Updates `missed` and `gone`. `is_alone`: this node reaches no majority of the voters of the metadata group.
     pub(super) fn watch(&mut self, now: Monotonic, is_alone: bool, peers: &Peers) {
         let is_for = |since: Monotonic, least: Duration| is_alone && now.since(since) >= least;
         let missed = self.down_since.iter().filter(|(_, since)| is_for(**since, CONNECT_MAX));
         self.missed = missed.map(|(node, _)| *node).collect();
-        // A node that is silent may serve others, and this one be cut off: clients that knew no other node any more would
-        // never find them.
+        // Unlist only nodes that refuse connections. Silence may mean that this node is cut off, and clients need the
+        // others.
         let refuses = |node: &NodeId| peers.refuses_since(*node).is_some_and(|since| is_for(since, LISTED_AFTER_DOWN));
         self.gone = self.missed.iter().copied().filter(refuses).collect();
     }
@@ -73,8 +73,8 @@ impl LostMajority {
 }
 
 impl Cluster {
-    /// Looks at the leaders of this node once for each node that went down. Who is elected later has heard of a majority
-    /// since, whatever the failure detector says.
+    /// Makes leaders without a reachable majority step down. Runs once per node that went down: a leader elected later
+    /// has reached a majority, whatever the failure detector says.
     pub(crate) fn step_down_without_majority(&mut self, replicas: &mut Replicas, now: Now) {
         if self.lost_majority.check_at.is_none_or(|at| at > now.monotonic) {
             return;
@@ -93,8 +93,8 @@ impl Cluster {
     }
 }
 
-/// Whether a majority of the voters, in a joint configuration of both halves, may hear this leader. Where a voter runs may be
-/// newer than the metadata of this node; CheckQuorum counts those.
+/// Whether this leader may still reach a majority, in both halves of a joint configuration. Voters on unknown nodes
+/// count as reachable; CheckQuorum covers them.
 fn has_majority(replica: &Replica, is_lost: impl Fn(NodeId) -> bool) -> bool {
     let membership = replica.group.membership();
     let may_hear = |member| !replica.node_of(member).is_some_and(&is_lost);

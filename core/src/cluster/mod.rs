@@ -1,4 +1,4 @@
-//! What this node knows of the cluster: the metadata image, the leaders of all groups, and which nodes are up.
+//! This node's view of the cluster: the metadata image, the leaders of all groups, and which nodes are up.
 //!
 //! [`Cluster`] also owns the node's client of the controller, and brings the node into the cluster.
 //! Invariant: the image is a state that this node's replica of the metadata group has applied.
@@ -59,7 +59,7 @@ pub struct Cluster {
     controller_client: ControllerClient,
 }
 
-/// What [`Cluster`] may read and call.
+/// The parts of the node that [`Cluster`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) ids: &'a mut OperationIds,
@@ -85,7 +85,7 @@ impl Cluster {
             ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
         };
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
-        // The metadata on the disk may have users and rules that were revoked meanwhile.
+        // With logins required, never serve the stored metadata: it may have revoked users and ACLs.
         let has_metadata = replicas.contains_key(&GroupId::METADATA) && !config.requires_login();
         let controller_client = ControllerClient::new(now.monotonic, logger.clone(), registration, has_metadata);
         let formation = Formation::new(now, config, identity, random).map_err(|error| Exit::Damaged {
@@ -183,7 +183,7 @@ impl Cluster {
                     && let Ok(MetadataOutcome::NodeRegistered { replica, members }) = &response.result
                 {
                     if host.replicas.was_destroyed(GroupId::METADATA, *replica) {
-                        // It had diverged. The registration is repeated until it names a new replica.
+                        // That replica diverged and was removed. Register again until the controller assigns a new one.
                         let report = (GroupId::METADATA, MoveReport::Spent(*replica));
                         self.controller_client.report_moves(now.monotonic, ReportMoves(vec![report]));
                         self.on_call_result(call, Forwarded::Lost);

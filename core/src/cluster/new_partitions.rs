@@ -1,13 +1,11 @@
-//! Partitions that were created a moment ago, and that clients are not told of before they take records.
+//! Hides new partitions from clients until they accept records.
 //!
-//! Clients that cache what Metadata says, or do not retry, fail for seconds on a partition without a leader. Apache Kafka's
-//! controller appoints leaders in the step that creates the partitions; here they are elected, which takes some
-//! milliseconds. So CreateTopics answers, and Metadata shows the partitions, when a leader of each has announced itself: it
-//! does so when it serves (see [`crate::replicas`]). This node must also be willing to name that leader, which it is not while
-//! the leader's node still counts as down.
+//! Clients that cache metadata, or do not retry, fail for seconds on a partition without a leader. Kafka appoints
+//! leaders when it creates partitions; here they are elected, which takes some milliseconds. So CreateTopics responds,
+//! and Metadata shows the partitions, only when each has a serving leader on a node that counts as up.
 //!
-//! Invariant: a partition is hidden only from the image that first shows it until it had a leader, and never for longer than
-//! [`HIDDEN_MAX`]. Afterwards it stays visible, whatever becomes of its leaders. A node that starts hides nothing.
+//! Invariant: a partition is hidden only from the image that first shows it until it had a leader, and never for longer
+//! than [`HIDDEN_MAX`]. Afterwards it stays visible, whatever becomes of its leaders. A node that starts hides nothing.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -18,33 +16,33 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// By then something is wrong, and clients can be told of it.
+/// After this long, a partition is shown even without a leader.
 const HIDDEN_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Default)]
 pub(super) struct NewPartitions {
     hidden: BTreeMap<GroupId, Hidden>,
-    /// No group of a later image is below this one.
+    /// A lower bound on the ids of groups created by later images.
     next: GroupId,
 }
 
 #[derive(Debug)]
 struct Hidden {
-    /// When it is shown even without a leader.
+    /// When the partition is shown even without a leader.
     until: Monotonic,
     /// How many partitions its topic had before the change that added it.
     count_before: usize,
 }
 
 impl NewPartitions {
-    /// The image changed. `is_starting`: this node still catches up, so the partitions may be of any age.
+    /// Hides the partitions that an image adds, unless `is_starting`: while this node catches up, they may be old.
     pub(super) fn follow(&mut self, now: Now, delta: &MetadataDelta, is_starting: bool) {
         for group in delta.deletions() {
             self.hidden.remove(&group);
         }
         let known = self.next;
         for topic in delta.created.iter().chain(&delta.changed) {
-            // Ids of groups only grow.
+            // Group ids only increase, so the new partitions come last.
             let count_before = topic.partitions.partition_point(|partition| partition.group < known);
             for partition in &topic.partitions[count_before..] {
                 self.next = self.next.max(GroupId(partition.group.0 + 1));
@@ -59,8 +57,9 @@ impl NewPartitions {
         !self.hidden.contains_key(&group) || planted!(LeaderAnnouncedEarly)
     }
 
-    /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear together:
-    /// with any other count, producers would hash keys to the wrong partitions until their next metadata refresh.
+    /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear
+    /// together: with any other count, producers would hash keys to the wrong partitions until their next metadata
+    /// refresh.
     pub(super) fn shown_of(&self, topic: &Topic) -> usize {
         let partitions = &topic.partitions;
         if self.hidden.is_empty() {

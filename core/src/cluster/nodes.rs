@@ -1,11 +1,10 @@
-//! Follows the nodes of the cluster: which there are, their addresses and their data directories.
+//! Tracks the cluster's nodes, their addresses and their data directories.
 //!
-//! A node that joins, or has a new directory, asks the metadata group to be taken in. It starts its replica of that group
-//! empty, under the id that the response names. Nodes tell each other the members of the metadata group by the newest metadata
-//! they know, because a node that is behind could not find a new leader otherwise. A node that hears from a directory which
-//! was replaced or removed tells it so.
+//! A node that joins, or has a new directory, registers with the controller and starts an empty metadata replica under
+//! the id in the response. Nodes gossip the newest known members of the metadata group, so that a lagging node can find
+//! a new leader. A peer that connects with a replaced or removed directory is notified.
 //!
-//! Invariant: such a directory does not run: it ends when its own metadata, or a node that saw newer metadata, says so.
+//! Invariant: a node with a replaced or removed directory exits as soon as its own metadata or a peer shows that.
 
 use slog::{info, warn};
 
@@ -26,7 +25,7 @@ use crate::{
 };
 
 impl Cluster {
-    /// The nodes of the cluster, or what is known of them, changed.
+    /// Updates peers and metadata members after the cluster's nodes or their addresses changed.
     pub(super) fn follow_nodes(&mut self, host: &mut Host<'_>, now: Now) {
         let own = self.node;
         if self.image.node(own).is_some_and(|node| node.replaced.contains(&host.process.identity().directory)) {
@@ -95,7 +94,7 @@ impl Cluster {
         self.follow_confirmed_addresses(host, now);
     }
 
-    /// The metadata group has this node with its directory, as of metadata of this version.
+    /// Creates this node's metadata replica after the controller has admitted its directory at `version`.
     pub(super) fn on_registered(
         &mut self,
         host: &mut Host<'_>,
@@ -105,7 +104,7 @@ impl Cluster {
         members: Vec<GroupMember>,
     ) {
         let directory = host.process.identity().directory;
-        // Whoever had this node id before may have asked as well, and its replica is not ours.
+        // A previous directory with this node id may have registered too; do not adopt its replica.
         let is_own = |member: &GroupMember| (member.replica, member.directory) == (own, directory);
         if host.replicas.contains_key(&GroupId::METADATA) || host.process.must_restart() || !members.iter().any(is_own)
         {
@@ -121,10 +120,10 @@ impl Cluster {
         self.place_metadata_members(host, now);
     }
 
-    /// A node speaks from a directory that was replaced: it cannot hear that from anybody else.
+    /// Notifies a peer that its directory was replaced or removed. It has no other way to find out.
     pub(crate) fn send_replaced(&mut self, network: &mut Network, now: Now, from: NodeId, directory: DirectoryId) {
         let is_removed = self.image.removed_directories().contains_key(&directory);
-        // Told again at its next attempt.
+        // A lost message is sent again when the peer reconnects.
         let _ = network.try_send(now, from, PeerMessage::Replaced, encode_replaced(directory, is_removed));
     }
 
@@ -132,13 +131,14 @@ impl Cluster {
         match decode_replaced(bytes)? {
             (directory, true) if directory == process.identity().directory => self.end_removed(process),
             (directory, false) if directory == process.identity().directory => self.end_replaced(process),
-            // Said to whoever had this node id before.
+            // The message is for a previous directory with this node id.
             _ => {}
         }
         Ok(())
     }
 
-    /// Ends this node, unless the cluster has admitted it before. In that case the sender has outdated metadata.
+    /// Exits because a member has this node's id. If this node was already admitted, the sender's metadata is just
+    /// stale.
     pub(crate) fn on_id_in_use(&mut self, host: &mut Host<'_>, address: &str) {
         if !host.replicas.contains_key(&GroupId::METADATA) {
             warn!(self.logger, "a member has the id of this node"; "peer_address" => %address.escape_debug());

@@ -1,4 +1,4 @@
-//! What requests see of partitions and nodes.
+//! Read-only views of partitions and nodes, for request handlers.
 
 use std::collections::BTreeSet;
 
@@ -17,14 +17,14 @@ use crate::{
     replicas::{Partition, Replica, Replicas, is_electable},
 };
 
-/// Who leads a partition.
+/// A partition's leader and its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) node: NodeId,
     pub(crate) epoch: LeaderEpoch,
 }
 
-/// Who leads a partition, and which replicas keep up with it.
+/// A partition's leader, its epoch and the in-sync replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownLeader {
     pub(crate) node: NodeId,
@@ -42,13 +42,13 @@ pub(crate) struct View {
     /// This replica's log has no markers or aborted batches before this offset.
     pub(crate) compacted: Offset,
     pub(crate) log_start: Offset,
-    /// Of the record at the log start; the current epoch if there is none.
+    /// The epoch of the record at the log start; the current epoch if there is none.
     pub(crate) log_start_epoch: LeaderEpoch,
     pub(crate) leader_epoch: LeaderEpoch,
 }
 
 impl View {
-    /// What a replica has applied.
+    /// The view of a replica's applied state.
     pub(crate) fn of(group: GroupId, partition: &Partition, leader_epoch: LeaderEpoch) -> Self {
         let log_start = partition.state.log_start();
         Self {
@@ -63,14 +63,14 @@ impl View {
     }
 }
 
-/// Why a request about a partition is refused, for its client.
+/// The error that a client gets for one partition of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Refusal {
     pub(crate) error: ErrorCode,
     pub(crate) message: Option<String>,
-    /// Whom to ask instead, if that is known (KIP-951).
+    /// The current leader, if known (KIP-951).
     pub(crate) leader: Option<Leader>,
-    /// The records of a batch that are to blame (KIP-467).
+    /// The invalid records of the batch (KIP-467).
     pub(crate) records: Vec<BatchIndexAndErrorMessage>,
 }
 
@@ -81,7 +81,7 @@ impl From<ErrorCode> for Refusal {
 }
 
 impl Cluster {
-    /// The group of a partition, if this node leads it, serves it, and `epoch` (what the client believes) fits.
+    /// The group of a partition, if this node is its serving leader and the client's `epoch` matches.
     pub(crate) fn led_group(
         &self,
         network: &Network,
@@ -135,7 +135,7 @@ impl Cluster {
         let replica = self.check_led(network, replicas, group, epoch)?;
         let leader_epoch = LeaderEpoch::from_term(replica.group.term());
         let Some(partition) = replica.partition() else {
-            // Consumer groups: readers find no records there.
+            // A coordinator's partition appears empty to consumers.
             let (high_watermark, last_stable_offset, compacted, log_start) = Default::default();
             return Ok(View {
                 group,
@@ -150,12 +150,12 @@ impl Cluster {
         Ok(View::of(group, partition, leader_epoch))
     }
 
-    /// How many partitions of a topic clients are told of, from the first on; none: they are not told of the topic yet.
+    /// The number of the topic's partitions that are visible to clients. Zero hides the topic.
     pub fn shown_partitions(&self, topic: &Topic) -> usize {
         self.new_partitions.shown_of(topic)
     }
 
-    /// Whether clients are told of the partition: it has had a leader that takes records.
+    /// Whether the partition is visible to clients, which it is once it has had a serving leader.
     pub(crate) fn is_shown(&self, group: GroupId) -> bool {
         self.new_partitions.is_shown(group)
     }
@@ -167,7 +167,7 @@ impl Cluster {
             .filter(|node| self.is_live(*node) && network.can_lead(*node))
     }
 
-    /// The newest leader heard of, this node's own replica included.
+    /// The newest known leader, from gossip or from this node's own replica.
     pub fn leader_of(&self, replicas: &Replicas, group: GroupId) -> Option<KnownLeader> {
         let gossip = self.leaders.leader(group).map(|known| KnownLeader {
             node: known.node,
@@ -194,9 +194,9 @@ impl Cluster {
         self.image.is_live(node) && !self.lost_majority.is_missed(node)
     }
 
-    /// Registered nodes that are up or went down a short while ago, in the order of their ids. librdkafka gives up the
-    /// connections of a node that disappears in the same answer that moves its leaders, and then pauses. Without a majority
-    /// nobody can tell the metadata who went down: see [`super::lost_majority`].
+    /// The registered nodes that are up or recently went down, in id order. The grace period is for librdkafka, which
+    /// pauses if a node disappears in the same response that moves its leaders. Without a majority, this node's own
+    /// observations apply too.
     pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
             (node.is_live() || self.liveness.is_lately_down(node.id))
@@ -219,26 +219,26 @@ impl Cluster {
         })
     }
 
-    /// The node that leads the metadata group, if it can be reached. One that does not serve yet will in a moment.
+    /// The controller's node, if it is reachable. A remote controller may not be serving yet.
     pub(crate) fn metadata_leader(&self, network: &Network, replicas: &Replicas) -> Option<NodeId> {
         let leader = self.leader_of(replicas, GroupId::METADATA)?.node;
         let is_there = if leader == self.node { replicas.leads_metadata() } else { network.is_up(leader) };
         is_there.then_some(leader)
     }
 
-    /// Nodes that are not handed a leadership: their disks are full, or they are in maintenance.
+    /// Nodes that must not receive leadership: their disks are full, or they are in maintenance.
     pub(crate) fn unfit_leaders(&self, replicas: &Replicas) -> BTreeSet<NodeId> {
         let resting = self.image.nodes().filter(|node| node.is_in_maintenance());
         resting.map(|node| node.id).chain(replicas.full_nodes()).collect()
     }
 
-    /// Whether somebody serves the group, as far as can be seen from here. What nodes told of their leaderships outlives
-    /// them, so the leader has to be up, too.
+    /// Whether the group has a serving leader, as far as this node knows. Gossip outlives its sender, so the leader
+    /// must also be up.
     pub(crate) fn is_served(&self, network: &Network, replicas: &Replicas, id: GroupId) -> bool {
         match self.leader_of(replicas, id) {
             Some(leader) if leader.node == self.node => replicas.get(&id).is_some_and(Replica::is_serving),
             Some(leader) => {
-                // Its node may have come back without its disk, or without the majority that had elected it.
+                // The leader's node may have come back without its disk, or without the majority that had elected it.
                 let runs = self.image.node(leader.node).is_some_and(|node| network.is_up_with(node.id, node.directory));
                 let filled = replicas.get(&id).filter(|replica| !replica.group.membership().voters.is_empty());
                 runs && filled.is_none_or(|replica| replica.leader_node().is_some() || is_electable(network, replica))

@@ -1,8 +1,8 @@
 //! Runs the balancer on the controller, and sends it each node's load.
 //!
-//! Owns the load reports and when they are sent and looked at. The decisions are pure functions in
-//! [`crate::metadata::balancer`] and [`crate::metadata::voters`]. Invariant: the controller plans only from an image that
-//! holds all its earlier commands, and only when every node that is up has reported.
+//! Owns the load reports and the timing of reports and plans. The decisions are pure functions in
+//! [`crate::metadata::balancer`] and [`crate::metadata::voters`]. Invariant: the controller plans only from an image
+//! that holds all its earlier commands, and only when every node that is up has reported.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -28,7 +28,7 @@ use crate::{
 };
 
 const VERSION: u8 = 1;
-/// Between two reports of a node, and between two plans: while the cluster changes, and while it does not.
+/// The interval of load reports and of plans, while the cluster is changing and while it is idle.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// A node gets no replicas for this long after its disk was full.
@@ -40,7 +40,7 @@ pub(super) struct Balancing {
     sent: Option<((NodeId, LeaderEpoch), Load)>,
     reported: (Monotonic, ImageVersion),
     planned: (Monotonic, ImageVersion),
-    /// The last plan had something to start or to wait for.
+    /// Whether the last plan started moves or has to wait for leaders.
     has_work: bool,
     loads: BTreeMap<NodeId, Load>,
     /// When each node's disk was first and last seen full.
@@ -50,23 +50,23 @@ pub(super) struct Balancing {
 }
 
 record! {
-    /// What a node reports.
+    /// A node's load report.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     struct Load {
         disk: Option<DiskSpace>,
-        /// Files of removed replicas are left.
+        /// Whether files of removed replicas are still to be deleted.
         is_deleting: bool,
-        /// The bytes of each replica of a partition, in the order of the groups.
+        /// The size in bytes of each partition replica, sorted by group.
         replicas: Vec<(GroupId, u64)>,
     }
 }
 
-/// What the controller knows about balance, for operators.
+/// The controller's view of nodes and moves, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BalanceReport {
     pub(crate) mode: BalanceMode,
     pub(crate) nodes: Vec<NodeStatus>,
-    /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
+    /// Running moves, then planned moves in start order, then blocked moves.
     pub(crate) moves: Vec<MoveStatus>,
 }
 
@@ -77,7 +77,7 @@ pub(crate) struct NodeStatus {
     pub(crate) is_up: bool,
     pub(crate) down_for: Duration,
     pub(crate) is_voter: bool,
-    /// Including those that are coming or leaving.
+    /// The number of replicas, including those that are being added or removed.
     pub(crate) replicas: usize,
     pub(crate) leaders: usize,
     pub(crate) bytes: u64,
@@ -90,12 +90,12 @@ pub(crate) struct NodeStatus {
 pub(crate) struct MoveStatus {
     pub(crate) group: GroupId,
     pub(crate) from: Vec<NodeId>,
-    /// If no move can be planned: the nodes that can stay.
+    /// The target nodes. For a blocked move, the nodes that can stay.
     pub(crate) to: Vec<NodeId>,
     pub(crate) cause: MoveCause,
-    /// `None`: it has not started.
+    /// `None` if the move has not started.
     pub(crate) running_for: Option<Duration>,
-    /// To be copied to all new nodes together.
+    /// The total bytes to copy to all new nodes.
     pub(crate) bytes: u64,
     pub(crate) bytes_left: u64,
     pub(crate) obstacle: Option<Obstacle>,
@@ -117,12 +117,12 @@ impl Balancing {
 pub struct LoadInspection {
     pub node: NodeId,
     pub free_bytes: Option<u64>,
-    /// The bytes of its replicas.
+    /// The size in bytes of each replica.
     pub replicas: Vec<(GroupId, u64)>,
 }
 
 impl Controller {
-    /// Called periodically.
+    /// Reports this node's load and, on the controller, runs the balancer. Called periodically.
     pub(crate) fn balance(&mut self, host: &mut Host<'_>, now: Now) {
         self.report_load(host, now);
         for node in host
@@ -191,11 +191,11 @@ impl Controller {
 
     pub(crate) fn on_load(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &[u8]) -> Decoded {
         let mut load = Load::from_versioned(bytes, "a load report", VERSION)?;
-        // The sizes of all partitions are added up.
+        // Cap each size, so that the sum over all partitions cannot overflow.
         for (_, size) in &mut load.replicas {
             *size = (*size).min(1 << 44);
         }
-        // A node that joins reports before it is a member. Reports of other guests are forgotten.
+        // A joining node reports before it is a member. Drop the reports of non-members that have disconnected.
         self.balancing.loads.retain(|node, _| host.cluster.image().node(*node).is_some() || host.network.is_up(*node));
         self.balancing.loads.insert(from, load);
         Ok(())
@@ -214,7 +214,7 @@ impl Controller {
         Some(MetadataCommand::SetVoters(SetVoters(voters)))
     }
 
-    /// A node that is up is removed when it has deleted its files.
+    /// The command that removes the next drained node. A live node must have deleted its files first.
     fn next_removal(&self, host: &Host<'_>) -> Option<MetadataCommand> {
         let group = &host.replicas.get(&GroupId::METADATA)?.group;
         let is_empty = |node: &&Node| {
@@ -222,7 +222,8 @@ impl Controller {
             node.intent == NodeIntent::Leaving
                 && !node.voter
                 && !group.membership().is_voter(node.metadata_replica)
-                // The entry of the removal then carries the commit index of that membership to the voters' disks.
+                // Wait for the membership change, so that the removal's entry carries its commit index to the voters'
+                // disks.
                 && !group.is_changing()
                 && load.is_none_or(|load| load.replicas.is_empty() && !load.is_deleting)
                 && host.cluster.image().replicas_on(node.id) == 0
@@ -245,7 +246,7 @@ impl Controller {
         let partitions = self.with_facts(host.config, host.network, host.replicas, host.cluster, now, |facts| {
             balancer::plan(host.cluster.image(), facts).next(host.cluster.image(), facts)
         });
-        // A partition that lacks a leader now is planned when it has one.
+        // Keep planning while a partition has no leader: it can move only once it has one.
         let lacks_leaders = !host
             .cluster
             .image()
@@ -304,8 +305,8 @@ impl Controller {
         })
     }
 
-    /// The report for `image`: this node's own, or one with [`MetadataImage::with_intent`] for a dry run. `Err`: this node is
-    /// not the controller; it names the one that it knows.
+    /// The report for `image`: this node's own, or one with [`MetadataImage::with_intent`] for a dry run. On any node
+    /// but the controller, fails with the controller's id, if known.
     pub(crate) fn balance_report(
         &self,
         config: &NodeConfig,
@@ -430,7 +431,7 @@ impl Controller {
         self.balancing.loads.iter().map(inspect).collect()
     }
 
-    /// The node may have missed the last report.
+    /// Resends the load report if it went to `node`, which may have missed it.
     pub(crate) fn report_again(&mut self, node: NodeId) {
         self.balancing.sent.take_if(|((to, _), _)| *to == node);
     }

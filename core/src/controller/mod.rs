@@ -1,7 +1,7 @@
 //! The controller's side of commands and linearizable reads, and the balancer.
 //!
-//! The controller is the leader of the metadata group. Invariant: a node that is not the controller says so, so that the
-//! caller may retry. What a node asks, and when, is in [`crate::cluster`].
+//! The controller is the leader of the metadata group. Invariant: any other node refuses a call explicitly, so that the
+//! caller may retry. The calling side is in [`crate::cluster`].
 
 mod balancing;
 mod traffic_meter;
@@ -28,7 +28,7 @@ use crate::{
     time::Now,
 };
 
-/// The node that asks, and its own number of the call or read.
+/// The requesting node, and its number for the call or read.
 type Origin = (NodeId, u64);
 
 /// The responses that this node owes as the controller, and the inputs of the balancer.
@@ -42,7 +42,7 @@ pub(crate) struct Controller {
     traffic_meter: TrafficMeter,
 }
 
-/// What [`Controller`] may read and call.
+/// The parts of the node that [`Controller`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
@@ -57,7 +57,7 @@ impl Controller {
         self.command_results.push(((node, call), result));
     }
 
-    /// This node's replica of the metadata group is paused. The callers retry.
+    /// Fails all pending reads because the local metadata replica is paused. The callers retry.
     pub(crate) fn fail_reads(&mut self) {
         self.read_results.extend(std::mem::take(&mut self.reading).into_values().map(|origin| (origin, None)));
     }
@@ -103,7 +103,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Asks a majority to confirm that this node is the controller. `false`: it is not, or too many reads wait.
+    /// Starts a read index request. Returns false if this node is not the controller or too many reads are pending.
     fn start_metadata_read(&mut self, replicas: &mut Replicas, origin: Origin) -> bool {
         let token = replicas.leads_metadata().then(|| replicas.read_index(GroupId::METADATA).ok()).flatten();
         self.reading.extend(token.map(|token| (token, origin)));
@@ -116,7 +116,7 @@ impl Controller {
         self.read_results.push((origin, version));
     }
 
-    /// `None` if this node does not lead the group any more.
+    /// The metadata group's replication progress, or `None` if this node no longer leads it.
     fn led_quorum(&self, host: &Host<'_>) -> Option<Quorum> {
         let group = &host.replicas.get(&GroupId::METADATA)?.group;
         let members: Vec<_> = group.progress().into_iter().map(|member| (member.replica, member.matched)).collect();
@@ -129,7 +129,7 @@ impl Controller {
         })
     }
 
-    /// Takes a read of this node's client to the controller, which is `at`.
+    /// Sends this node's read index request to the controller on node `at`.
     pub(crate) fn request_read_index(&mut self, host: &mut Host<'_>, now: Now, at: NodeId, number: u64) {
         let is_started = if at == host.config.node {
             self.start_metadata_read(host.replicas, (at, number))

@@ -1,8 +1,9 @@
 //! Measures the traffic of partitions for the balancer.
 //!
-//! Each node counts the bytes that it takes from producers and serves to consumers, and sends them to the controller. The
-//! controller adds them up by partition, so a rate does not depend on who leads. Invariant: a rate is the median of the
-//! slices of a window, so neither a burst nor a lost report changes it. Nothing is saved: a new controller measures again.
+//! Each node counts the bytes that it takes from producers and serves to consumers, and sends them to the controller.
+//! The controller adds them up by partition, so a rate does not depend on who leads. Invariant: a rate is the median of
+//! the slices of a window, so neither a burst nor a lost report changes it. Nothing is saved: a new controller measures
+//! again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -22,9 +23,9 @@ use crate::{
 const VERSION: u8 = 1;
 const SLICES: usize = 5;
 const REPORTS_PER_WINDOW: u32 = 120;
-/// In one message.
+/// The most counts in one message.
 const COUNTS_MAX: usize = 4096;
-/// Bytes per second. The balancer adds the rates of all partitions up.
+/// The cap on a rate, in bytes per second, so that the sum over all partitions cannot overflow.
 const RATE_MAX: u64 = 1 << 36;
 
 record! {
@@ -60,9 +61,9 @@ struct Window {
 
 #[derive(Debug, Default)]
 struct Series {
-    /// Of the slice under way.
+    /// The bytes counted in the current slice.
     bytes: u64,
-    /// The newest first.
+    /// The rates of the finished slices, newest first.
     rates: [u64; SLICES],
 }
 
@@ -84,7 +85,7 @@ impl TrafficMeter {
 }
 
 impl Window {
-    /// `rack`: of the node that has counted it.
+    /// Adds a count reported by a node in `rack`.
     fn add(&mut self, ((group, flow), bytes): Count, rack: Option<&str>) {
         let rack = rack.filter(|_| flow == Flow::FetchedInRack).unwrap_or_default();
         let series = self.flows.entry((group, flow, rack.to_owned())).or_default();
@@ -119,9 +120,8 @@ impl Window {
 }
 
 impl Controller {
-    /// Called periodically.
+    /// Reports this node's counts to the controller and, on the controller, advances the window. Called periodically.
     pub(crate) fn measure_traffic(&mut self, host: &mut Host<'_>, now: Now) {
-        // An older build knows neither the report nor the moves that follow from it.
         let controller = host.cluster.metadata_leader(host.network, host.replicas);
         let meter = &mut self.traffic_meter;
         if controller == Some(host.config.node) {
@@ -180,7 +180,7 @@ fn decode(bytes: &[u8]) -> Result<Vec<Count>, CodecError> {
 mod tests {
     use super::*;
 
-    /// The window after slices of one second with so many produced bytes.
+    /// The window after one-second slices with the given produced bytes.
     fn after(slices: &[u64]) -> Window {
         let (mut window, length) = (Window::default(), Duration::from_secs(SLICES as u64));
         window.advance(Monotonic(0), length);

@@ -33,7 +33,7 @@ pub(crate) struct Coordinators {
     producer_expiry: ProducerExpiry,
 }
 
-/// What [`Coordinators`] may read and call.
+/// The parts of the node that [`Coordinators`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
@@ -82,7 +82,7 @@ impl Coordinators {
         host.replicas.revisit(partition);
     }
 
-    /// This node leads the group and serves it.
+    /// Starts coordinating a partition whose leader on this node has begun to serve.
     pub(crate) fn begin_coordinating(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let Some(replica) = host.replicas.get(&id) else { return };
         let Some(state) = replica.machine.coordinator() else { return };

@@ -1,8 +1,8 @@
-//! When partitions forget idempotent producers that are idle. The same round looks for transactions that hang.
+//! Expires idle idempotent producers. The same round checks for hanging transactions.
 //!
-//! Owns when that is looked at: by the leader of a partition, rarely, and a bounded number of partitions at a time.
-//! Invariant: producers are forgotten by a command, so that all replicas forget the same; and none because one clock says
-//! that it is old. What a forgotten producer may do is for [`Producers`](crate::partition::Producers) to say.
+//! Leaders check their partitions rarely, and a bounded number at a time. Invariant: producers expire by a command, so
+//! that all replicas agree, and never by one node's clock alone. [`Producers`](crate::partition::Producers) defines how
+//! an expired producer is treated.
 
 use std::{
     ops::Bound::{Excluded, Unbounded},
@@ -18,16 +18,16 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-/// A node that restarts more often than the interval must still get to its first round.
+/// The longest delay before the first round, so that a node that restarts often still runs one.
 const FIRST_CHECK: Duration = Duration::from_secs(30);
-/// After a restore, a transaction may get no marker. Its consumers must not wait for the next round.
+/// The check interval for inherited transactions. After a restore, one may lack its marker and block consumers.
 const INHERITED_CHECK: Duration = Duration::from_secs(10);
 
-/// When partitions are looked at next, and which.
+/// The schedule and progress of the expiry rounds.
 #[derive(Debug)]
 pub(super) struct ProducerExpiry {
     at: Monotonic,
-    /// The last group that was looked at in this round.
+    /// The last group that was checked in this round.
     passed: Option<GroupId>,
     /// When leaders next ask about the transactions that they have inherited, if rounds are rarer than that.
     inherited_at: Monotonic,
@@ -44,7 +44,7 @@ impl ProducerExpiry {
 }
 
 impl Coordinators {
-    /// Proposes that partitions which this node leads forget producers, where any has been idle for long enough.
+    /// Proposes the expiry of idle producers in the partitions that this node leads.
     pub(crate) fn expire_producers(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic >= self.producer_expiry.inherited_at
             && host.config.producer_id_expiration_check > INHERITED_CHECK
@@ -58,7 +58,7 @@ impl Coordinators {
         let agreed = host.network.agreed_wall(now);
         let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
         let expiration = i64::try_from(host.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
-        // Without a time that nodes agree on, nobody was idle for too long.
+        // Without a time that nodes agree on, no producer expires.
         let is_over = agreed.is_none_or(|wall| self.expire_in_some(host, now, Wall(wall.0.saturating_sub(expiration))));
         let pause = if is_over { host.config.producer_id_expiration_check } else { PRODUCER_EXPIRY_PAUSE };
         self.producer_expiry.at = now.monotonic + pause;
@@ -67,7 +67,7 @@ impl Coordinators {
         }
     }
 
-    /// Looks at the next partitions of this round, and says whether they were the last.
+    /// Checks the next partitions of this round. Returns whether the round is complete.
     fn expire_in_some(&mut self, host: &mut Host<'_>, now: Now, before: Wall) -> bool {
         let from = self.producer_expiry.passed.map_or(Unbounded, Excluded);
         let mut rest = host.replicas.range((from, Unbounded));

@@ -1,12 +1,13 @@
 //! Leaders bring the membership of their groups to the target in the metadata.
 //!
-//! A replica of the target is added as a learner, which is empty and fetches the state. When it has caught up, one joint change
-//! makes it a voter and removes the one that it replaces. Every step follows from the applied membership and the image, so any
-//! leader can continue. At the end of a move the leader reports to the controller, and only then are replicas deleted.
+//! A replica of the target is added as a learner, which is empty and fetches a snapshot. When it has caught up, one
+//! joint change makes it a voter and removes the one that it replaces. Every step follows from the applied membership
+//! and the image, so any leader can continue. At the end of a move the leader reports to the controller, and only then
+//! are replicas deleted.
 //!
-//! Invariants: a group never has fewer voters than the smaller one of its old and new number. Each change carries the number
-//! of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A move drops
-//! a voter only after the replicas that stay have verified their segments.
+//! Invariants: a group never has fewer voters than the smaller one of its old and new number. Each change carries the
+//! number of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A
+//! move drops a voter only after the replicas that stay have verified their segments.
 
 use std::collections::BTreeSet;
 
@@ -26,32 +27,32 @@ use crate::{
     time::Now,
 };
 
-/// Changes that are proposed per look, so that a node with many replicas is not filled with all of them at once.
+/// The most changes proposed per periodic run, so that a new node does not receive all its replicas at once.
 const CHANGES_MAX: usize = 100;
 
-/// Who shall belong to a group.
+/// The membership that the metadata assigns to a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Target {
     number: AssignmentNumber,
-    /// The preferred leader first.
+    /// The target voters, preferred leader first.
     voters: Vec<ReplicaId>,
     learners: Vec<ReplicaId>,
-    /// The controller waits for a report.
+    /// Whether this is a move, whose completion must be reported to the controller.
     is_move: bool,
 }
 
-/// What the leader of a group knows of it.
+/// The leader's view of its group.
 #[derive(Clone, Copy)]
 struct GroupView<'a> {
     own: ReplicaId,
     membership: &'a Membership,
     removed: &'a BTreeSet<ReplicaId>,
     has_caught_up: &'a dyn Fn(ReplicaId) -> bool,
-    /// The replica's node is up, and it lacks little.
+    /// The replica's node is up, and its lag is small.
     is_in_sync: &'a dyn Fn(ReplicaId) -> bool,
-    /// It has responded within the last election timeout.
+    /// The replica has responded within the last election timeout.
     is_heard: &'a dyn Fn(ReplicaId) -> bool,
-    /// Its data directory was replaced, so it never comes back.
+    /// The replica's data directory was replaced, so it never comes back.
     is_lost: &'a dyn Fn(ReplicaId) -> bool,
 }
 
@@ -95,7 +96,7 @@ impl Target {
         equals(&self.voters, &membership.voters) && equals(&self.learners, &membership.learners)
     }
 
-    /// `None`: all is as it shall be, or has to be waited for.
+    /// The next step towards the target. `None` if the target is reached or the leader must wait.
     fn next(&self, group: GroupView<'_>) -> Option<Next> {
         let GroupView { membership, removed, .. } = group;
         let is_outdated = self.number < membership.assignment
@@ -106,11 +107,11 @@ impl Target {
         if self.is_reached(membership) {
             return self.is_move.then(|| match membership.assignment == self.number {
                 true => Next::Report(MoveReport::Reached(self.number)),
-                // Otherwise a leader with an older image could still follow an older target.
+                // Commit the target's number first, or a leader with an older image could still follow an older target.
                 false => Next::Change(vec![MembershipStep::Confirm]),
             });
         }
-        // A replica that the group removed never comes back. Outside of a move, its node needs a new disk for a new one.
+        // A removed replica id never rejoins. Outside of a move, its node gets a new id only with a new disk.
         if let Some(spent) = self.members().find(|replica| self.is_move && removed.contains(replica)) {
             return Some(Next::Report(MoveReport::Spent(spent)));
         }
@@ -133,7 +134,7 @@ impl Target {
             membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
         extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
         let least = if planted!(VoterLeavesFirst) { 1 } else { self.voters.len().min(membership.voters.len()) };
-        // Surplus voters stay while learners are being filled.
+        // Surplus voters stay while learners are catching up.
         let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
         let surplus = membership.voters.len() + promoted.len() - least;
         let dropped = if is_filled || planted!(VoterLeavesFirst) { surplus } else { promoted.len() };
@@ -145,7 +146,7 @@ impl Target {
             }
         }
         extra.truncate(dropped);
-        // If the leader is the last voter to go, the group has one more for a moment.
+        // If the leader is the last voter to leave, the group briefly has one extra voter.
         promoted.truncate(REPLICAS_MAX + extra.len() - membership.voters.len());
         let voters = membership.voters.iter().filter(|voter| !extra.contains(voter)).chain(&promoted).copied();
         if promoted.is_empty() && extra.is_empty() || !majority_up(voters, |voter| voter == own || is_in_sync(voter)) {
@@ -161,7 +162,8 @@ impl Target {
     }
 }
 
-/// The replicas that must be intact before a change: the in-sync voters after it, if it drops a voter that still has its data.
+/// The replicas that must be intact before a change: the in-sync voters after it, if it drops a voter that still has
+/// its data.
 fn to_verify(group: GroupView<'_>, steps: &[MembershipStep]) -> Vec<ReplicaId> {
     let GroupView { own, membership, is_in_sync, is_lost, .. } = group;
     let is_dropped = |voter: &ReplicaId| steps.contains(&MembershipStep::Remove(*voter));
@@ -181,7 +183,8 @@ pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &
 }
 
 impl Leadership {
-    /// Called periodically, for groups whose target has changed since their creation.
+    /// Takes the next membership step in each led group whose target has changed since its creation. Called
+    /// periodically.
     pub(crate) fn reconcile_memberships(&mut self, host: &mut Host<'_>, now: Now) {
         let led = host.replicas.active().filter(|(_, replica)| replica.has_moved && replica.is_serving());
         let (mut proposed, mut reports) = (0, Vec::new());
@@ -209,8 +212,8 @@ impl Leadership {
         host.cluster.controller_client_mut().report_moves(now.monotonic, ReportMoves(reports));
     }
 
-    /// Called in each turn of a group, before it applies. Under steady load a learner has everything only for the moments
-    /// after its acknowledgements, which the periodic look would miss.
+    /// Promotes caught-up learners. Called in each turn of a group, before it applies: under load, a learner is caught
+    /// up only briefly after each acknowledgement, which a periodic check would miss.
     pub(crate) fn promote_if_caught_up(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let Some(replica) = host.replicas.get(&id).filter(|replica| replica.has_moved && id != GroupId::METADATA)
         else {
@@ -224,7 +227,7 @@ impl Leadership {
         }
     }
 
-    /// What this node has to do as the leader of a group, and the number of the target.
+    /// The leader's next membership step, and the number of the target.
     fn next_step(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) -> Option<(Next, AssignmentNumber)> {
         let replica = host.replicas.get(&id)?;
         let group = &replica.group;
@@ -247,7 +250,8 @@ impl Leadership {
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
         let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
         let next = match target.next(view)? {
-            // A report gets replicas deleted. Any further entry makes the membership known.
+            // A report causes deletions, so the voters must first know that the change is committed. Any further entry
+            // ensures that.
             Next::Report(_) if !group.is_membership_known() => {
                 (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
             }

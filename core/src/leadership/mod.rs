@@ -1,4 +1,4 @@
-//! What the leaders on this node do by themselves: they hand over their leadership, and change their group's members.
+//! Background work of local leaders: leadership transfers and membership changes.
 //!
 //! A leader hands over to the preferred replica, and away from a node that stops, is in maintenance or has a full disk.
 //! Invariant: no handover affects safety. A node acts on its own observation of its peers only.
@@ -29,31 +29,31 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// A node whose disk is full leads its partitions for so long, should there soon be room again.
+/// A node with a full disk keeps its leaderships for this long, in case space is freed soon.
 const FULL_LEADER_MAX: Duration = Duration::from_secs(3);
-/// A simulation leaves a coordinator of groups alone for so long.
+/// Simulated leader transfers spare a coordinator until it has led for this long.
 #[cfg(feature = "simulation")]
 const COORDINATES_MIN: Duration = Duration::from_secs(30);
 
-/// A leader that can commit nothing for so long, because others have no room, gives way.
+/// A leader yields when full disks have blocked its commits for this long.
 const STUCK_MAX: Duration = Duration::from_secs(2);
 
-/// And leaves it to the others to campaign for so long.
+/// A leader that yielded does not campaign for this long.
 const GIVES_WAY: Duration = Duration::from_secs(2);
 
-/// A leader whose log does not get committed any further.
+/// A leader's commit index that has stopped advancing, and since when.
 #[derive(Clone, Copy, Debug)]
 struct Stuck {
     committed: LogIndex,
     since: Monotonic,
 }
 
-/// Offers of one leadership to the preferred replica.
+/// Attempts to transfer one leadership to the preferred replica.
 #[derive(Debug, Default)]
 struct Offers {
-    /// Since when that replica could take over.
+    /// When the preferred replica became ready to take over.
     able_since: Option<Monotonic>,
-    /// How many it has not taken.
+    /// The number of failed attempts.
     count: u32,
 }
 
@@ -64,12 +64,11 @@ pub(crate) struct Leadership {
     handing_over: BTreeSet<GroupId>,
     /// Leaders whose followers have no room for their last batches.
     stuck: BTreeMap<GroupId, Stuck>,
-    /// Nothing was led for a moment, and the end follows this checkpoint. What others hand over from then on is not handed
-    /// back.
+    /// The checkpoint to exit after, set once all leaderships are transferred. Leaderships received later are kept.
     last_checkpoint: Option<CheckpointNumber>,
 }
 
-/// What [`Leadership`] may read and call.
+/// The parts of the node that [`Leadership`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
@@ -85,7 +84,7 @@ impl Leadership {
     pub(crate) fn review_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let before = now.monotonic - FULL_LEADER_MAX;
         if host.replicas.has_full_disk() && host.replicas.backpressure().full_since() <= before {
-            // Others have room, and producers wait.
+            // Producers are blocked, so move leadership to nodes with disk space.
             self.hand_over_partitions(host, before);
         }
         self.give_way(host, now);
@@ -104,7 +103,7 @@ impl Leadership {
             || has_changes_pending(image, id, replica)
     }
 
-    /// Hands leadership to the preferred replica once it is up and has everything.
+    /// Hands leadership to the preferred replica once it is up and in sync.
     fn prefer_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let mut transfers = Vec::new();
         let unfit = host.cluster.unfit_leaders(host.replicas);
@@ -116,11 +115,11 @@ impl Leadership {
             };
             let offers = self.preferred.entry(*id).or_default();
             let since = *offers.able_since.get_or_insert(now.monotonic);
-            // While leadership is handed over nothing is proposed. Who does not take it, perhaps because its disk hangs,
-            // is asked ever more rarely.
+            // A transfer blocks proposals, so back off exponentially if the target fails to take over, as with a hung
+            // disk.
             let doubled = host.config.preferred_leader_after * (1 << offers.count.min(16));
             let pause = doubled.min(PREFERRED_LEADER_AFTER_MAX);
-            // So does one that is held before an entry: it is not heard of.
+            // Skip a target that has not responded recently, such as a quarantined replica.
             let is_heard = replica.group.progress_of(preferred).is_some_and(|progress| progress.recently_active);
             if now.monotonic.since(since) >= pause && transfers.len() < TRANSFERS_MAX && is_heard {
                 *offers = Offers { able_since: None, count: offers.count + 1 };
@@ -132,7 +131,7 @@ impl Leadership {
         }
     }
 
-    /// Leaders whose last batches find no majority with room give way to a replica that has none of them.
+    /// Makes leaders that full disks have blocked yield to a replica without the uncommitted batches.
     fn give_way(&mut self, host: &mut Host<'_>, now: Now) {
         let stuck: BTreeSet<GroupId> = host
             .replicas
@@ -160,17 +159,17 @@ impl Leadership {
             } else {
                 self.stuck.insert(id, stuck);
             }
-            // What they hold shall not keep others from producing.
+            // Release the stuck groups' share of the proposal budget, so that other partitions can proceed.
             host.replicas.report_proposed(host.network, id);
         }
     }
 
-    /// Nobody needs this, but leadership may move at any time, and simulations see to it that it does.
+    /// Transfers leadership at random, so that simulations cover transfers at any time.
     #[cfg(feature = "simulation")]
     pub(crate) fn move_leaders(&mut self, replicas: &mut Replicas, now: Now) {
         for id in replicas.iter().filter(|(_, replica)| replica.is_serving()).map(|(id, _)| *id).collect::<Vec<_>>() {
             let replica = &replicas[&id];
-            // A coordinator that never leads for longer than a session can call nobody silent.
+            // A coordinator must lead for longer than a session timeout, or it could never expire a member.
             let is_needed = replica.machine.coordinator().is_some()
                 && replica.led_since.is_none_or(|since| now.monotonic.since(since) < COORDINATES_MIN);
             if !is_needed && rare!(LeadershipMoves) {
@@ -180,7 +179,7 @@ impl Leadership {
                     .iter()
                     .filter(|member| member.replica != own && crate::replicas::has_most(replica, member.matched));
                 if let Some(to) = able.map(|member| member.replica).next_back() {
-                    // A learner, or a leader that has just been deposed, is refused.
+                    // The transfer is refused if the target is a learner or this leader was just deposed.
                     replicas.transfer_leader(id, to);
                 }
             }
@@ -194,7 +193,8 @@ impl Leadership {
     }
 }
 
-/// The preferred leader of a group that this node (`own`) leads for it, if it could take over now. `unfit`: see [`Cluster::unfit_leaders`].
+/// The preferred replica of a group led here, if it is on another node and could take over now. `unfit`: see
+/// [`Cluster::unfit_leaders`].
 fn able_successor(peers: &Peers, unfit: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
     let voters = &replica.group.membership().voters;
     let preferred = replica.places.ranked().find(|(member, _)| voters.contains(member));
@@ -203,7 +203,7 @@ fn able_successor(peers: &Peers, unfit: &BTreeSet<NodeId>, own: NodeId, replica:
     can_take_over(peers, unfit, replica, node, &progress).then_some(preferred)
 }
 
-/// The voter with the longest log that a majority has no more than, and votes for.
+/// The other voter with the longest log that can win an election without this node's vote.
 fn successor(peers: &Peers, replica: &Replica) -> Option<ReplicaId> {
     let membership = replica.group.membership();
     let mut others = replica.group.progress();

@@ -1,7 +1,6 @@
-//! Preferred leaders that take over because somebody asks for it.
+//! Transfers leadership to the preferred replica on request (ElectLeaders).
 //!
-//! Invariant: leadership goes to a replica that has nearly everything, and by its present leader only, as when it goes there
-//! by itself (see [`super`]).
+//! Invariant: as in an automatic transfer, only the current leader starts it, and only to an in-sync replica.
 
 use bytes::Bytes;
 
@@ -13,11 +12,10 @@ use crate::{
     time::Now,
 };
 
-/// Version of the messages.
 const VERSION: u8 = 1;
 
 impl Leadership {
-    /// Has the leader of a group hand it over to the preferred one, if that is able now.
+    /// Asks the group's leader to transfer leadership to the preferred replica, if that replica is ready.
     pub(crate) fn elect_preferred(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         match host.cluster.leader_of(host.replicas, group).map(|leader| leader.node) {
             Some(leader) if leader == host.config.node => self.hand_to_preferred(host, group),
@@ -35,7 +33,7 @@ impl Leadership {
     fn hand_to_preferred(&mut self, host: &mut Host<'_>, id: GroupId) {
         let unfit = host.cluster.unfit_leaders(host.replicas);
         let Some(replica) = host.replicas.get(&id) else { return };
-        // One that is not heard of would keep everybody waiting for an election timeout.
+        // A transfer to an unresponsive replica would block the group for an election timeout.
         let is_heard =
             |member: &ReplicaId| replica.group.progress_of(*member).is_some_and(|progress| progress.recently_active);
         let able = able_successor(host.network, &unfit, host.config.node, replica).filter(is_heard);
@@ -59,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         let bytes = encode(GroupId(258));
         assert_eq!(bytes, Bytes::from_static(&[1, 0, 0, 0, 0, 0, 0, 1, 2]));
         assert_eq!(decode(&bytes), Ok(GroupId(258)));

@@ -1,5 +1,5 @@
-//! A requested stop: leaderships are handed over first, so that clients wait for a moment instead of an election. One last
-//! checkpoint follows, for the next start to have little to read. What others lead and write meanwhile holds nothing up.
+//! Graceful shutdown. Leaderships are transferred first, so that clients need not wait for elections. A final
+//! checkpoint follows, to speed up the next start. Writes from other leaders do not delay the shutdown.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,18 +14,18 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// A shutdown that cannot hand everything over within this time ends all the same: nothing is lost by it.
+/// The node exits after this long even if transfers are incomplete. No data is lost by that.
 const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 
 impl Leadership {
     pub(crate) fn begin_shutdown(&mut self, host: &mut Host<'_>, now: Now) {
         host.process.begin_stop(now.monotonic + HAND_OVER_MAX);
-        // What was offered before, because the disk was full, and not taken is offered once more.
+        // Retry the transfers that were attempted earlier because of a full disk.
         self.handing_over.clear();
         self.hand_over(host, |_, _| true, |_| true);
     }
 
-    /// Called every turn; asks where somebody is able to take over now, and ends once nothing is led.
+    /// Transfers leaderships to ready replicas, and exits after the final checkpoint. Called in every turn.
     pub(crate) fn advance_shutdown(&mut self, host: &mut Host<'_>, now: Now) {
         if !host.process.is_stopping() {
             return;
@@ -39,7 +39,7 @@ impl Leadership {
         }
     }
 
-    /// Each partition is offered once to whoever has most of it and room for more.
+    /// Offers each partition led since before `led_before`, once, to its most up-to-date replica with disk space.
     pub(super) fn hand_over_partitions(&mut self, host: &mut Host<'_>, led_before: Monotonic) {
         let has_led = |replica: &Replica| replica.led_since.is_some_and(|since| since <= led_before);
         let others: BTreeSet<NodeId> = host.network.others().filter(|node| !host.replicas.is_full(*node)).collect();
@@ -52,10 +52,10 @@ impl Leadership {
         }
     }
 
-    /// Called periodically. A node in maintenance leads only what no other node can lead.
+    /// In maintenance, transfers every leadership that another node can take. Called periodically.
     pub(crate) fn hand_over_for_maintenance(&mut self, host: &mut Host<'_>) {
         if host.cluster.image().node(host.config.node).is_some_and(Node::is_in_maintenance) {
-            // An offer that was not taken is made again. A transfer under way lasts an election timeout at most.
+            // Retry failed transfers. A transfer lasts at most one election timeout.
             if host.replicas.schedule().ticks().is_multiple_of(2 * ELECTION_TICKS as u64) {
                 self.handing_over.clear();
             }
@@ -64,7 +64,8 @@ impl Leadership {
         }
     }
 
-    /// Whether anything of these is still led that one of those nodes could lead.
+    /// Transfers the groups selected by `is_meant` to nodes selected by `is_able`. Returns whether any transferable
+    /// group is still led here.
     fn hand_over(
         &mut self,
         host: &mut Host<'_>,
@@ -89,7 +90,7 @@ impl Leadership {
                 .collect();
             leads |= !candidates.is_empty();
             let ready = candidates.into_iter().filter(|member| takes_over(replica, member));
-            // One that is held before an entry has everything, perhaps, and answers nothing.
+            // Prefer responsive members: a quarantined replica may have the whole log but never responds.
             if let Some(best) = ready.max_by_key(|member| (member.recently_active, member.matched))
                 && self.handing_over.insert(*id)
             {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use crate::{ids::NodeId, replication::peer::Rejection, time::Monotonic};
 
 const PAUSE: Duration = Duration::from_secs(60);
-/// Different warnings within one pause.
+/// The most distinct warnings per `PAUSE`.
 const WARNINGS_MAX: usize = 100;
 
-/// The warnings of the last pause.
+/// The warnings logged within the last `PAUSE`.
 #[derive(Debug, Default)]
 pub(super) struct ClosedLinks(Vec<(Monotonic, Option<NodeId>, Rejection)>);
 

@@ -67,7 +67,7 @@ impl Network {
         Self { peers, peer_events: Vec::new(), outbox: Outbox::default(), closed_links: ClosedLinks::default() }
     }
 
-    /// Sends a message that nobody repeats. It waits for the link until the node counts as down.
+    /// Sends a message that the caller does not retry. It is queued until it is sent or the node counts as down.
     pub(crate) fn send(&mut self, now: Now, to: NodeId, kind: PeerMessage, bytes: Bytes) {
         self.outbox.send(now, &mut self.peers, to, ControlKind(kind as u16), bytes);
     }
@@ -76,7 +76,7 @@ impl Network {
         self.peers.others().collect::<Vec<_>>().into_iter().for_each(|node| self.send(now, node, kind, bytes.clone()));
     }
 
-    /// Sends a message now or never.
+    /// Sends a message at once, or fails without queueing it.
     pub(crate) fn try_send(&mut self, now: Now, to: NodeId, kind: PeerMessage, bytes: Bytes) -> Result<(), NotSent> {
         self.peers.send_control(now, to, ControlKind(kind as u16), bytes)
     }
@@ -114,7 +114,7 @@ impl Network {
         }
     }
 
-    /// The time that entries are stamped with, as far as it can be known.
+    /// The timestamp for new entries: the time that nodes agree on, or else the best estimate.
     pub(crate) fn wall(&self, now: Now) -> Wall {
         if planted!(OwnClockStamps) {
             return self.peers.agreed_wall(now).unwrap_or(now.wall);
@@ -122,8 +122,8 @@ impl Network {
         self.peers.agreed_wall(now).unwrap_or_else(|| self.peers.likely_wall(now))
     }
 
-    /// Whether clients shall be sent to the node as a leader: not if this node has just lost it, although it is not
-    /// known to be down yet. Clients then ask again soon, where an outdated leader would cost them a timeout.
+    /// Whether to name the node as a leader to clients. False as soon as its connection is lost: clients retry soon
+    /// without a leader, while a dead one costs them a timeout.
     pub(crate) fn can_lead(&self, node: NodeId) -> bool {
         self.peers.is_connected(node)
     }

@@ -1,10 +1,10 @@
-//! Messages to other nodes that nobody sends again.
+//! Queues peer messages whose senders do not retry.
 //!
-//! Invariant: a message that was given to [`Outbox::send`] waits for room on the way, or for a link that is made anew,
-//! until the node counts as down. What was under way when a link broke is lost; the broker hears of that.
-//! Messages to one node keep their order, but that large ones, which go another way, keep no small ones waiting.
+//! Invariant: a message given to [`Outbox::send`] waits for send window or for a new link, until the node counts as
+//! down. Messages in flight are lost when a link breaks, and the broker is notified. Messages to one node keep their
+//! order, except that large ones use another lane and never delay small ones.
 //!
-//! Bounded by what other nodes asked, and by the groups that this node leads.
+//! The queues are bounded by the requests of other nodes and by the groups that this node leads.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
-    /// By node, and whether they are large. No list is empty.
+    /// One queue per node and size class (`true`: large). No queue is empty.
     pub(super) waiting: BTreeMap<(NodeId, bool), VecDeque<(ControlKind, Bytes)>>,
 }
 
@@ -31,7 +31,7 @@ impl Outbox {
         }
     }
 
-    /// Tries again what had to wait.
+    /// Retries the queued messages.
     pub(super) fn poll(&mut self, now: Now, peers: &mut Peers) {
         self.waiting.retain(|&(to, _), waiting| {
             while let Some((kind, bytes)) = waiting.front() {
@@ -44,7 +44,7 @@ impl Outbox {
         });
     }
 
-    /// Large messages are gossip, and all of it is about to be told anew.
+    /// Drops the large messages queued for a node. They are gossip, which is about to be resent in full.
     pub(super) fn forget_large(&mut self, node: NodeId) {
         self.waiting.remove(&(node, true));
     }
@@ -53,7 +53,7 @@ impl Outbox {
 fn must_wait(now: Now, peers: &mut Peers, to: NodeId, kind: ControlKind, bytes: &Bytes) -> bool {
     match peers.send_control(now, to, kind, bytes.clone()) {
         Err(NotSent::WindowFull) => true,
-        // A node that is down is told everything when it is there again.
+        // Drop messages for a node that is down: it gets the full state when it reconnects.
         Err(NotSent::NoLink) => peers.is_up(to),
         Ok(()) | Err(NotSent::UnknownNode | NotSent::TooLarge) => false,
     }

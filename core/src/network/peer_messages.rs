@@ -48,5 +48,5 @@ peer_messages! {
     Verdict = 60,
 }
 
-/// What a handler returns. The broker logs a malformed message and drops it.
+/// The result of a message handler. The broker logs a malformed message and drops it.
 pub(crate) type Decoded = Result<(), CodecError>;

@@ -1,8 +1,8 @@
 //! The feature level at which this node writes entries and frames.
 //!
-//! Invariants: the level only grows, and only on proof that the cluster has finalized it; no group here has a higher one; the
-//! identity file names it before the WAL or a checkpoint holds anything of it, so an older build refuses the directory as a
-//! whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
+//! Invariants: the level only grows, and only on proof that the cluster has finalized it; no group here has a higher
+//! one; the identity file names it before the WAL or a checkpoint holds anything of it, so an older build refuses the
+//! directory as a whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
 
 use slog::info;
 
@@ -10,7 +10,8 @@ use super::Process;
 use crate::{config::NodeConfig, ids::FeatureLevel, io::Exit, metadata::Refusal, network::Network};
 
 impl Process {
-    /// The cluster has finalized this level, as the metadata or a frame shows. False if this node has to end for that.
+    /// Adopts a level that the metadata or a peer's frame shows as finalized. Returns false if this build is too old
+    /// and must exit.
     pub(crate) fn follow_level(&mut self, config: &NodeConfig, network: &mut Network, level: FeatureLevel) -> bool {
         if level > config.newest_level {
             sometimes!(BuildTooOld);
@@ -31,7 +32,7 @@ impl Process {
         if planted!(NewFormatTooEarly) { config.newest_level } else { self.identity.level }
     }
 
-    /// False from a new level until the identity file names it. The WAL and checkpoints wait meanwhile.
+    /// Whether the identity file has the current level. WAL and checkpoint writes wait until it does.
     pub(crate) fn is_level_durable(&self) -> bool {
         self.keeper.has_level(self.identity.level) || planted!(LevelSavedLate)
     }

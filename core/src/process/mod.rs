@@ -25,9 +25,9 @@ pub(crate) struct Process {
     notices: Vec<Notice>,
     /// When a requested stop ends the process at the latest.
     stop_by: Option<Monotonic>,
-    /// The metadata replica was removed. Everything that this process derived from its image is void.
+    /// The metadata replica was removed, so all state that this process derived from its image is invalid.
     must_restart: bool,
-    /// Why this node ends as soon as its next start can know.
+    /// A pending exit, delayed until the identity file is durable.
     distrusted: Option<Exit>,
     exit: Option<Exit>,
 }
@@ -127,12 +127,12 @@ impl Process {
         }
     }
 
-    /// The owner of the failed operation would take it for done, so nothing is polled any more.
+    /// Whether a disk operation failed fatally. Nothing is polled after that: its owner would treat it as successful.
     pub(crate) fn has_disk_failed(&self) -> bool {
         matches!(self.exit, Some(Exit::DiskFailed { .. }))
     }
 
-    /// Whether this node has to end, and does nothing else any more.
+    /// Whether an exit is pending. Until then the node only writes its identity file.
     pub(crate) fn ends_distrusted(&mut self, ids: &mut OperationIds, effects: &mut Effects) -> bool {
         let Some(exit) = self.distrusted.clone() else { return false };
         self.save_identity(ids, effects);
@@ -176,8 +176,8 @@ impl Process {
     }
 }
 
-/// Whether the metadata group goes on without this node for good, as far as the configuration tells. The identity records
-/// what the group's membership says.
+/// Whether, by the configuration, the metadata group has a majority without this node. The identity file records the
+/// same for the actual membership.
 pub(crate) fn cluster_goes_on(config: &NodeConfig) -> bool {
     let voters = config.peers.iter().filter(|peer| peer.voter);
     let others = voters.clone().filter(|peer| peer.node != config.node).count();

@@ -1,17 +1,17 @@
 //! Gives copies of data directories a cluster id of their own.
 //!
-//! Peers and clients learn the id from the identity file, so nothing else changes. Invariant: a directory has its old id or
-//! the new one, also after a crash.
+//! Peers and clients learn the id from the identity file, so nothing else changes. Invariant: a directory has its old
+//! id or the new one, also after a crash.
 
 use super::{Disks, take_back::write_identity};
 use crate::{ids::ClusterId, io::DiskError, log::identity::Identity, metadata::formation::FormationRecord};
 
-/// Why the id was not set. The numbers are those of directories.
+/// Why the id was not set. Each variant holds the index of the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdNotSet {
-    /// It has no readable record of a cluster's formation.
+    /// The directory has no readable record of a cluster's formation.
     NoCluster(usize),
-    /// It comes from another cluster than the first directory.
+    /// The directory belongs to a different cluster than the first one.
     OtherCluster(usize),
     Disk(usize, DiskError),
 }
@@ -29,7 +29,8 @@ pub fn set_cluster_id(identities: &[Identity], cluster: ClusterId, disks: &mut D
         if changed.first().is_some_and(|first| first.formation != formation) {
             return Err(IdNotSet::OtherCluster(number));
         }
-        // The metadata still has the addresses of the original, even if the copy's own addresses read the same.
+        // Clear `home`: the metadata still has the original's addresses, even if the copy's own addresses are
+        // unchanged.
         changed.push(Identity { cluster: Some(cluster), formation, home: None, ..identity.clone() });
     }
     for (number, identity) in changed.iter().enumerate() {

@@ -1,7 +1,7 @@
-//! What the metadata group says, as far as directories hold it: names of partitions, places of replicas.
+//! Reads partition names and replica placement from the metadata replicas in the given directories.
 //!
-//! For sentences, and to know directories that were replaced. Invariant: whatever is missing or damaged only makes this
-//! know less.
+//! Used for messages to the operator and to detect replaced directories. Invariant: missing or damaged metadata only
+//! makes the result less complete.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -34,8 +34,7 @@ pub(super) fn committed_image(directories: &[Directory]) -> MetadataImage {
     images.max_by_key(MetadataImage::version).unwrap_or_default()
 }
 
-/// What would be said if the log that ends latest were committed, as its last entries mostly are: a node hears of that a
-/// little later than of the entries.
+/// The image if the most up-to-date log were fully committed. It usually is, since the commit index lags the entries.
 pub(super) fn latest_image(directories: &[Directory]) -> MetadataImage {
     let last = |group: &SurveyedGroup| {
         let last = group.start.log.last_log_index();
@@ -56,7 +55,7 @@ fn copies(directories: &[Directory]) -> impl Iterator<Item = &SurveyedGroup> {
     directories.iter().filter_map(|directory| directory.content.as_ref().ok()?.get(&GroupId::METADATA))
 }
 
-/// Payloads that this copy lost may come from any other.
+/// Applies a metadata replica's log up to `end`, taking lost payloads from any other copy.
 fn image_of(group: &SurveyedGroup, end: LogIndex, directories: &[Directory]) -> MetadataImage {
     let (start, log) = (&group.start, &group.start.log);
     let mut state = match &group.machine {
@@ -91,7 +90,7 @@ pub(super) fn names(image: &MetadataImage) -> BTreeMap<GroupId, PartitionName> {
     partitions.collect()
 }
 
-/// Where replicas are or were. What `places` knows already is not changed.
+/// Adds the nodes of current and former replicas to `places`, without overwriting existing entries.
 pub(super) fn add_places(
     image: &MetadataImage,
     directories: &[Directory],

@@ -1,11 +1,11 @@
-//! What is left when a majority of a group is gone for good: decides what can be kept, and keeps it.
+//! `kauri recover`: salvages groups that have permanently lost their majority.
 //!
-//! Works on the data directories of nodes that do not run. [`Directory::read`] reads one without changing it, [`Plan`] is
-//! what all of them together mean, and [`carry_out`] makes the best copy of each lost group go on alone, in its own
-//! directory. After a restore from snapshots it does so for every group.
+//! Works on the data directories of stopped nodes. [`Directory::read`] reads one without changing it, [`Plan`] decides
+//! from all of them, and [`carry_out`] makes the best copy of each lost group its sole voter. After a restore from disk
+//! snapshots it does so for every group.
 //!
-//! Invariant: nothing is given up that Raft could still make good; who calls says so explicitly. Does not own files: it is
-//! given a function that carries out disk operations.
+//! Invariant: nothing that Raft could still recover is discarded unless the caller explicitly requests it. Does no I/O
+//! itself: the caller supplies a function that runs disk operations.
 
 mod cluster_id;
 mod metadata;
@@ -57,11 +57,11 @@ pub type Disks<'a> = dyn FnMut(usize, DiskAction) -> Result<DiskOutput, DiskErro
 pub struct Directory {
     pub identity: Identity,
     content: Result<BTreeMap<GroupId, SurveyedGroup>, Exit>,
-    /// A start refuses the log, which was read up to here.
+    /// Set if start-up would refuse the WAL, which was read only up to this point.
     cut: Option<Cut>,
 }
 
-/// Why directories cannot be looked at together.
+/// Why the directories cannot be recovered together.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     #[error("directories {first} and {second} are copies of each other: give one of them")]
@@ -70,7 +70,7 @@ pub enum Unfit {
     Clusters { first: usize, second: usize, one: ClusterId, other: ClusterId },
 }
 
-/// What all directories together mean.
+/// The recovery plan for a set of directories.
 #[derive(Debug)]
 pub struct Plan {
     pub directories: Vec<DirectoryPlan>,
@@ -78,35 +78,33 @@ pub struct Plan {
     pub groups: Vec<GroupPlan>,
     /// Partitions of which no directory has a copy.
     pub absent: Vec<GroupId>,
-    /// Replicas that this build holds before an entry which it could not apply. They try again when the plan was carried
-    /// out, and are held again if that fails.
+    /// Replicas that this build has quarantined. After the plan is carried out, they retry the entry that failed.
     pub held: Vec<Held>,
     restore: Option<Restore>,
-    /// Of partitions that would go on alone.
+    /// The resulting offsets of the partitions that would be rebuilt.
     offsets: BTreeMap<GroupId, Offsets>,
     names: BTreeMap<GroupId, PartitionName>,
     places: BTreeMap<(GroupId, ReplicaId), NodeId>,
 }
 
-/// A replica that does not take part in its group.
+/// A quarantined replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
     pub group: GroupId,
     pub replica: ReplicaId,
     pub directory: usize,
-    /// The entry.
+    /// The entry that cannot be applied.
     pub index: LogIndex,
-    /// So many of the group's voters are held or in none of the directories that it stands still.
+    /// The group has no majority, because too many voters are quarantined or missing.
     pub is_paused: bool,
 }
 
-/// What a plan means in records, as far as that can be told without applying anything: batches that are refused when they
-/// are applied, because they came twice, are counted.
+/// An estimate of a plan's effect on a partition's records. It includes duplicate batches that apply would refuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offsets {
-    /// After the last record that is kept.
+    /// The offset after the last kept record.
     pub end: Offset,
-    /// Records in entries that the copy has and gives up; not those in entries whose payload is lost.
+    /// The number of records in discarded entries, excluding entries whose payload is lost.
     pub given_up: u64,
 }
 
@@ -114,26 +112,25 @@ pub struct Offsets {
 pub struct DirectoryPlan {
     pub node: NodeId,
     pub id: DirectoryId,
-    /// Why nothing in it can be used.
+    /// Why the directory is unusable, if it is.
     pub unreadable: Option<Exit>,
-    /// Another directory took its place: its node would not start with it any more.
+    /// Another directory has replaced this one, so its node would refuse to start with it.
     pub replaced: bool,
-    /// A start refuses its log, which was read up to a place. What stands behind that is given up if groups go on here; if
-    /// none does, it can only lend payloads.
+    /// Set if the WAL is readable only up to a point. If groups are rebuilt here, the rest is discarded; otherwise the
+    /// directory only supplies payloads.
     pub cut: Option<Cut>,
 }
 
-/// Time that passes when nothing else happens; more than anything waits for.
+/// How far the virtual clock advances when no operation is pending. Longer than any timer.
 const IDLE: std::time::Duration = std::time::Duration::from_secs(1);
-/// Idle moments after which nothing is believed to come any more.
+/// The driver gives up after this many idle steps in a row.
 const IDLE_MAX: u32 = 60;
 
 impl Directory {
-    /// Reads a directory. `number` is what `disks` shall be called with. A directory that cannot be read is a finding, not
-    /// a failure.
+    /// Reads the directory that `disks` knows as `number`. An unreadable directory is reported in the result.
     pub fn read(identity: Identity, number: usize, disks: &mut Disks<'_>, logger: &Logger) -> Self {
         if let DirectoryState::AcksLost | DirectoryState::NeedsOperator = identity.trust {
-            // It looks sound, and would count as a voter that it is not.
+            // The files look intact, but a directory that lost acknowledgements must not count as a voter.
             let reason = "its node knows that this disk lost what it had made durable".to_owned();
             return Self { identity, content: Err(Exit::Refused(reason)), cut: None };
         }
@@ -169,17 +166,18 @@ impl Directory {
 }
 
 impl Plan {
-    /// Decides. Changes nothing.
+    /// Plans the recovery without changing any directory.
     ///
     /// # Errors
     ///
-    /// [`Unfit`] if these directories must not be looked at together.
+    /// [`Unfit`] if these directories cannot be recovered together.
     pub fn new(given: &[Directory]) -> Result<Self, Unfit> {
         let plan = Self::decide(given, false)?;
         if plan.groups.iter().any(|group| group.is_rolled_back) { Self::restored(given) } else { Ok(plan) }
     }
 
-    /// Decides for directories from snapshots. [`Plan::new`] does so too if their contents prove that.
+    /// Plans for directories that were restored from disk snapshots. [`Plan::new`] does so too if their contents prove
+    /// that.
     ///
     /// # Errors
     ///
@@ -195,7 +193,7 @@ impl Plan {
 
     fn decide(given: &[Directory], is_restore: bool) -> Result<Self, Unfit> {
         check(given)?;
-        // What a damaged log has forgotten it may have promised: its replicas go on only where nobody else counts on them.
+        // A truncated WAL may have lost votes and acknowledgements, so its replicas may continue only as sole voters.
         let mut lenders = BTreeSet::new();
         let Decided { image, mut places, groups, ids } = loop {
             let decided = Decided::new(given, &lenders, is_restore);
@@ -209,7 +207,7 @@ impl Plan {
         let latest = metadata::latest_image(given);
         metadata::add_places(&latest, given, &mut places);
         metadata::add_places(&image, given, &mut places);
-        // A topic that is perhaps not committed gives names, but its partitions are not called lost.
+        // Possibly uncommitted topics supply names, but their partitions are not reported as lost.
         let committed = metadata::names(&image);
         let absent = committed.keys().copied().filter(|id| !ids.contains(id)).collect();
         let mut names = metadata::names(&latest);
@@ -243,7 +241,7 @@ impl Plan {
         self.alone().next().is_some() || !self.held.is_empty()
     }
 
-    /// The groups that would go on alone.
+    /// The groups that would be rebuilt with a single voter.
     pub fn alone(&self) -> impl Iterator<Item = (GroupId, &Alone)> {
         self.groups.iter().filter_map(|group| match &group.verdict {
             Verdict::Alone(alone) => Some((group.group, alone)),
@@ -251,12 +249,12 @@ impl Plan {
         })
     }
 
-    /// What clients call the group; `None` for the metadata group, and where the metadata are not known.
+    /// The group's topic and partition; `None` for the metadata group or if unknown.
     pub fn name(&self, group: GroupId) -> Option<&PartitionName> {
         self.names.get(&group)
     }
 
-    /// Of a partition that would go on alone.
+    /// The resulting offsets of a partition that would be rebuilt.
     pub fn offsets(&self, group: GroupId) -> Option<Offsets> {
         self.offsets.get(&group).copied()
     }
@@ -267,23 +265,23 @@ impl Plan {
     }
 }
 
-/// What is to be done about every group.
+/// The decisions for all groups.
 struct Decided {
     image: MetadataImage,
     places: BTreeMap<(GroupId, ReplicaId), NodeId>,
     groups: Vec<GroupPlan>,
-    /// All that any directory has, also of topics that are deleted.
+    /// The groups found in any directory, including those of deleted topics.
     ids: BTreeSet<GroupId>,
 }
 
 impl Decided {
-    /// Directories that are `lenders` have payloads for others, and nothing else.
+    /// Decides for every group. The directories in `lenders` only supply payloads.
     fn new(given: &[Directory], lenders: &BTreeSet<usize>, is_restore: bool) -> Self {
         let mut image = metadata::committed_image(given);
         let ids: BTreeSet<GroupId> = given.iter().flat_map(Directory::groups).map(|(group, _)| *group).collect();
         let mut places = BTreeMap::new();
         let mut groups = Vec::new();
-        // In this order: the metadata group comes first, and says more if all of its log is going to count.
+        // The metadata group comes first: rebuilding it commits more of its log, which affects the other groups.
         for id in ids.iter().copied() {
             if image.is_deleted(id) {
                 continue;
@@ -309,7 +307,7 @@ impl Decided {
         Self { image, places, groups, ids }
     }
 
-    /// Whether every group of which a directory has a copy goes on in that directory.
+    /// Whether all recoverable groups with a copy in this directory are rebuilt from that copy.
     fn go_on_in(&self, given: &[Directory], number: usize) -> bool {
         let Ok(content) = &given[number].content else { return false };
         self.groups.iter().filter(|group| content.contains_key(&group.group)).all(|group| match &group.verdict {
@@ -320,14 +318,14 @@ impl Decided {
     }
 }
 
-/// Another directory took the place of this one, or its node was removed.
+/// Whether the directory was replaced or its node was removed.
 fn is_replaced(directory: &Directory, image: &MetadataImage) -> bool {
     let node = image.node(directory.identity.node);
     node.is_some_and(|node| node.replaced.contains(&directory.identity.directory))
         || image.removed_directories().contains_key(&directory.identity.directory)
 }
 
-/// Replicas that a start of this build would hold, of groups that are left as they are.
+/// The replicas that this build would quarantine at start-up, in groups that need no rebuild.
 fn held(given: &[Directory], groups: &[GroupPlan]) -> Vec<Held> {
     let mut all = Vec::new();
     for plan in groups.iter().filter(|plan| plan.verdict == Verdict::Sound) {
@@ -383,7 +381,7 @@ fn offsets(given: &[Directory], id: GroupId, alone: &Alone) -> Option<Offsets> {
     Some(Offsets { end: Offset(begin.0 + i64::try_from(kept).ok()?), given_up })
 }
 
-/// What matters about a copy for the decision.
+/// Extracts the facts about a replica that the plan depends on.
 fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
     let (start, log) = (&group.start, &group.start.log);
     let mut named: BTreeSet<ReplicaId> = group.creation.members.iter().map(|member| member.replica).collect();
@@ -402,7 +400,7 @@ fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
                     changes.push((kind, &kept.payload.data));
                 }
             }
-            // The payload is lost: what follows from later ones is not known either.
+            // The payload is lost, so the effect of later membership changes is unknown too.
             None => knows_all = false,
         }
     }
@@ -417,13 +415,13 @@ fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
     }
 }
 
-/// Carries out a plan: each group that shall go on alone does, in its own directory, and replicas that are held try again
-/// when their nodes start. `wall`: the present time.
+/// Carries out a plan: rebuilds each lost group in its chosen directory, and lets quarantined replicas retry at their
+/// next start. `wall` is the current time.
 ///
 /// # Errors
 ///
-/// A directory's disk fails, or its node would not start. Groups that were dealt with before stay so, and the same again
-/// goes on from there.
+/// A directory's disk fails, or its node would not start. Finished groups stay recovered, and another run continues
+/// with the rest.
 pub fn carry_out(
     plan: &Plan,
     directories: &[Directory],
@@ -492,7 +490,7 @@ fn budget_bytes(file_bytes: u64) -> u64 {
     limits::WAL_BUDGET_BYTES.max(limits::WAL_FILES_MIN * file_bytes)
 }
 
-/// How large the node makes the files of its log, as far as that can be seen: some may be larger.
+/// Infers the configured WAL file size from the smallest valid file, since some may be larger.
 fn wal_file_bytes(number: usize, disks: &mut Disks<'_>) -> u64 {
     let Ok(DiskOutput::List(files)) = disks(number, DiskAction::List { directory: DirectoryName::Wal }) else {
         return limits::WAL_FILE_BYTES;
@@ -503,7 +501,7 @@ fn wal_file_bytes(number: usize, disks: &mut Disks<'_>) -> u64 {
     sizes.filter(is_legal).min().unwrap_or(limits::WAL_FILE_BYTES)
 }
 
-/// A node that starts, but never runs: nobody is talked to.
+/// A configuration that suffices for start-up alone; it has no peers.
 fn node_config(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> NodeConfig {
     let nowhere = Endpoint { host: "localhost".to_owned(), port: 1 };
     let own = PeerConfig { node: identity.node, address: nowhere.to_string(), voter: true };
@@ -514,15 +512,15 @@ fn node_config(identity: &Identity, number: usize, disks: &mut Disks<'_>) -> Nod
     config
 }
 
-/// Carries out disk operations one after the other, and lets time pass as fast as anything waits for it.
+/// Runs disk operations sequentially, and advances a virtual clock when idle.
 #[derive(Debug, Default)]
 struct Driver {
     now: Now,
-    /// Operations that are to be carried out: of what was driven before, if that handed them on.
+    /// Operations not yet run, including any left by the previous task.
     pending: Vec<DiskOperation>,
 }
 
-/// Something that waits for disk operations and time only.
+/// A task that needs only disk operations and time.
 trait Offline {
     type Outcome;
 
@@ -581,7 +579,7 @@ impl Offline for QuorumLossRecovery {
 }
 
 impl Driver {
-    /// Runs it to its end.
+    /// Runs a task to completion.
     fn drive<T: Offline>(&mut self, mut what: T, number: usize, disks: &mut Disks<'_>) -> Result<T::Outcome, Exit> {
         let mut idle = 0;
         loop {

@@ -1,9 +1,9 @@
-//! What is to be done about a group, decided from all copies of it that are left.
+//! Decides how to recover one group from its remaining copies.
 //!
-//! A pure function. Invariants: a group of which a majority of voters is left and can be brought to run is left alone,
-//! because Raft loses nothing then; otherwise the copy whose intact log ends latest, in Raft's order of terms and then
-//! indexes, goes on alone, and nothing of it is given up but what no copy can fill.
-//! Directories from snapshots have lost acknowledged entries, so their majorities count for nothing: see [`decide_restored`].
+//! A pure function. Invariants: a group with a usable majority of voters is left unchanged, because Raft then loses
+//! nothing. Otherwise the copy with the most up-to-date intact log, by term and then index, becomes the sole voter; its
+//! log is truncated only at a payload that no copy has. Directories restored from disk snapshots have lost acknowledged
+//! entries, so their majorities do not count: see [`decide_restored`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +13,8 @@ use crate::{
     replication::group::{GroupStart, Membership},
 };
 
-/// How far a rebuilt group's term lies above every term that is known: replicas that are not here may have gone on
-/// electing leaders, and clients take the epoch of a leader that they saw for newer than a lower one.
+/// How far a rebuilt group's term exceeds all known terms. Missing replicas may have held more elections, and clients
+/// reject a leader epoch below one that they have seen.
 pub const TERMS_SKIPPED: u64 = 1000;
 /// Kafka's leader epochs have 31 bits.
 const TERM_MAX: u64 = i32::MAX as u64;
@@ -22,27 +22,27 @@ const TERM_MAX: u64 = i32::MAX as u64;
 /// A replica of a group as one data directory has it.
 #[derive(Debug)]
 pub struct Copy<'a> {
-    /// Number of the directory among those given.
+    /// The index of the directory in the given list.
     pub directory: usize,
-    /// A node with this directory would be let into the cluster: no other directory took its place.
+    /// The cluster would still admit this directory: it has not been replaced.
     pub belongs: bool,
     pub start: &'a GroupStart,
     /// The membership as of the commit index that this copy knows.
     pub membership: Membership,
-    /// Replicas that its log or its creation names.
+    /// The replicas named in the copy's log or creation record.
     pub named: BTreeSet<ReplicaId>,
-    /// It was being filled by a state transfer: its batches and its state do not belong together.
+    /// A snapshot transfer was in progress, so the batches do not match the state.
     pub unfinished: bool,
-    /// Its log was cut before a place that is damaged: it may have voted or acknowledged more than it knows.
+    /// The WAL was truncated at damage, so votes or acknowledgements may be lost.
     pub is_cut: bool,
 }
 
-/// What is known of one member of a group.
+/// One member of a group, and the copy found for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub replica: ReplicaId,
     pub votes: bool,
-    /// `None`: it is in none of the directories.
+    /// `None` if no directory has the member.
     pub copy: Option<CopyFinding>,
 }
 
@@ -55,17 +55,17 @@ pub struct CopyFinding {
     pub applied: LogIndex,
     /// Entries that are not applied and whose payload is damaged here.
     pub damaged: Vec<LogIndex>,
-    /// Those of them that no other directory has.
+    /// The damaged entries that no other directory has.
     pub lost: Vec<LogIndex>,
 }
 
-/// What is to be done about one group.
+/// The recovery plan for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupPlan {
     pub group: GroupId,
-    /// Of the newest membership that any copy knows, in the order of their ids.
+    /// The members of the newest membership that any copy knows, in id order.
     pub members: Vec<Member>,
-    /// Up to here entries are known to be committed.
+    /// The highest index known to be committed.
     pub commit: LogIndex,
     pub verdict: Verdict,
     /// The copies cannot be those of a cluster that has just stopped: some disks went back in time.
@@ -75,34 +75,33 @@ pub struct GroupPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "an offline command makes one for each group")]
 pub enum Verdict {
-    /// A majority is here: nodes that start with these directories go on.
+    /// A majority is intact, so the group needs no recovery.
     Sound,
-    /// There is nothing to go on from.
+    /// No usable copy exists.
     NoCopy,
     Alone(Alone),
 }
 
-/// One replica goes on without the others.
+/// The plan to make one replica the group's sole voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Alone {
     pub directory: usize,
     pub replica: ReplicaId,
     /// The last entry that is kept, and its term.
     pub end: (LogIndex, Term),
-    /// Entries behind that which this copy has and which go.
+    /// The first and last index of this copy's discarded entries, if any.
     pub dropped: Option<(LogIndex, LogIndex)>,
-    /// Every member's copy is here, and none was cut: no other entries were ever acknowledged than those that these hold.
+    /// All members' copies are present and none is truncated, so they hold every acknowledged entry.
     pub all_here: bool,
     /// Payloads that come from other directories.
     pub fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
-    /// The term it goes on in.
+    /// The rebuilt group's term.
     pub term: Term,
-    /// Replicas that never speak again.
+    /// Replicas that must never rejoin.
     pub removed: BTreeSet<ReplicaId>,
-    /// Directories whose copies know nothing to be committed that this one does not keep: started with them, their nodes
-    /// are taken in again and get what they lack.
+    /// Directories whose committed entries are all kept. Their replicas can rejoin and catch up.
     pub followers: Vec<usize>,
-    /// Directories whose copies of the group are given up.
+    /// Directories whose copies of the group are discarded.
     pub given_up: Vec<usize>,
     /// Directories whose copies have another history. Their nodes replace them, and keep their files.
     pub diverged: Vec<usize>,
@@ -115,7 +114,7 @@ impl Copy<'_> {
         self.start.log.last_log_index()
     }
 
-    /// Of an index that lies in the log.
+    /// The term of an index, which must be in the log.
     fn term_of(&self, index: LogIndex) -> Term {
         self.start.log.log_term(index)
     }
@@ -124,7 +123,7 @@ impl Copy<'_> {
         self.start.hard_state.commit.max(self.start.applied).min(self.last())
     }
 
-    /// A newcomer that nothing was ever told does not know of any member, and nobody counts on it.
+    /// False for a new replica that has received nothing yet, and so knows no voters.
     fn knows_anything(&self) -> bool {
         !self.membership.voters.is_empty()
     }
@@ -133,7 +132,7 @@ impl Copy<'_> {
         self.belongs && !self.unfinished && !self.is_cut
     }
 
-    /// Whether it can follow a group that goes on behind `end` of `best`: what it may have applied is kept there.
+    /// Whether this copy can follow `best` truncated at `end`, which requires that all its committed entries are kept.
     fn can_follow(&self, best: &Self, end: LogIndex) -> bool {
         let commit = self.commit();
         let has_later_batches = self.start.fetched.is_some_and(|origin| origin.index > end);
@@ -161,7 +160,7 @@ impl Copy<'_> {
         self.start.log.faulty().filter(|index| *index > self.start.applied)
     }
 
-    /// Where an intact payload of the entry lies that `other` has at `index`.
+    /// The location of an intact local payload for the entry that `other` has at `index`.
     fn filling(&self, other: &Self, index: LogIndex) -> Option<EntryLocation> {
         let (log, wanted) = (&self.start.log, other.start.log.location(index)?);
         let is_here = log.truncated_index() < index
@@ -174,7 +173,7 @@ impl Copy<'_> {
     }
 }
 
-/// The place in the log up to which a copy can be kept.
+/// The usable prefix of a copy's log.
 #[derive(Clone, Debug)]
 struct Usable {
     end: LogIndex,
@@ -212,14 +211,15 @@ fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
     }
 }
 
-/// Whether copies have committed different entries, or could elect a leader that lacks an entry which `newest` has committed.
+/// Whether copies have committed different entries, or could elect a leader that lacks an entry which `newest` has
+/// committed.
 fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
     let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_anything());
     let committed = (newest.term_of(newest.commit()), newest.commit());
     let behind: Vec<&Copy<'_>> =
         whole.clone().filter(|copy| (copy.term_of(copy.last()), copy.last()) < committed).collect();
     let mut members = whole.filter(|copy| newest.membership.contains(copy.start.replica));
-    // Replicas that have moved away are behind too. Those that an interrupted recovery has left are far behind.
+    // Ignore replicas that are behind because they moved away, but not those left by an interrupted recovery.
     let counts = |copy: &Copy<'_>| {
         copy.membership == newest.membership || copy.term_of(copy.last()).0 + TERMS_SKIPPED <= committed.0.0
     };
@@ -227,12 +227,12 @@ fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
         || members.any(|copy| copy.differs_from(newest, copy.commit().min(newest.commit())))
 }
 
-/// `copies`: all of this group in directories that can be read. At least one.
+/// Plans a group's recovery. `copies` are all its readable copies, at least one.
 pub fn decide(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
     decide_group(group, copies, false)
 }
 
-/// The same for copies from snapshots: the newest one continues even if a majority is here.
+/// Plans a restore from disk snapshots: the newest copy becomes the sole voter even if a majority is present.
 pub fn decide_restored(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
     decide_group(group, copies, true)
 }
@@ -244,7 +244,7 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         .max_by_key(|copy| (copy.term_of(copy.commit()), copy.commit(), std::cmp::Reverse(copy.directory)));
     let membership = newest.map(|copy| copy.membership.clone()).unwrap_or_default();
     let commit = copies.iter().map(Copy::commit).max().unwrap_or_default();
-    // Of two directories with the same replica, one is older: a node's disk that was put aside, or a copy of it.
+    // If two directories have the same replica, take the newer; the other is an old disk or a backup.
     let copy_of = |replica: ReplicaId| {
         let same = copies.iter().filter(|copy| copy.start.replica == replica && copy.knows_anything());
         same.max_by_key(|copy| (copy.belongs, copy.start.hard_state.term, copy.last()))
@@ -258,7 +258,7 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
             copy: copy_of(replica).map(|copy| finding(copy, copies)),
         })
         .collect();
-    // What only a directory has that no longer belongs to the cluster cannot be asked for by those that run.
+    // Running nodes cannot fetch payloads from a directory that is no longer in the cluster.
     let others: Vec<&Copy<'_>> =
         membership.members().into_iter().filter_map(copy_of).filter(|copy| copy.belongs).collect();
     let is_sound = |replica: &ReplicaId| {
@@ -292,13 +292,15 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         });
         match best {
             Some((copy, usable)) => {
-                // After an interrupted restore, the followers are no members.
+                // After an interrupted restore the followers are not members, so consider all copies that were not
+                // removed.
                 let others: Vec<&Copy<'_>> = if is_restore {
                     copies.iter().filter(|other| !copy.start.removed.contains(&other.start.replica)).collect()
                 } else {
                     others
                 };
-                // The leader finds such a copy when it adds it. Its node then keeps the files aside, and gets a new replica.
+                // A diverged copy can stay: the leader detects it, and its node preserves the files and gets a new
+                // replica.
                 let has_diverged = |other: &Copy<'_>| {
                     is_restore && other.can_start() && other.differs_from(copy, other.commit().min(usable.end))
                 };
@@ -338,7 +340,8 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
         copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
-    // A follower also takes a member that its snapshot lacks for removed, and followers are added one after the other.
+    // Demote multiple followers too: they are added one by one, and each treats members missing from its snapshot as
+    // removed.
     let is_one_of_several =
         |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_anything();
     let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));

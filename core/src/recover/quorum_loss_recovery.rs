@@ -1,14 +1,14 @@
-//! Makes replicas go on alone, for groups that lost a majority for good.
+//! Makes a replica the sole voter of a group that has permanently lost its majority.
 //!
-//! Works on what a start left, instead of a running node: applies what the log holds up to where it shall end, writes the
-//! batches behind, and appends, in one write of the WAL per group, what rebuilds the group from that state with one
-//! voter: a hard state, and the record of a switch. The new state stands at an index of its own, in a new term: nobody's log
-//! has an entry there, so whoever follows from now on gets the state, and with it the new membership.
+//! Runs on the result of start-up, not on a running node. It applies the log up to the planned end, flushes the
+//! batches, and appends a hard state and a switch record with one voter, in one WAL write per group. The new state has
+//! its own index in a new term. No log has an entry there, so every future follower gets a snapshot with the new
+//! membership.
 //!
-//! The copies that stay behind still have the old membership. If they could elect a leader among themselves, they become learners.
+//! The other copies still have the old membership. If they could elect a leader among themselves, they become learners.
 //!
-//! Invariants: a group is as it was, or rebuilt; no crash shows anything between. Everything that the new state contains is
-//! on the disk before the record of it. Does not decide which replica, nor where its log ends.
+//! Invariants: after a crash, a group is either unchanged or fully rebuilt. All data of the new state is on disk before
+//! its record. Does not choose the replica or the end of its log.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -32,36 +32,36 @@ use crate::{
     time::Now,
 };
 
-/// Batches that are held in memory before they are written.
+/// The most bytes of batches to buffer before a flush.
 const UNSYNCED_MAX: u64 = 4 * SEGMENT_WRITE_BYTES_MAX as u64;
 
-/// What shall become of one replica.
+/// The recovery instructions for one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryOrder {
     pub(crate) group: GroupId,
     pub(crate) replica: ReplicaId,
     /// The last entry that is kept, and its term.
     pub(crate) end: (LogIndex, Term),
-    /// The term that the group goes on in: above every term it ever had.
+    /// The group's new term, higher than any it has had.
     pub(crate) term: Term,
-    /// Payloads that are lost here: in which other directory they lie, and where.
+    /// For each locally lost payload, the directory and location of another copy.
     pub(crate) fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
-    /// Replicas that were members once and never speak again.
+    /// Former members that must never rejoin.
     pub(crate) removed: BTreeSet<ReplicaId>,
-    /// Only for the metadata group.
+    /// The details of a restore from backups. Set only for the metadata group.
     pub(crate) restore: Option<Restore>,
 }
 
-/// What a replica was rebuilt with.
+/// The end of a rebuilt replica's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rebuilt {
     /// Everything up to this entry is kept.
     pub end: LogIndex,
-    /// Of a partition: the offset after its last record.
+    /// For a partition, the offset after its last record.
     pub next_offset: Option<Offset>,
 }
 
-/// Why a replica was left as it was.
+/// Why a replica could not be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRebuilt {
     #[error("its log is not the one that was planned with")]
@@ -82,12 +82,12 @@ pub enum NotRebuilt {
     Apply(Exit),
 }
 
-/// What [`QuorumLossRecovery::poll`] waits for.
+/// The result of [`QuorumLossRecovery::poll`].
 #[derive(Debug)]
 pub(crate) enum RecoveryStep {
-    /// The operations that it issued, or time.
+    /// Waits for disk operations or a timer.
     Waiting,
-    /// [`QuorumLossRecovery::supply`] with what this read finds in another directory.
+    /// The caller must do this read in another directory and pass the result to [`QuorumLossRecovery::supply`].
     Elsewhere {
         directory: usize,
         read: EntryRead,
@@ -95,14 +95,14 @@ pub(crate) enum RecoveryStep {
     Done(BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>),
 }
 
-/// See the module head.
+/// Rebuilds and demotes the replicas of one data directory.
 pub(crate) struct QuorumLossRecovery {
     start: Start,
     orders: VecDeque<RecoveryOrder>,
     demoted: VecDeque<(GroupId, NewState)>,
     stage: Stage,
     done: BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>,
-    /// `None`: nothing was appended.
+    /// The last WAL write with a record of this recovery, if any.
     last_write: Option<WriteNumber>,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct QuorumLossRecovery {
 struct NewState {
     /// The index and the term of its state machine.
     position: (LogIndex, Term),
-    /// Of the entries up to there.
+    /// The log history up to `position`.
     history: History,
     term: Term,
     membership: Membership,
@@ -125,8 +125,8 @@ enum Stage {
 }
 
 impl QuorumLossRecovery {
-    /// `retried`: groups whose replicas here are held before an entry. A record in the name of no build makes the next start
-    /// try again.
+    /// `retried` lists quarantined groups. Each gets a quarantine record with an empty build, so that the next start
+    /// retries.
     pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
         let mut last_write = None;
         for group in retried {
@@ -161,7 +161,7 @@ impl QuorumLossRecovery {
 
     /// # Errors
     ///
-    /// [`Exit`] if the disk fails: groups that were rebuilt before stay so.
+    /// [`Exit`] if the disk fails. Groups that are already rebuilt stay rebuilt.
     pub(crate) fn handle(
         &mut self,
         now: Now,
@@ -184,7 +184,7 @@ impl QuorumLossRecovery {
         self.start.writer.handle(&mut self.start.replicas, operation, result)
     }
 
-    /// What lies where [`RecoveryStep::Elsewhere`] said.
+    /// Applies the entry that was read, locally or for [`RecoveryStep::Elsewhere`].
     pub(crate) fn supply(&mut self, now: Now, bytes: Result<Bytes, DiskError>) {
         let Stage::Reading { order, read, .. } = std::mem::replace(&mut self.stage, Stage::Next) else {
             panic!("nothing is read")
@@ -201,7 +201,7 @@ impl QuorumLossRecovery {
         }
     }
 
-    /// Goes on as far as possible. To be called after any number of calls of the others.
+    /// Advances the recovery as far as possible. Call it after `handle` or `supply`.
     pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) -> Result<RecoveryStep, Exit> {
         loop {
             let waits = match std::mem::replace(&mut self.stage, Stage::Over) {
@@ -232,7 +232,8 @@ impl QuorumLossRecovery {
                     }
                     let Start { wal, ids, .. } = &mut self.start;
                     wal.poll(now, effects, ids, &mut Vec::new());
-                    // The write behind it proves the last one, so that no later damage is taken for a torn end.
+                    // Wait for one more write, so that later damage to the last record is not mistaken for a torn
+                    // write.
                     if self.last_write.is_none_or(|last| wal.durable() > last) {
                         return Ok(RecoveryStep::Done(std::mem::take(&mut self.done)));
                     }
@@ -267,7 +268,8 @@ impl QuorumLossRecovery {
         }
     }
 
-    /// Writes a partition's applied batches if more than `unsynced_max` bytes of them wait. Whether it has to wait for the disk.
+    /// Writes a partition's applied batches if more than `unsynced_max` bytes of them wait. Returns whether to wait for
+    /// the disk.
     fn flush(&mut self, now: Now, group: GroupId, unsynced_max: u64, effects: &mut Effects) -> Result<bool, Exit> {
         let Start { replicas, ids, writer, .. } = &mut self.start;
         let log = replicas.get_mut(&group).and_then(HasLog::log);
@@ -280,7 +282,7 @@ impl QuorumLossRecovery {
         Ok(log.is_writing() || log.unsynced_bytes() > 0)
     }
 
-    /// Applies what needs no read, and begins the next read, or ends. Whether it has to wait for the disk.
+    /// Starts reading the next entry, or finishes the group. Returns whether to wait for the disk.
     fn advance(
         &mut self,
         now: Now,
@@ -306,7 +308,7 @@ impl QuorumLossRecovery {
         let elsewhere = order.fills.get(&applied).map(|(_, location)| *location);
         let location = elsewhere.or_else(|| log.location(applied)).expect("everything that a start finds has a place");
         let read = EntryRead { group: order.group, index: applied, term, location };
-        // Changes of membership are overruled; empty entries mean nothing.
+        // Skip empty entries, and membership changes, which the recovery overrides.
         let is_command = log.kind(applied) == EntryKind::Normal && read.length() > 0;
         if !is_command {
             self.stage = Stage::Applying { order, applied };
@@ -321,7 +323,7 @@ impl QuorumLossRecovery {
         Ok(operation.is_some())
     }
 
-    /// Everything is applied and on the disk: the record of it.
+    /// Appends the rebuilt state to the WAL, once all entries are applied and flushed.
     fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, NotRebuilt> {
         let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let next_offset = match &mut replica.machine {
@@ -363,7 +365,7 @@ impl QuorumLossRecovery {
             level: replica.machine.level(),
             group,
             replica: replica.group.replica(),
-            // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
+            // A placeholder: replay uses the number of the WAL write that contains this record.
             write: WriteNumber(0),
             creation: replica.creation.encode().into(),
             term,

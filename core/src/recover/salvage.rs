@@ -1,11 +1,11 @@
-//! A write-ahead log that a start refuses, read up to the first place that cannot be explained.
+//! Reads a damaged write-ahead log up to its first unexplained damage.
 //!
-//! What lies behind that place is not looked at: the log is shown as if it had ended there, which every start can read.
-//! [`Cut::carry_out`] makes the disk what was shown. Both need no rule of their own for what a log may look like.
+//! A [`Cut`] presents the log as if it ended there, so that normal recovery can read it. [`Cut::carry_out`] then makes
+//! the disk match. Neither needs to know the log's format.
 //!
-//! Invariants: a cut is only shown until somebody says that the rest may go. A crash while it is carried out leaves a place
-//! that cannot be explained, no later than this one. Whoever reads a log like this has forgotten votes and
-//! acknowledgements, and must not be counted on by its group.
+//! Invariants: the disk is not changed until the operator accepts the loss. A crash during the truncation leaves damage
+//! at the same position or earlier. A replica read this way may have lost votes and acknowledgements, so it must not
+//! count towards a majority.
 
 use bytes::Bytes;
 
@@ -15,24 +15,24 @@ use crate::{
     io::{Directory, DiskAction, DiskError, DiskOutput, Exit, FileName},
 };
 
-/// Zeros that are written at once.
+/// The size of each write that zeroes the rest of a file.
 const ZEROS: usize = 1 << 20;
 
-/// The place in the log that everything behind is given up from.
+/// The WAL position from which everything is discarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
     file: FileSequence,
     offset: u64,
-    /// Of that file; zero if it is not there.
+    /// The size of `file`; zero if it is missing.
     size: u64,
-    /// Files behind it.
+    /// The WAL files after `file`.
     later: Vec<FileSequence>,
-    /// What a start says to it.
+    /// The error that start-up reports for this WAL.
     pub reason: Exit,
 }
 
 impl Cut {
-    /// The cut before the damage that a reading ended with; `None` if it is not in the log, or was cut off already.
+    /// The cut at the damage that `exit` reports; `None` if that is outside the WAL or already cut off.
     pub(super) fn before(exit: &Exit, earlier: Option<&Self>, number: usize, disks: &mut Disks<'_>) -> Option<Self> {
         let Exit::Damaged { file, offset, .. } = exit else { return None };
         let name = file.strip_prefix(&Directory::Wal.path())?.strip_prefix('/')?;
@@ -58,7 +58,7 @@ impl Cut {
                 | FileName::Compacted { .. } => {}
             }
         }
-        // The newest goes first.
+        // Remove the newest file first.
         cut.later.sort_unstable_by(|one, other| other.cmp(one));
         if let Some(earlier) = earlier {
             cut.reason = earlier.reason.clone();
@@ -66,7 +66,7 @@ impl Cut {
         Some(cut)
     }
 
-    /// What an operation that reads finds, if the log ends here.
+    /// Runs a disk operation as if the WAL ended at the cut.
     pub(super) fn show(
         &self,
         number: usize,
@@ -107,7 +107,7 @@ impl Cut {
         }
     }
 
-    /// Gives up everything behind the place, for good.
+    /// Permanently discards the WAL after the cut.
     pub(super) fn carry_out(&self, number: usize, disks: &mut Disks<'_>) -> Result<(), Exit> {
         let file = FileName::Wal(self.file);
         let mut run = |operation: &'static str, file: FileName, action: DiskAction| {

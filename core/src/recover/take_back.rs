@@ -1,7 +1,7 @@
 //! Restores the previous incarnation of a data directory.
 //!
-//! If all nodes abandon their files at once, for example under a build that reads logs wrongly, none can refill another.
-//! The files in `previous/` are then the only copies, and another build may be able to read them.
+//! If all nodes abandon their files at once, for example under a build that reads logs wrongly, none can refill
+//! another. The files in `previous/` are then the only copies, and another build may be able to read them.
 //!
 //! Invariant: an incarnation that has a replica is never discarded, because the cluster has replaced the previous one.
 
@@ -11,7 +11,7 @@ use crate::{
     log::identity::{Identity, Move},
 };
 
-/// Why there is no way back.
+/// Why the previous incarnation cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoWayBack {
     #[error(
@@ -26,7 +26,7 @@ pub enum NoWayBack {
     Disk(#[from] DiskError),
 }
 
-/// Makes a directory what it was before its node gave it up. The same again goes on where a crash interrupted it.
+/// Restores the incarnation that a node abandoned. After a crash, calling it again resumes the work.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! Decisions, each from a few copies of one group.
+//! Tests of recovery plans, each from a few copies of one group.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ fn voters(numbers: &[u64]) -> Membership {
     Membership::new(ids(numbers), [])
 }
 
-/// Equal for equal entries, wherever they lie.
+/// A location whose length and checksum depend only on the entry, not on the file.
 fn location(index: u64, term: u64, file: u64) -> EntryLocation {
     EntryLocation {
         file: EntryFile::Wal(FileSequence(file)),
@@ -30,7 +30,7 @@ fn location(index: u64, term: u64, file: u64) -> EntryLocation {
     }
 }
 
-/// A replica with entries of these terms behind the creation, of which some are damaged.
+/// A replica whose entries, from index 2 on, have these terms. The indexes in `damaged` have lost their payloads.
 fn start(replica: u64, terms: &[u64], damaged: &[u64], commit: u64) -> GroupStart {
     let mut log = LogView::at_creation();
     for (index, term) in (2..).zip(terms) {
@@ -68,7 +68,7 @@ fn found(plan: &GroupPlan, replica: u64) -> Option<&CopyFinding> {
 }
 
 #[test]
-fn a_majority_needs_nothing_and_what_it_lacks_it_repairs_itself() {
+fn a_majority_with_repairable_damage_needs_no_recovery() {
     let (a, b) = (start(1, &[1, 1, 1], &[2], 3), start(2, &[1, 1, 1], &[3], 3));
     let plan = decide(GROUP, &[copy(0, &a), copy(1, &b)]);
     assert_eq!(plan.verdict, Verdict::Sound);
@@ -78,7 +78,7 @@ fn a_majority_needs_nothing_and_what_it_lacks_it_repairs_itself() {
 }
 
 #[test]
-fn one_of_three_goes_on_in_a_term_above_all() {
+fn a_sole_survivor_continues_in_a_higher_term() {
     let a = start(2, &[1, 3, 3], &[], 3);
     let plan = decide(GROUP, &[copy(4, &a)]);
     let alone = alone(&plan);
@@ -89,7 +89,7 @@ fn one_of_three_goes_on_in_a_term_above_all() {
 
 #[test]
 fn the_later_term_wins_over_the_longer_log() {
-    // No majority: of five, two are left.
+    // Two of five voters are left, which is no majority.
     let five = voters(&[1, 2, 3, 4, 5]);
     let with_five = |start: GroupStart| GroupStart { membership: five.clone(), ..start };
     let (long, late) = (with_five(start(1, &[1, 1, 1, 1, 1], &[], 3)), with_five(start(2, &[1, 1, 2], &[], 3)));
@@ -102,7 +102,7 @@ fn the_later_term_wins_over_the_longer_log() {
 }
 
 #[test]
-fn what_is_damaged_is_filled_from_others_or_ends_the_log() {
+fn a_damaged_entry_is_filled_from_another_copy_or_ends_the_log() {
     let five = voters(&[1, 2, 3, 4, 5]);
     let with_five = |start: GroupStart| GroupStart { membership: five.clone(), ..start };
     let best = with_five(start(1, &[1, 1, 2, 2, 2], &[3, 5], 6));
@@ -115,7 +115,7 @@ fn what_is_damaged_is_filled_from_others_or_ends_the_log() {
     assert_eq!((kept.dropped, plan.commit), (Some((LogIndex(5), LogIndex(6))), LogIndex(6)));
     assert_eq!(found(&plan, 1).unwrap().lost, [LogIndex(5)]);
 
-    // Another entry at that index is no filling, and neither is a damaged one.
+    // Neither a different entry at that index nor a damaged one can supply the payload.
     let stranger = with_five(start(2, &[1, 2], &[], 2));
     let plan = decide(GROUP, &[copy(0, &best), copy(1, &stranger)]);
     assert_eq!(alone(&plan).end, (LogIndex(3), Term(2)), "the other one, whole, ends later than this one at 2");
@@ -126,10 +126,10 @@ fn what_is_damaged_is_filled_from_others_or_ends_the_log() {
 }
 
 #[test]
-fn who_knows_something_to_be_committed_that_is_not_kept_cannot_follow() {
+fn a_copy_with_discarded_committed_entries_cannot_follow() {
     let five = voters(&[1, 2, 3, 4, 5]);
     let with_five = |start: GroupStart| GroupStart { membership: five.clone(), ..start };
-    // The later log ends early because of damage, and the older one never had what was committed instead of its end.
+    // Damage truncates the newer log, and the older log conflicts with the newer one's committed entries.
     let older = with_five(start(1, &[1, 1, 1, 1], &[], 2));
     let later = with_five(start(2, &[1, 2, 2, 2], &[3], 4));
     let plan = decide(GROUP, &[copy(0, &older), copy(1, &later)]);
@@ -139,7 +139,7 @@ fn who_knows_something_to_be_committed_that_is_not_kept_cannot_follow() {
 }
 
 #[test]
-fn who_forgot_what_it_acknowledged_is_not_counted_on() {
+fn a_copy_with_a_cut_wal_does_not_count_towards_a_majority() {
     let (whole, cut) = (start(1, &[1, 1, 1], &[], 4), start(2, &[1, 1], &[], 3));
     let of_cut = || Copy { is_cut: true, ..copy(1, &cut) };
     let plan = decide(GROUP, &[copy(0, &whole), of_cut()]);
@@ -150,7 +150,7 @@ fn who_forgot_what_it_acknowledged_is_not_counted_on() {
 }
 
 #[test]
-fn all_members_are_here_and_none_is_whole() {
+fn an_entry_damaged_in_all_copies_ends_the_log() {
     let copies = [1, 2, 3].map(|replica| start(replica, &[1, 1, 1], &[3], 4));
     let copies: Vec<Copy<'_>> = copies.iter().enumerate().map(|(number, start)| copy(number, start)).collect();
     let plan = decide(GROUP, &copies);
@@ -179,7 +179,7 @@ fn the_newest_membership_counts() {
 }
 
 #[test]
-fn who_cannot_go_on_lends_payloads_at_most() {
+fn an_unusable_copy_only_supplies_payloads() {
     let (best, replaced) = (start(1, &[1, 1, 1], &[3], 4), start(2, &[1, 1, 1], &[], 4));
     let of_replaced = Copy { belongs: false, ..copy(1, &replaced) };
     let plan = decide(GROUP, &[copy(0, &best), of_replaced]);

@@ -1,4 +1,4 @@
-//! Repair of lost payloads on this node: asking for its own, and answering others.
+//! Fetches lost entry payloads from other replicas, and serves their requests for payloads.
 //!
 //! Connects [`crate::replication::repair`] with groups, peers, reads and the WAL. Invariant: a payload counts as
 //! repaired only when its record is durable; until then the group treats it as lost.
@@ -30,32 +30,32 @@ use crate::{
 pub(crate) struct Repairs {
     /// Groups of this node that lost entries.
     asking: BTreeMap<GroupId, Asking>,
-    /// Of those, the ones of which it was said that an entry is nowhere.
+    /// Groups with an entry that no other replica has either.
     lost: BTreeSet<GroupId>,
     last_question: u64,
-    /// Answers to be sent.
+    /// Responses to send.
     answers: Vec<(NodeId, PeerResponse)>,
-    /// Reads from the disk for answers.
+    /// The number of pending disk reads for responses.
     reads: usize,
-    /// Entries since the start.
+    /// The number of entries repaired since the start.
     pub(crate) repaired: u64,
 }
 
 impl Repairs {
-    /// The group is gone from this node.
+    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.asking.remove(&group);
         self.lost.remove(&group);
     }
 
-    /// Groups with entries of which no member holds the payload, as far as is known.
+    /// Groups with an entry whose payload no member is known to have.
     pub(crate) fn lost(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.lost.iter().copied()
     }
 }
 
 impl Repair {
-    /// Replicas that start with lost entries ask for them.
+    /// Starts repairs for the replicas that start-up found with lost entries.
     pub(crate) fn start_entry_repairs(&mut self, host: &mut Host<'_>) {
         let faulty: Vec<GroupId> =
             host.replicas.iter().filter(|(_, replica)| replica.group.is_faulty()).map(|(id, _)| *id).collect();
@@ -68,7 +68,7 @@ impl Repair {
         }
     }
 
-    /// When a replica asks for what it lost, or gives an answer up.
+    /// When the next repair request is due or times out.
     pub(super) fn entry_repair_deadline(&self, replicas: &Replicas) -> Option<Monotonic> {
         if self.repairs.asking.is_empty() {
             return None;
@@ -81,14 +81,14 @@ impl Repair {
         asking.map(|(_, asking)| asking.next_deadline()).fold(None, earliest)
     }
 
-    /// Not while as many replicas wait for answers as may.
+    /// Whether the number of pending repair requests is below its limit.
     fn may_ask_more(&self, replicas: &Replicas) -> bool {
         // A paused replica takes no response.
         let runs = |id| replicas.get(id).is_some_and(|replica| !replica.is_paused());
         self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && runs(*id)).count() < REPAIR_REQUESTS_MAX
     }
 
-    /// Called in every turn.
+    /// Sends due repair requests and queued responses. Called in every turn.
     pub(super) fn advance_entry_repairs(&mut self, host: &mut Host<'_>, now: Now) {
         let ids: Vec<GroupId> = self.repairs.asking.keys().copied().collect();
         for id in ids {
@@ -98,14 +98,14 @@ impl Repair {
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::EntryResponse, parts) {
-                // What is small may get through; if not, another member is asked after a while.
+                // A small refusal may still fit. Otherwise the requester times out and tries another member.
                 host.network.try_send_parts(now, node, PeerMessage::EntryResponse, refused.encode());
             }
         }
     }
 
     fn advance_repair(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
-        // A member that cannot be reached is passed over at once, so a round may end within one turn.
+        // A member that cannot be reached is skipped at once, so a round may end within one turn.
         loop {
             let Some(replica) = host.replicas.get(&id).filter(|replica| replica.group.is_faulty()) else {
                 if self.repairs.asking.remove(&id).is_some() {
@@ -114,7 +114,7 @@ impl Repair {
                 self.repairs.lost.remove(&id);
                 return;
             };
-            // What is lost may all be repaired, and not be on the disk yet.
+            // All lost entries may already be repaired but not yet durable.
             let Some(entry) = replica.group.faulty().next().filter(|_| !replica.is_paused()) else { return };
             if !self.repairs.asking[&id].is_waiting() && !self.may_ask_more(host.replicas) {
                 return;
@@ -206,7 +206,7 @@ impl Repair {
         host.storage.read_for_peer(id, action, read, asked);
     }
 
-    /// A read for another replica is over.
+    /// Completes a disk read for another replica and responds to it.
     pub(crate) fn repair_read_ended(
         &mut self,
         host: &mut Host<'_>,
@@ -219,14 +219,14 @@ impl Repair {
             Some(payload) => Reply::Payload(payload),
             None => {
                 self.entry_damaged(host, read);
-                // Perhaps it moved meanwhile.
+                // Let the peer retry: the entry may have moved to another file meanwhile.
                 Reply::Refused(Refusal::Busy)
             }
         };
         self.queue_entry_response(asked.node, &asked.question, reply);
     }
 
-    /// What was read for an entry of this node is not what was written there.
+    /// Handles a local entry that failed its checksum or could not be read.
     pub(crate) fn entry_damaged(&mut self, host: &mut Host<'_>, read: &EntryRead) {
         let damage = host.replicas.mark_damaged(read);
         let file = read.location.file.name().path();
@@ -235,7 +235,7 @@ impl Repair {
             Damage::Compacted => {
                 warn!(host.logger, "an applied entry is damaged: compacting the Raft log past it"; "file" => file,
                     "offset" => read.location.offset, "group" => read.group.0, "index" => read.index.0);
-                // The next start must not need it.
+                // Take a checkpoint, so that the next start does not need the entry.
                 host.storage.checkpoint_soon();
             }
             Damage::Faulty => {

@@ -40,7 +40,7 @@ pub struct Repair {
     stopped: Vec<GroupId>,
 }
 
-/// What [`Repair`] may read and call.
+/// The parts of the node that [`Repair`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
@@ -84,7 +84,7 @@ impl Repair {
         std::mem::take(&mut self.stopped)
     }
 
-    /// The replica is removed.
+    /// Forgets a replica that has been removed.
     pub(crate) fn forget(&mut self, id: GroupId) {
         self.transfers.forget(id);
         self.repairs.forget(id);

@@ -1,7 +1,8 @@
 //! Ends an incarnation that has lost acknowledgements, and removes the files of previous ones.
 //!
-//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files go when a leader contacts the
-//! new replica, which proves a majority without the old one. The rest goes when all replicas of this node vote again.
+//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files are deleted when a leader
+//! contacts the new replica, which proves a majority without the old one. The rest is deleted when all replicas of this
+//! node vote again.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -23,12 +24,12 @@ pub(super) struct Leftovers {
     /// Groups whose removal this process has queued.
     groups: BTreeSet<GroupId>,
     queue: VecDeque<PreviousFiles>,
-    /// For the head of the queue.
+    /// The pending disk operation for the head of the queue.
     operation: Option<OperationId>,
 }
 
 impl Repair {
-    /// Returns false if the operation is no removal in `previous/`.
+    /// Completes a removal in `previous/`. Returns false for any other operation.
     pub(super) fn finish_leftover_removal(
         &mut self,
         host: &mut Host<'_>,
@@ -50,7 +51,7 @@ impl Repair {
         Ok(true)
     }
 
-    /// Called periodically.
+    /// Deletes `previous/` once all local replicas have caught up. Called periodically.
     pub(crate) fn remove_leftovers_if_refilled(&mut self, host: &mut Host<'_>) {
         if host.process.identity().has_previous_files && self.leftovers.queue.is_empty() && self.is_filled(host) {
             info!(host.logger, "all replicas have caught up: removing the files of the previous incarnation");
@@ -76,7 +77,8 @@ impl Repair {
             && own.all(|partition| votes(&partition.group))
     }
 
-    /// Whether somebody else has what lies here, for the start that has to know it without being able to read.
+    /// Records in the identity file whether any group needs this node for a majority. Start-up uses that if the WAL is
+    /// unreadable.
     pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
         let goes_on = |replica: &Replica| goes_on_without(replica.group.membership(), replica.group.replica());
         // The membership of a group changes only while it is active.
@@ -86,8 +88,7 @@ impl Repair {
         host.process.set_needed(is_needed);
     }
 
-    /// It is certain that the disk lost something that this node had promised: the process ends, once the next start
-    /// can know that.
+    /// Handles proof that the disk lost votes or acknowledgements: records it in the identity file, then exits.
     pub(crate) fn lose_trust(&mut self, host: &mut Host<'_>, proof: &Rejection) {
         if host.process.is_distrusted() {
             return;

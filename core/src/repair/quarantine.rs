@@ -1,16 +1,16 @@
-//! Replicas that met an entry which this build cannot apply.
+//! Quarantines replicas that reach an entry which this build cannot apply.
 //!
-//! Such a replica is held before that entry: it does not tick, vote, or take or propose anything for as long as the
-//! process runs, and a record says so, which holds it after a restart, too, unless that is of another build. Everything
-//! else on the node goes on. What its waiters hear is what they hear of a leader that is gone.
+//! Such a replica is held before that entry: it does not tick, vote, append or propose. A WAL record keeps it
+//! quarantined across restarts of the same build. The rest of the node keeps running. Waiting requests fail as if
+//! leadership had been lost.
 //!
-//! Its state machine is good for nothing after a panic, so it is made again while the group is suspended: from where
-//! the newest checkpoint, or a transferred state, has it, by the entries that were applied since. Then checkpoints take the
-//! group in as any other, with all entries behind in them, so that it keeps no file of the WAL from being used again.
+//! A panic leaves the state machine unusable, so it is rebuilt while the group is suspended: from the newest checkpoint
+//! or snapshot, plus the entries applied since. Checkpoints then include the group with all its unapplied entries, so
+//! that it pins no WAL file.
 //!
-//! Invariants: no checkpoint holds a state that a panic left behind, because it waits for a group that is suspended. The
-//! record is durable before a state is made again: should that be impossible, the node ends, and its next start, which
-//! replays up to the entry, finds the group held. So no entry ends a node twice.
+//! Invariants: no checkpoint holds a state that a panic left behind, because checkpoints wait for suspended groups. The
+//! record is durable before the rebuild starts; if the rebuild fails, the node exits, and its next start replays up to
+//! the entry and quarantines the group. So no entry stops a node twice.
 
 use std::collections::BTreeMap;
 
@@ -31,10 +31,10 @@ use crate::{
     storage::{Run, Storage},
 };
 
-/// Entries that are read from disk at once.
+/// The most bytes of entries to read from disk at once.
 const READ_BYTES: u64 = 4 << 20;
 
-/// Replicas whose state is to be made again, or whose entries behind are to be read, one at a time.
+/// Quarantined replicas whose state must be rebuilt or whose unapplied entries must be loaded, one at a time.
 #[derive(Debug, Default)]
 pub(super) struct Quarantines {
     waiting: BTreeMap<GroupId, Waiting>,
@@ -43,7 +43,7 @@ pub(super) struct Quarantines {
 
 #[derive(Debug)]
 struct Waiting {
-    /// Of the record.
+    /// The WAL write that holds the quarantine record.
     write: WriteNumber,
     is_intact: bool,
 }
@@ -51,7 +51,7 @@ struct Waiting {
 #[derive(Debug)]
 struct StateRebuild {
     group: GroupId,
-    /// The replica was removed; what is being read is awaited all the same.
+    /// The replica was removed, but its pending reads must still complete.
     is_gone: bool,
     stage: Stage,
 }
@@ -64,22 +64,22 @@ enum Stage {
 
 #[derive(Debug)]
 struct Entries {
-    /// `None`: the replica has it.
+    /// The state being rebuilt; `None` once the replica has a valid state.
     state: Option<State>,
-    /// What `state` has.
+    /// The last index applied to `state`.
     applied: LogIndex,
-    /// Entries of the checkpoint; no payload: nothing that a state machine is shown.
+    /// The entries stored in the checkpoint. Entries that are not commands have no payload.
     carried: BTreeMap<LogIndex, (Term, Option<Payload>)>,
-    /// What was read; `None`: it is not what was written.
+    /// Payloads read from disk; `None` if damaged.
     payloads: BTreeMap<LogIndex, Option<Payload>>,
     reads: BTreeMap<OperationId, Run>,
     damaged: Vec<EntryRead>,
-    /// Entries up to this one were asked for.
+    /// The last index for which a read was issued.
     asked: LogIndex,
 }
 
 impl Quarantines {
-    /// The replica is removed.
+    /// Cancels the rebuild of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.waiting.remove(&group);
         if let Some(rebuild) = self.current.as_mut().filter(|rebuild| rebuild.group == group) {
@@ -87,7 +87,7 @@ impl Quarantines {
         }
     }
 
-    /// False if the operation is none of these.
+    /// Handles a disk completion. Returns false if it does not belong to a rebuild.
     pub(super) fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
         match &mut self.current {
             Some(StateRebuild { stage: Stage::Checkpoint(reader), .. }) => reader.handle(operation, result),
@@ -98,7 +98,7 @@ impl Quarantines {
 }
 
 impl Entries {
-    /// What is behind a state that is whole up to `applied`.
+    /// Starts loading the entries after `applied`, for a replica whose state is intact.
     fn behind(applied: LogIndex) -> Self {
         Self {
             state: None,
@@ -111,7 +111,7 @@ impl Entries {
         }
     }
 
-    /// Asks for entries that are on disk only.
+    /// Issues reads for entries that are not in memory.
     fn read(&mut self, wanted: Vec<EntryRead>, ids: &mut OperationIds, logs: &mut Storage) {
         self.asked = wanted.last().map_or(self.asked, |read| self.asked.max(read.index));
         let mut runs: Vec<Run> = Vec::new();
@@ -148,11 +148,11 @@ impl Entries {
         true
     }
 
-    /// The next entry to apply: its term, and its payload unless it is no command; or what has to be read before.
+    /// The next entry to apply, or the reads that are needed first.
     fn next(&mut self, group: &Group) -> Result<Next, String> {
         let index = self.applied.next();
         let log = group.log();
-        // What was not committed when the checkpoint was taken may have been overwritten since.
+        // Entries that were uncommitted when the checkpoint was taken may have been overwritten since.
         let is_in_force = |term: Term| index <= log.truncated_index() || log.log_term(index) == term;
         if let Some((term, payload)) = self.carried.remove(&index)
             && is_in_force(term)
@@ -160,7 +160,7 @@ impl Entries {
             return Ok(payload.map_or(Next::NoCommand, |payload| Next::Command(term, payload)));
         }
         match self.payloads.remove(&index) {
-            // Several are read together, and what Raft appended for itself lies between commands.
+            // A merged read also returns Raft's own entries between the commands.
             Some(Some(payload)) if !is_command(log.kind(index), &payload) => return Ok(Next::NoCommand),
             Some(Some(payload)) => return Ok(Next::Command(log.log_term(index), payload)),
             Some(None) => return Err(format!("entry {index} cannot be read")),
@@ -182,7 +182,7 @@ enum Next {
 }
 
 impl Repair {
-    /// Takes up what the start found: replicas that are held, by a record or because the replay met the entry again.
+    /// Resumes the quarantines that start-up found, from a WAL record or from a failure during replay.
     pub(crate) fn resume_quarantines(&mut self, host: &mut Host<'_>) {
         let held: Vec<(GroupId, Hold)> =
             host.replicas.iter().filter_map(|(id, replica)| Some((*id, replica.hold.clone()?))).collect();
@@ -193,7 +193,7 @@ impl Repair {
                     warn!(host.logger, "a replica is quarantined: this build cannot apply its next entry";
                         "group" => id.0, "index" => hold.index.0, "build" => &host.config.build);
                     let replica = &host.replicas[&id];
-                    // The checkpoint was taken before it was held, and names places of entries that replay does not reach.
+                    // The checkpoint predates the quarantine and only refers to some unapplied entries, so load them.
                     if replica.group.next_on_disk(replica.group.applied()).is_some() {
                         host.replicas.set_suspended(id, true);
                         self.quarantines.waiting.insert(id, Waiting { write: WriteNumber(0), is_intact: true });
@@ -203,14 +203,14 @@ impl Repair {
         }
     }
 
-    /// An entry cannot be applied. `is_intact`: the state is as the entry before left it.
+    /// Quarantines a replica that cannot apply an entry. `is_intact`: the failure did not touch the state.
     pub(crate) fn quarantine(&mut self, host: &mut Host<'_>, id: GroupId, poisonous: &PoisonEntry, is_intact: bool) {
         let write = host.replicas.hold(host.config, id, poisonous);
         self.stopped.push(id);
         self.quarantines.waiting.insert(id, Waiting { write, is_intact });
     }
 
-    /// Goes on with making states again.
+    /// Advances the rebuilds of quarantined replicas.
     pub(crate) fn advance_quarantines(&mut self, host: &mut Host<'_>, effects: &mut Effects) {
         loop {
             let Some(mut rebuild) = self.quarantines.current.take().or_else(|| self.next_rebuild(host)) else { return };
@@ -232,7 +232,7 @@ impl Repair {
         }
     }
 
-    /// The first one whose record is durable.
+    /// Starts the first waiting rebuild whose quarantine record is durable.
     fn next_rebuild(&mut self, host: &mut Host<'_>) -> Option<StateRebuild> {
         let durable = host.replicas.wal().durable();
         let waiting = &mut self.quarantines.waiting;
@@ -252,7 +252,7 @@ impl Repair {
         Some(StateRebuild { group, is_gone: false, stage })
     }
 
-    /// No checkpoint has the group yet.
+    /// Starts a rebuild from the empty state, for a group that no checkpoint has yet.
     fn created_entries(&self, replicas: &Replicas, id: GroupId) -> Entries {
         let replica = &replicas[&id];
         Entries::from(
@@ -261,7 +261,7 @@ impl Repair {
         )
     }
 
-    /// True when it is over.
+    /// Returns true when the rebuild is finished.
     fn advance_rebuild(
         &mut self,
         host: &mut Host<'_>,
@@ -318,7 +318,7 @@ impl Repair {
             }
             host.replicas.machine_mut(id).expect("the rebuild is told when it is removed").replace_state(state);
         }
-        // What lies behind comes into memory, and so into every checkpoint.
+        // Load the unapplied entries into memory, so that every checkpoint stores them.
         for (index, payload) in std::mem::take(&mut entries.payloads) {
             if let Some(payload) = payload {
                 host.replicas.supply(id, index, payload);
@@ -346,12 +346,12 @@ impl Repair {
     }
 }
 
-/// Whether a state machine is shown it: not a change of members, nor what a new leader appends.
+/// Whether an entry is for the state machine, unlike a membership change or a new leader's empty entry.
 fn is_command(kind: EntryKind, payload: &Payload) -> bool {
     kind == EntryKind::Normal && payload.bytes() > 0
 }
 
-/// What a checkpoint has of a replica; `None`: nothing.
+/// Loads a replica's state and entries from a checkpoint. `None` if the checkpoint does not have it.
 fn from_checkpoint(
     checkpoint: Checkpoint,
     group: GroupId,

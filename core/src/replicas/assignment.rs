@@ -1,21 +1,20 @@
-//! Where the replicas of a group are, as far as this node knows.
+//! Maps the replicas of a group to their nodes.
 //!
-//! The creation record of a group names the replicas it began with, the metadata those it shall have and those that leave it. Invariant: a
-//! replica that the newest metadata seen here do not place anywhere has no node: nothing is sent to it, nothing of it is
-//! taken, and it counts as down, because its directory was replaced or the group has removed it. Who is a member is the group's own
-//! knowledge, and nothing here.
+//! A group's creation record lists its initial replicas; the metadata lists its target and leaving replicas. Invariant:
+//! a replica that this node's metadata does not assign has no node. No messages are exchanged with it and it counts as
+//! down, because its directory was replaced or the group removed it. Raft membership is tracked separately.
 
 use crate::{
     ids::{NodeId, ReplicaId},
     metadata::{GroupCreation, GroupMember, Partition},
 };
 
-/// In rank order: the preferred leader first.
+/// A group's replicas and their nodes, in rank order: the preferred leader first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaAssignment(Vec<(ReplicaId, NodeId)>);
 
 impl ReplicaAssignment {
-    /// Until the metadata are known.
+    /// The initial assignment, used until the metadata is known.
     pub(super) fn of_creation(creation: &GroupCreation) -> Self {
         Self::of_members(&creation.members)
     }

@@ -1,8 +1,7 @@
-//! How a WAL that fills up holds producers back, so that checkpoints can keep pace.
+//! Slows producers down as the WAL fills, so that checkpoints can keep pace.
 //!
-//! Owns the counts that decide how many bytes of producers may be proposed and not applied. Only what producers
-//! send is held back: hard states, elections, membership, the metadata group and what deletes records go on whatever the
-//! WAL holds.
+//! Owns the counters that limit how many produced bytes may be proposed but not applied. Only producers are slowed:
+//! hard states, elections, membership changes, metadata commands and record deletion always proceed.
 
 use crate::{
     limits::{GROUP_PROPOSED_BYTES_MAX, SHARD_PROPOSED_BYTES_MAX, WAL_SLOW_FROM, WAL_SLOW_REST_PART, WAL_SLOWEST_FROM},
@@ -19,10 +18,10 @@ pub(crate) struct Backpressure {
     full_since: Monotonic,
     /// Bytes of entries that followers have accepted and not handed to the WAL yet.
     unwritten_appends: u64,
-    /// What the Raft entries of all groups held in memory at the last count.
+    /// The memory held by the Raft entries of all groups, at the last count.
     entry_bytes: usize,
-    /// What all groups have proposed and not applied. It is counted only while the WAL slows producers down, because the count
-    /// visits every group.
+    /// Bytes proposed but not applied, over all groups. Counted only while the WAL slows producers down, because the
+    /// count visits every group.
     unapplied: Option<usize>,
 }
 
@@ -44,12 +43,12 @@ impl Backpressure {
         self.is_wal_full
     }
 
-    /// A segment could not be written.
+    /// Records that a segment write failed for lack of space.
     pub(super) fn disk_became_full(&mut self, now: Monotonic) {
         self.full_since = now;
     }
 
-    /// Has a meaning only while the WAL or the disk is full.
+    /// When the WAL or the disk became full. Valid only while it is full.
     pub(crate) fn full_since(&self) -> Monotonic {
         self.full_since
     }
@@ -77,7 +76,7 @@ impl Backpressure {
         self.unwritten_appends += bytes;
     }
 
-    /// Every group has handed its entries to the WAL, which counts them from now on.
+    /// Called when all groups have handed their entries to the WAL, which counts them from now on.
     pub(super) fn appends_written(&mut self) {
         self.unwritten_appends = 0;
     }
@@ -95,13 +94,13 @@ impl Backpressure {
     }
 }
 
-/// Producers have less than the whole budget.
+/// Whether the WAL is full enough to slow producers down.
 fn is_slow(fill: Fill) -> bool {
     fill.0 > WAL_SLOW_FROM
 }
 
-/// What producers may have of a budget of proposed bytes: all of it up to 70 %, from there on less and less, a small
-/// rest from 95 % on, and nothing once the WAL is full.
+/// Scales a proposal budget by the WAL's fill: all of it up to 70 %, shrinking linearly to a small minimum at 95 %, and
+/// zero when the WAL is full.
 fn allowed(fill: Fill, budget: usize) -> usize {
     let rest = budget / WAL_SLOW_REST_PART;
     match fill.0 {
@@ -137,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn producers_have_everything_up_to_70_percent_and_little_from_95_on() {
+    fn the_budget_shrinks_between_70_and_95_percent_fill() {
         for budget in [GROUP_PROPOSED_BYTES_MAX, SHARD_PROPOSED_BYTES_MAX] {
             assert_eq!(allowed(Fill(0), budget), budget);
             assert_eq!(allowed(Fill(700), budget), budget);

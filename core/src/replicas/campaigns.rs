@@ -23,18 +23,18 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// Where a leader is missed.
+/// The election campaigns of this node's leaderless groups.
 #[derive(Debug)]
 pub(crate) struct Campaigns {
-    /// Groups that may have a campaign; whoever ends one leaves it to the next look to take it out.
+    /// Groups that may have a campaign. Finished campaigns are removed at the next scan.
     pub(super) groups: BTreeSet<GroupId>,
-    /// When the first campaign is due, or earlier.
+    /// A lower bound on when the next campaign is due.
     at: Option<Monotonic>,
-    /// Other nodes are up than before: whoever waited for one that is gone moves up at once.
+    /// A peer went up or down, so campaigns must recompute their rank.
     view_changed: bool,
-    /// Campaigns that were begun and may still succeed, as of the last look and but for those that ended since.
+    /// The number of started campaigns that may still succeed. Recounted at each scan.
     under_way: usize,
-    /// Others are due, and wait until there are fewer.
+    /// More campaigns are due than may run at once.
     is_crowded: bool,
     /// Times that a replica of this node became the leader.
     won: u64,
@@ -54,10 +54,10 @@ impl Campaigns {
         self.won
     }
 
-    /// One that was under way succeeded, or somebody else's did.
+    /// Records that a running campaign ended because the group elected a leader.
     fn ended(&mut self, now: Monotonic) {
         self.under_way = self.under_way.saturating_sub(1);
-        // Each look is at all of them, so it has to be worth it.
+        // A scan visits all campaigns, so wait until half of the slots are free.
         if self.is_crowded && self.under_way <= limits::CAMPAIGNS_MAX / 2 {
             self.at = Some(now);
         }
@@ -65,7 +65,7 @@ impl Campaigns {
 }
 
 impl Replicas {
-    /// After a start no leader is known anywhere.
+    /// Schedules a campaign for every group, since no leader is known after start-up.
     pub(crate) fn start_campaigns(&mut self, network: &Network, process: &Process, now: Now) {
         let groups: Vec<GroupId> = self.replicas.keys().copied().collect();
         for group in groups {
@@ -73,7 +73,7 @@ impl Replicas {
         }
     }
 
-    /// The group's leader is gone as far as this node can see, or none is known.
+    /// Schedules a campaign for a group whose leader is unreachable or unknown.
     pub(crate) fn on_leader_lost(
         &mut self,
         network: &Network,
@@ -82,17 +82,18 @@ impl Replicas {
         group: GroupId,
         ignore_lease: bool,
     ) {
-        // A replica that is held leaves it to the others.
+        // A quarantined replica does not campaign.
         let Some(replica) = self.replicas.get_mut(&group).filter(|replica| replica.hold.is_none()) else { return };
         if ignore_lease {
             replica.group.ignore_lease(true);
         }
-        // Whoever is about to stop votes, and leaves it to the others to lead.
+        // A node that is shutting down votes, but does not campaign.
         if replica.campaign.is_none() && !process.is_stopping() {
             let electorate = electorate(network, replica);
             let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
             if replica.group.role() == Role::Candidate {
-                // A transfer has begun an election. It counts as the first attempt, which would otherwise discard its votes.
+                // A leader transfer has started an election. Count it as the first attempt, or a new one would discard
+                // its votes.
                 campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
             }
             self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
@@ -117,7 +118,7 @@ impl Replicas {
             }
             match campaign.next_deadline() {
                 Some(at) if at <= now.monotonic => {
-                    // Clients and other nodes may need a group that served before; nobody has come to need a new one.
+                    // Groups that have served before go first: no client depends on a new group yet.
                     let has_served = replica.group.last_index() > LogIndex::TRUNCATED_AT_CREATION;
                     due.push((!(has_served && campaign.is_fresh()), at, *id));
                 }
@@ -132,7 +133,7 @@ impl Replicas {
         due.sort_unstable();
         campaigns.is_crowded = false;
         for (_, _, id) in due {
-            // The first of those under way whose time is over makes room at the latest.
+            // A slot frees up at the latest when the first running campaign times out.
             if under_way >= limits::CAMPAIGNS_MAX {
                 campaigns.is_crowded = true;
                 break;
@@ -152,7 +153,7 @@ impl Replicas {
         campaigns.at = next;
     }
 
-    /// A group's term, role or leader changed here.
+    /// Updates the campaign and the leader gossip after a group's term, role or leader changed.
     pub(super) fn follow_leader(
         &mut self,
         network: &Network,
@@ -175,7 +176,7 @@ impl Replicas {
         }
     }
 
-    /// A peer cannot be reached: the groups it leads need another leader.
+    /// Schedules campaigns for the groups led by a peer that became unreachable.
     pub(crate) fn on_node_down(&mut self, network: &Network, process: &Process, now: Now, node: NodeId) {
         self.wake_groups_of(node);
         self.campaigns.view_changed = true;
@@ -191,7 +192,7 @@ impl Replicas {
         self.unreachable(node);
     }
 
-    /// A peer is reachable again: if it still leads its groups, nobody needs to campaign.
+    /// Cancels the campaigns of groups whose leader is reachable again.
     pub(crate) fn on_node_up(&mut self, node: NodeId) {
         self.wake_groups_of(node);
         self.campaigns.view_changed = true;
@@ -228,7 +229,7 @@ pub(crate) fn is_electable(peers: &Peers, replica: &Replica) -> bool {
     !replica.group.membership().voters.is_empty() && electorate(peers, replica).electable
 }
 
-/// The voters of a group and what this node sees of them.
+/// The voters of a group, and whether this node can reach each.
 struct Seen {
     voters: Vec<(ReplicaId, bool)>,
     own: ReplicaId,
@@ -248,8 +249,8 @@ impl Seen {
 fn electorate(peers: &Peers, replica: &Replica) -> Seen {
     let membership = replica.group.membership();
     let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
-    // The preferred leader campaigns first. Voters without a place are gone with their disks, or newer than the metadata
-    // that this node has.
+    // The preferred leader campaigns first. Unassigned voters have lost their disks, or are newer than this node's
+    // metadata.
     let (placed, voters) = (&replica.places, &membership.voters);
     let ranked = placed.ranked().map(|(member, _)| member).filter(|member| membership.is_voter(*member));
     let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());

@@ -1,8 +1,8 @@
-//! Which replicas that the metadata place on this node are still to come.
+//! Tracks the replicas that are assigned to this node but not created yet.
 //!
-//! A topic may have ten thousand partitions. Their replicas are created some at a time: a turn for all of them takes so long
-//! that others take this node for dead. Invariant: a group that the image places here has its replica, or stands here, or
-//! its replica was removed for good. What is not placed here any more when its turn comes is not created.
+//! A topic may have ten thousand partitions, so replicas are created a few per turn; otherwise peers would consider
+//! this node dead. Invariant: a replica that the image assigns here exists, is pending, or was permanently removed. One
+//! that is unassigned while pending is not created.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +19,15 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Creations {
-    /// Created in the order of their ids, so that the members of a group come to be at about the same time.
+    /// Created in the order of their ids, so that the members of a group appear at about the same time.
     pending: BTreeSet<GroupId>,
     /// Groups whose earlier replica on this node still has files or reads.
     deferred: BTreeSet<GroupId>,
-    /// The WAL writes that hold the ends of replicas, until they are durable.
+    /// The WAL writes that hold replicas' removal records, until they are durable.
     ending: BTreeMap<GroupId, WriteNumber>,
-    /// Replicas that this node removed and that its image may still show, because it is read again after a start.
+    /// Removed replicas that the image may still assign here, because a restart replays older metadata.
     destroyed: BTreeSet<(GroupId, ReplicaId)>,
-    /// How many more this turn has room for.
+    /// How many more replicas this turn may create.
     room: usize,
 }
 
@@ -41,7 +41,7 @@ impl Creations {
         self.pending.contains(&group) || self.deferred.contains(&group)
     }
 
-    /// `write` holds the record of a replica's end.
+    /// Records a removed replica, whose removal record is in WAL write `write`.
     pub(super) fn replica_ended(&mut self, group: GroupId, replica: ReplicaId, write: WriteNumber) {
         self.ending.insert(group, write);
         self.destroyed.insert((group, replica));
@@ -53,8 +53,8 @@ impl Creations {
 }
 
 impl Replicas {
-    /// Creates replicas that are still to come, as many as this turn has room for.
-    /// `has_traces`: whether an earlier replica of a group still has files or reads.
+    /// Creates pending replicas, up to the limit per turn. `has_traces`: whether an earlier replica of a group still
+    /// has files or reads.
     pub(crate) fn create(
         &mut self,
         config: &NodeConfig,
@@ -70,13 +70,14 @@ impl Replicas {
             let Some((topic, index)) = image.topic_of_group(group) else { continue };
             let (Some(creation), Some(partition)) = (topic.creation(index), topic.partition(index)) else { continue };
             let Some(own) = partition.replica_in(self.node, process.identity().directory) else { continue };
-            // A replica that was removed is not there again because an old image is: it would vote with an empty log.
+            // Never recreate a removed replica from an old image: it would vote with an empty log.
             if self.replicas.contains_key(&group)
                 || self.creations.destroyed.range((group, own)..).next().is_some_and(|(of, _)| *of == group)
             {
                 continue;
             }
-            // Both replicas use the same file names. Recovery also relies on the end of one being durable before the next begins.
+            // Wait for the previous replica: both use the same file names, and recovery needs its removal to be durable
+            // first.
             if has_traces(group) || self.is_ending(group) {
                 self.creations.deferred.insert(group);
                 continue;
@@ -90,13 +91,13 @@ impl Replicas {
         }
     }
 
-    /// Called periodically.
+    /// Queues the deferred creations again. Called periodically.
     pub(crate) fn retry_deferred(&mut self) {
         self.creations.ending.retain(|_, write| *write > self.wal.durable());
         self.creations.pending.append(&mut self.creations.deferred);
     }
 
-    /// The next turn has room again. Whether it is needed.
+    /// Resets the limit per turn. Returns whether creations are still pending.
     pub(crate) fn end_turn(&mut self) -> bool {
         self.creations.room = CREATIONS_MAX;
         !self.creations.pending.is_empty()
@@ -106,7 +107,7 @@ impl Replicas {
         self.creations.destroyed.contains(&(group, replica))
     }
 
-    /// A checkpoint records them.
+    /// The removed replicas, which checkpoints store.
     pub(crate) fn destroyed(&self) -> &BTreeSet<(GroupId, ReplicaId)> {
         &self.creations.destroyed
     }

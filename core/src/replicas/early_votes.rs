@@ -1,9 +1,11 @@
 //! Vote requests for replicas that this node has not created yet.
 //!
-//! The first replica of a new topic campaigns at once, often before the other nodes have applied the topic. They keep its request
-//! until their replica exists. Otherwise the next replica in rank would be elected, and hand over a moment later.
+//! The first replica of a new topic campaigns at once, often before the other nodes have applied the topic. They keep
+//! its request until their replica exists. Otherwise the next replica in rank would be elected, and hand over a moment
+//! later.
 //!
-//! Invariant: there is at most one request for each group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is safe.
+//! Invariant: there is at most one request for each group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is
+//! safe.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,7 @@ pub(super) struct EarlyVotes {
 }
 
 impl EarlyVotes {
-    /// Drops any other message: it is sent again, and its bytes would keep its frame in memory.
+    /// Buffers a vote request. Drops other messages: they are resent anyway, and would keep their frames in memory.
     pub(super) fn keep(&mut self, from: NodeId, envelope: Envelope, message: RaftMessage) {
         let has_room = self.requests.len() < EARLY_VOTES_MAX || self.requests.contains_key(&envelope.group);
         if asks_for_vote_only(&message) && has_room {

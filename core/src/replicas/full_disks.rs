@@ -1,12 +1,12 @@
-//! Which nodes have room for what producers send.
+//! Tracks which nodes have full disks.
 //!
-//! A leader that goes on while the disks of its followers are full gets batches into its log that nobody else takes. They
-//! cannot be committed, and nothing behind them can: not even what would delete records and make room. So a node tells
-//! the others when its disk is full, leaders refuse batches while a majority has no room, and followers have a reserve for
-//! what was on its way ([`Wal::takes_appends`](crate::log::wal::Wal::takes_appends)). If that did not do, the leader gives
-//! way to a replica without those batches, if there is one that can be elected: of two voters there is none.
+//! If a leader appends batches that its full followers cannot store, nothing after them commits, not even the deletions
+//! that would free space. So nodes announce a full disk, leaders refuse batches unless a majority has room, and
+//! followers keep a reserve for batches in flight ([`Wal::takes_appends`](crate::log::wal::Wal::takes_appends)). If the
+//! group still gets stuck, the leader yields to a replica without those batches, if one is electable; with two voters
+//! none is.
 //!
-//! Invariant: nothing here affects safety. What is believed of another node may be a moment old.
+//! Invariant: nothing here affects safety. The known status of another node may be stale.
 
 use std::collections::BTreeSet;
 
@@ -22,21 +22,20 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Version of the messages.
 const VERSION: u8 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
-    /// Other nodes that said so.
+    /// The other nodes that have announced a full disk.
     others: BTreeSet<NodeId>,
-    /// What this node said last.
+    /// The status that this node last announced.
     own_is_full: bool,
     /// Storage has no room for segments.
     segments_full: bool,
 }
 
 impl Replicas {
-    /// Tells the others when the disk is full, and when it is not any more.
+    /// Announces a change of this node's disk status to all other nodes.
     pub(crate) fn broadcast_disk_status(&mut self, network: &mut Network, now: Now) {
         let is_full = self.has_full_disk();
         if self.full_disks.own_is_full != is_full {
@@ -45,7 +44,7 @@ impl Replicas {
         }
     }
 
-    /// For a node that may have heard something else, or nothing.
+    /// Sends the current disk status to a node that may have missed it.
     pub(crate) fn send_disk_status(&mut self, network: &mut Network, now: Now, node: NodeId) {
         let bytes = encode(self.full_disks.own_is_full);
         network.send(now, node, PeerMessage::FullDisk, bytes);
@@ -71,13 +70,13 @@ impl Replicas {
         if node == self.node { self.has_full_disk() } else { self.full_disks.others.contains(&node) }
     }
 
-    /// The others of which that is known.
+    /// The other nodes whose disks are known to be full.
     pub(crate) fn full_nodes(&self) -> BTreeSet<NodeId> {
         self.full_disks.others.clone()
     }
 
-    /// Whether what this node proposes to a group finds a majority that writes it. Without full disks that is not asked:
-    /// nodes that are down may be back in a moment.
+    /// Whether a majority of the group is up and has disk space. Always true while no disk is full, because nodes that
+    /// are down may return soon.
     pub(crate) fn majority_has_room(&self, network: &Network, replica: &Replica) -> bool {
         if self.full_disks.others.is_empty() && !self.has_full_disk() {
             return true;
@@ -88,7 +87,7 @@ impl Replicas {
         is_quorum(membership, has_room)
     }
 
-    /// Whether there is no room for what producers send.
+    /// Whether the WAL or the segments have no room for produced batches.
     pub(crate) fn has_full_disk(&self) -> bool {
         self.backpressure.is_wal_full() || self.full_disks.segments_full
     }
@@ -101,7 +100,8 @@ impl Replicas {
         self.full_disks.segments_full = is_full;
     }
 
-    /// Why a group that this node leads has no room for a batch. A refusal also holds back the producer's later batches.
+    /// Why a group that this node leads has no room for a batch. A refusal also holds back the producer's later
+    /// batches.
     pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
         let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
         let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         assert_eq!(encode(true), Bytes::from_static(&[1, 1]));
         assert_eq!((decode(&encode(true)), decode(&encode(false))), (Ok(true), Ok(false)));
         assert!(decode(&[1]).is_err() && decode(&[2, 0]).is_err() && decode(&[1, 0, 0]).is_err());

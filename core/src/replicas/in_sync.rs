@@ -14,20 +14,20 @@ use crate::{
     time::Now,
 };
 
-/// Leaderships handed over per round of duties, so that a node that comes back is not flooded.
+/// The most leader transfers per periodic run, so that a returning node is not flooded.
 pub(crate) const TRANSFERS_MAX: usize = 50;
 
-/// Entries that an in-sync replica may be behind.
+/// The most entries that an in-sync replica may lag by.
 const IN_SYNC_LAG_ENTRIES_MAX: u64 = 1000;
 
-/// And bytes: what a group may have on its way to a node, and as much again.
+/// The most bytes that an in-sync replica may lag by: twice a group's send window.
 const IN_SYNC_LAG_BYTES_MAX: usize = 2 * PEER_GROUP_WINDOW_BYTES;
 
-/// A new leader has heard of nobody. It takes the replicas of nodes that are up to be in sync until it has, for so long.
+/// For this long, a new leader assumes that followers on live nodes are in sync until they respond.
 const IN_SYNC_UNHEARD_MAX: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// Nodes that are up and whose replicas have nearly everything, the leader's own included. Whether a node is up is asked
-/// of its connections: an idle group beats too rarely to know.
+/// The live nodes whose replicas are in sync, including the leader's. Liveness comes from the peer connections, because
+/// an idle group sends heartbeats too rarely.
 pub(crate) fn in_sync(peers: &Peers, replica: &Replica, now: Now) -> Vec<NodeId> {
     let is_new = replica.led_since.is_some_and(|since| now.monotonic.since(since) < IN_SYNC_UNHEARD_MAX);
     let progress = replica.group.progress();
@@ -55,24 +55,23 @@ pub(crate) fn can_take_over(
         && has_most(replica, progress.matched)
 }
 
-/// Whether a member is sent what it lacks. One that lacks nothing is sent nothing either, and then Raft does not know yet
-/// that it could, because its link was made anew.
+/// Whether a member is replicating or fully caught up. After a reconnect, an idle member stays in Raft's probe state.
 pub(crate) fn takes_over(replica: &Replica, progress: &ReplicaProgress) -> bool {
     progress.state == ReplicationState::Replicate || progress.matched >= replica.group.last_index()
 }
 
-/// Whether a member that has the leader's log up to here has nearly everything.
+/// Whether a member with this match index is within the in-sync lag limits.
 pub(crate) fn has_most(replica: &Replica, matched: LogIndex) -> bool {
     replica.group.lacks_at_most(matched, IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_LAG_BYTES_MAX)
 }
 
-/// The same for any member of the replica's group.
+/// Whether a move is adding `member` to the replica's group.
 pub(crate) fn is_moving(image: &MetadataImage, replica: &Replica, member: ReplicaId) -> bool {
     !replica.group.membership().is_voter(member)
         && image.partition_of_group(replica.creation.group).is_some_and(|partition| partition.moving.is_some())
 }
 
-/// Whether the voters that `counts` accepts are a majority, in a joint configuration of both halves.
+/// Whether the voters that `counts` accepts are a majority, in both halves of a joint configuration.
 pub(crate) fn is_quorum(membership: &Membership, counts: impl Fn(ReplicaId) -> bool) -> bool {
     [&membership.voters, &membership.voters_outgoing].iter().all(|voters| majority_up(voters.iter().copied(), &counts))
 }

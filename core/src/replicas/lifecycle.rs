@@ -1,8 +1,8 @@
-//! Which groups are on this node: what the metadata says comes to be, and what it proves deleted goes.
+//! Creates and removes this node's replicas as the metadata changes.
 //!
-//! Invariant: a replica comes to be only by a creation record that names this node with this data directory, and that
-//! record is in the WAL before anything of the replica is. It goes only on proof: its topic is deleted, or its leader
-//! has reported that the group removed it. An image that does not list a group, or a replica, proves nothing.
+//! Invariant: a replica is created only by a creation record that names this node and data directory, and that record
+//! precedes all its other WAL records. It is removed only on proof: its topic is deleted, or its leader has reported
+//! its removal. Absence from an image proves nothing.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ use crate::{
 };
 
 impl Replicas {
-    /// A replica of this node begins to exist: one that the creation of its group names, or one that joins later.
+    /// Creates a local replica, either as an initial member of its group or as one that joins later.
     pub(crate) fn create_group(
         &mut self,
         config: &NodeConfig,
@@ -53,7 +53,7 @@ impl Replicas {
         let group = match Group::new(start, timeouts, &self.logger) {
             Ok(group) => group,
             Err(error) => {
-                // The command that made the topic checks what this would refuse.
+                // Not expected: the topic's creation command has already validated this.
                 error!(self.logger, "a group cannot be created"; "group" => id.0, "reason" => %error);
                 return;
             }
@@ -80,18 +80,18 @@ impl Replicas {
     ) -> BTreeSet<GroupId> {
         let mut deleted: BTreeSet<GroupId> = delta.deletions().collect();
         if earlier.version() == ImageVersion(0) || image.has_deletions_since(earlier) {
-            // A topic that came and went between two images is in no difference, and may have a replica here all the same:
-            // its creation stands in the log that this node was started from.
+            // A topic created and deleted between two images is in no delta, but WAL replay may have restored its
+            // replica.
             deleted.extend(self.replicas.keys().filter(|group| image.is_deleted(**group)));
         }
         deleted
     }
 
     pub(crate) fn forget_deleted(&mut self, image: &MetadataImage, has_files: impl Fn(GroupId) -> bool) {
-        // While files are left, a checkpoint has to name their group: the next start removes them. And a log that is read
-        // from the middle of a write may still hold entries of it.
+        // Remember a removed replica while it has files, so that the next start deletes them. Replay may also still
+        // find its entries in the WAL.
         self.creations.forget_destroyed(|group| image.is_deleted(group) && !has_files(group));
-        // Whoever is not in the image by now asked for another node's vote, or is yet to come.
+        // Keep buffered vote requests only for groups that may still be created here.
         let may_come = |group| image.topic_of_group(group).is_none() || self.creations.is_pending(group);
         self.early_votes.retain(|group| !image.is_deleted(group) && may_come(group));
     }
@@ -104,7 +104,7 @@ impl Replicas {
         delta: &MetadataDelta,
     ) -> Vec<GroupId> {
         let mut changed = Vec::new();
-        // Leaders propose what changed for their groups, or could not be prepared without the image.
+        // Visit changed groups: their leaders may have changes to propose, or may have been waiting for the image.
         for topic in delta.changed.iter().chain(&delta.created) {
             let before = earlier.topic(topic.id).filter(|before| before.configs_version == topic.configs_version);
             let is_new = |(index, partition): &(usize, &Partition)| {
@@ -146,7 +146,7 @@ impl Replicas {
             && !(planted!(RemovalUnheard) && membership.contains(own))
     }
 
-    /// Ends a replica for which nobody waits. Returns it, and the WAL write that records its end.
+    /// Removes a replica that has no waiters. Returns it, and the WAL write with its removal record.
     pub(crate) fn remove(&mut self, id: GroupId, why: &str) -> (Replica, WriteNumber) {
         let replica = self.replicas.remove(&id).expect("the caller looked it up");
         let own = replica.group.replica();
@@ -160,7 +160,7 @@ impl Replicas {
     }
 }
 
-/// Whether a group goes on when this replica of it is gone for good: if it voted, a majority of voters is elsewhere.
+/// Whether a group keeps a majority of its voters if this replica is permanently lost.
 pub(crate) fn goes_on_without(membership: &Membership, replica: ReplicaId) -> bool {
     is_quorum(membership, |voter| voter != replica)
 }
@@ -182,8 +182,8 @@ pub(crate) fn segment_bytes(configs: &TopicConfigs, config: &NodeConfig) -> u64 
     configs.segment_bytes().unwrap_or(config.segment_bytes)
 }
 
-/// What a replica starts from that has nothing yet: with the first membership if the creation of its group names it,
-/// and else empty, knowing nobody but those who may tell it more.
+/// The Raft state of a new replica. An initial member starts with the initial membership. A later one starts without a
+/// membership, and accepts messages from the initial members.
 pub(crate) fn first_start(creation: &GroupCreation, replica: ReplicaId) -> GroupStart {
     if planted!(LaterReplicaStartsAsMember) {
         return GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term);

@@ -2,9 +2,9 @@
 //!
 //! Live operation, replay, snapshots, quarantine and `kauri recover` all go through here.
 //!
-//! Invariant: an apply that panics damages its own state only. It sees the state, the entry and an output that is dropped
-//! with the panic, so the state is all that [`crate::repair`] has to rebuild. Storing the batches afterwards is not
-//! guarded: a panic there is a broken invariant of the node.
+//! Invariant: an apply that panics damages its own state only. It sees the state, the entry and an output that is
+//! dropped with the panic, so the state is all that [`crate::repair`] has to rebuild. Storing the batches afterwards is
+//! not guarded: a panic there is a broken invariant of the node.
 
 use std::{
     any::Any,
@@ -32,7 +32,7 @@ pub(crate) enum Machine<P = Box<Partition>> {
     Coordinator(Box<dyn AnyState>),
 }
 
-/// A machine without the log of a partition: what an image holds.
+/// A state machine without its partition log, as stored in an image.
 pub(crate) type State = Machine<PartitionState>;
 
 pub(crate) struct Partition {
@@ -84,7 +84,7 @@ impl State {
         Ok(machine)
     }
 
-    /// `log`: present for a partition of records.
+    /// Completes the machine with its log, which only a partition of records has.
     pub(crate) fn with_log(self, log: Option<PartitionLog>) -> Machine {
         match self {
             Self::Metadata(state) => Machine::Metadata(state),
@@ -141,14 +141,15 @@ impl Machine {
             for batch in out.batches.drain(..) {
                 partition.log.append(now.monotonic, batch).map_err(|damage| ApplyFailure::Exit(damage.into()))?;
             }
-            // A state transfer may have brought batches to storage that the state machine comes to later.
+            // Compare with the applied offset: after a snapshot transfer, the log may hold batches that are not applied
+            // yet.
             assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and storage go together");
             partition.log.advance_log_start(partition.state.log_start());
         }
         Ok(applied)
     }
 
-    /// Takes another state of the same kind. A partition keeps its log.
+    /// Replaces the state with another of the same kind. A partition keeps its log.
     pub(crate) fn replace_state(&mut self, state: State) {
         match (self, state) {
             (Self::Partition(partition), State::Partition(state)) => partition.state = state,
@@ -181,7 +182,7 @@ fn output_of<M: StateMachine>(state: &mut M, entry: &Entry) -> OutputOf<M> {
     out
 }
 
-/// What a panic says.
+/// The message of a panic.
 fn said(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     literal.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "it says nothing".to_owned())
@@ -195,12 +196,12 @@ pub(crate) fn entry_of(index: LogIndex, term: Term, context: &[u8], data: Bytes)
     }
 }
 
-/// This build cannot apply an entry.
+/// An entry that this build cannot apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PoisonEntry {
     pub(crate) index: LogIndex,
     pub(crate) term: Term,
-    /// What the panic says, or why the command is not understood.
+    /// The panic message or decoding error.
     pub(crate) what: String,
 }
 

@@ -3,8 +3,8 @@
 //! Only [`Replicas`] changes a Raft group: no `&mut Replica` leaves this directory, and each method that gives a group
 //! work also schedules it. Other owners may read every replica, and borrow its state machine or its partition's log.
 //!
-//! Invariants: the records of a group reach the WAL in the order in which the group produced them, and a group learns of
-//! durability only from the WAL. Groups are visited in the order of their ids.
+//! Invariants: the records of a group reach the WAL in the order in which the group produced them, and a group learns
+//! of durability only from the WAL. Groups are visited in the order of their ids.
 
 mod assignment;
 mod backpressure;
@@ -157,7 +157,7 @@ impl Replicas {
 
     /// The state of the metadata group as this node applied it.
     pub(crate) fn metadata_image(&self) -> Option<&MetadataImage> {
-        // One that could not apply an entry has no state until it is made again; this node goes on with the image it has.
+        // After a failed apply the replica has no state until it is rebuilt. The node keeps serving its last image.
         match &self.replicas.get(&GroupId::METADATA).filter(|replica| !replica.is_rebuilding())?.machine {
             Machine::Metadata(state) => Some(state.image()),
             Machine::Partition(_) | Machine::Coordinator(_) => None,

@@ -1,12 +1,11 @@
-//! Commands on their way into a group's log.
+//! Queues of commands that wait to be proposed.
 //!
-//! Owns the queue of a group, and the account of what all groups that this node leads have queued or proposed and not
-//! applied: [`limits::SHARD_PROPOSED_BYTES_MAX`](crate::limits::SHARD_PROPOSED_BYTES_MAX). Past it no produce request is
-//! started, so that clients wait, each with its own window full. A leader that cannot commit steps down and gives its
-//! share back: groups without a majority hold the others up for an election timeout at most.
+//! Also counts the bytes that all local leaders have queued, or proposed but not applied. Above
+//! [`limits::SHARD_PROPOSED_BYTES_MAX`](crate::limits::SHARD_PROPOSED_BYTES_MAX) no Produce request starts, so clients
+//! wait. A leader that cannot commit steps down and releases its share, so it delays other groups by at most an
+//! election timeout.
 //!
-//! Invariant: the bytes of a queue are those of its proposals, and the account is the sum of what was reported last for
-//! each group.
+//! Invariant: a queue's byte count is the sum of its proposals, and the total is the sum of each group's last report.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -61,7 +60,7 @@ impl ProposalQueue {
         self.bytes
     }
 
-    /// Takes out the first `count`.
+    /// Removes and returns the first `count` proposals.
     pub(super) fn take(&mut self, count: usize) -> impl Iterator<Item = Proposal> {
         let taken: VecDeque<Proposal> = self.proposals.drain(..count).collect();
         self.bytes -= taken.iter().map(|proposal| proposal.data.len()).sum::<usize>();
@@ -72,19 +71,18 @@ impl ProposalQueue {
         self.take(self.proposals.len())
     }
 
-    /// Lets the proposals that `is_last` is true of wait behind all others; else the order stays.
+    /// Moves the proposals that match `is_last` to the back, otherwise preserving the order.
     pub(super) fn put_last(&mut self, is_last: impl Fn(&Proposal) -> bool) {
         self.proposals.make_contiguous().sort_by_key(is_last);
     }
 
-    /// Drops the proposals that `keep` is false of.
     pub(super) fn retain(&mut self, keep: impl Fn(&Proposal) -> bool) {
         self.proposals.retain(keep);
         self.bytes = self.proposals.iter().map(|proposal| proposal.data.len()).sum();
     }
 }
 
-/// What the groups that this node leads have queued, or proposed and not applied.
+/// The bytes that the groups that this node leads have queued, or proposed and not applied.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedBytes {
     pub(super) by_group: BTreeMap<GroupId, usize>,
@@ -114,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_knows_its_bytes() {
+    fn a_queue_tracks_its_bytes() {
         let mut queue = ProposalQueue::default();
         for length in 1..=10 {
             let data = Bytes::from(vec![0; length.into()]);
@@ -132,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn the_account_is_the_sum_of_the_last_reports() {
+    fn the_total_is_the_sum_of_the_last_reports() {
         let mut account = ProposedBytes::default();
         account.report(GroupId(1), SHARD_PROPOSED_BYTES_MAX - 1);
         assert!(account.has_room());

@@ -26,7 +26,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Payload handed to a state machine at once.
+/// The most payload bytes handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
 
 impl Replicas {
@@ -46,25 +46,25 @@ impl Replicas {
                 member == own
                     || replica.places.node_of(member).is_some_and(|node| node != self.node && network.is_up(node))
             };
-            // Every node depends on the metadata group, and one group costs little.
+            // The metadata group never hibernates: every node depends on it, and one group costs little.
             if *id == GroupId::METADATA {
                 replica.group.tick();
             } else {
                 replica.group.tick_or_hibernate(now.monotonic, is_up);
             }
-            // Whoever is down is told everything when it comes back.
+            // Only live members need the extra heartbeat; the others catch up when they reconnect.
             if is_anxious && replica.group.has_unacknowledged(is_up) {
                 replica.group.beat();
             }
-            // A leader that does not serve may have been refused what it had to propose first.
+            // Also visit a leader that does not serve yet: its initial proposal may have been refused.
             let waits = !replica.queue.is_empty() && replica.is_serving();
             waits || replica.group.has_work() || (replica.group.is_leader() && !replica.is_serving())
         });
         true
     }
 
-    /// A message of another node's replica. Returns whether the replica here has heard from a leader.
-    /// `is_crowded`: the memory has no room for more batches.
+    /// Handles a Raft message from a peer. Returns whether it came from a leader. `is_crowded`: there is no memory for
+    /// more batches.
     pub(crate) fn step(
         &mut self,
         image: &MetadataImage,
@@ -84,9 +84,8 @@ impl Replicas {
             return false;
         }
         let is_from_leader = is_from_leader(&message);
-        // What room there is on a full disk is for votes, members and deletions. And what is not applied, or not in a segment,
-        // stays in memory.
-        // The metadata group goes on, and so does what Raft itself appends: it is little.
+        // Drop client data when disk or memory is full: the remaining space is for votes, membership changes and
+        // deletions. Metadata entries and Raft's own entries are small and always accepted.
         let known = replica.creation.topic.and_then(|_| replica.group.known_of(&message));
         let mut taken = None;
         for (place, entry) in message.entries.iter().enumerate().skip(known.unwrap_or_default()) {
@@ -103,8 +102,8 @@ impl Replicas {
             debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
                 "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());
             sometimes!(AppendDropped);
-            // What does fit is taken: a leader sends all that is missing, and that may be more than there is ever room for at
-            // once. It hears how far this log goes.
+            // Accept the prefix that fits, since the whole message may never fit. The response tells the leader where
+            // the log ends.
             message.entries.truncate(taken);
         }
         if let Err(refused) = replica.group.step(message) {
@@ -173,7 +172,7 @@ impl Replicas {
         let replica = self.replicas.get(&id).filter(|replica| !replica.is_paused())?;
         let proposes = replica.is_serving() && !replica.queue.is_empty();
         let lacks_room = proposes && (self.has_full_disk() || !self.majority_has_room(network, replica));
-        // What would be cut off there, again and again, is not sent while others have room for it.
+        // While a majority has room, send no client data to full nodes, which would drop it every time.
         let spares = replica.creation.topic.is_some() && self.majority_has_room(network, replica);
         let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
         let wall = if proposes { network.wall(now) } else { now.wall };
@@ -204,7 +203,7 @@ impl Replicas {
             if announces_state(&message) {
                 announced.push(to);
             }
-            // A replica without a node is gone with its disk.
+            // A replica without a node was lost with its disk.
             let Some(node) = replica.node_of(to) else { continue };
             if spared.contains(&node)
                 && let Some(first) = first_with_data(replica, &message)
@@ -270,7 +269,7 @@ impl Replicas {
         }
     }
 
-    /// Returns false while a transfer of the leadership is under way. The next look tries again.
+    /// Proposes a membership change. Returns false during a leader transfer; the next periodic run retries.
     pub(crate) fn propose_change(&mut self, id: GroupId, steps: &[MembershipStep], number: AssignmentNumber) -> bool {
         let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
         let result = group.propose_membership(steps, number);
@@ -284,7 +283,7 @@ impl Replicas {
         result.is_ok()
     }
 
-    /// A change is in force here.
+    /// Handles a membership change that this replica has applied.
     pub(crate) fn membership_applied(&mut self, id: GroupId, change: &MembershipApplied) {
         info!(self.logger, "the members of a group changed"; "group" => id.0, "index" => change.index.0,
             "voters" => ?change.membership.voters.iter().map(|id| id.0).collect::<Vec<_>>(),
@@ -293,7 +292,7 @@ impl Replicas {
         self.membership_changes += 1;
     }
 
-    /// Raft entries are kept in memory for followers and apply, within a budget for all groups.
+    /// Evicts cached Raft entries until all groups fit into the budget, and at least `beyond` bytes.
     pub(crate) fn evict_entries(&mut self, config: &NodeConfig, beyond: usize) {
         let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
         self.backpressure.set_entry_bytes(cached);
@@ -301,7 +300,8 @@ impl Replicas {
         if excess == 0 {
             return;
         }
-        // The largest holders first: they are the busy ones, whose followers are fed from memory anyway.
+        // Evict from the largest caches first: those groups are busy, and their followers get entries from memory
+        // anyway.
         let mut holders: Vec<_> =
             self.replicas.iter().map(|(id, replica)| (replica.group.cached_bytes(), *id)).collect();
         holders.sort_unstable_by(|a, b| b.cmp(a));
@@ -315,13 +315,13 @@ impl Replicas {
         }
     }
 
-    /// Nothing that is on the disk stays in memory.
+    /// Evicts all of a group's durable entries from memory.
     #[cfg(feature = "simulation")]
     pub fn evict_all(&mut self, id: GroupId) {
         self.replicas.get_mut(&id).expect("the group is on this node").group.evict(usize::MAX);
     }
 
-    /// Proposes what only a newer build understands.
+    /// Proposes a command that only a newer build understands.
     #[cfg(feature = "simulation")]
     pub fn propose_newer(&mut self, id: GroupId) {
         let group = &mut self.replicas.get_mut(&id).expect("the group is on this node").group;
@@ -331,7 +331,7 @@ impl Replicas {
         self.schedule.mark(id);
     }
 
-    /// Forgets all of the group's log that is applied, as if a checkpoint had been taken and nobody needed it.
+    /// Discards all applied entries from the group's Raft log, as if a checkpoint had released them.
     #[cfg(feature = "simulation")]
     pub fn compact_group(&mut self, id: GroupId) {
         let replica = self.replicas.get_mut(&id).expect("the group is on this node");
@@ -340,18 +340,18 @@ impl Replicas {
     }
 }
 
-/// What an entry takes in the log.
+/// The size of an entry in the WAL.
 fn entry_bytes(entry: &RaftEntry) -> u64 {
     (ENTRY_ITEM_BYTES + entry.context.len() + entry.data.len()) as u64
 }
 
-/// The first entry of a message that holds what clients sent.
+/// The position of the first entry with client data in a message.
 fn first_with_data(replica: &Replica, message: &RaftMessage) -> Option<usize> {
     message.entries.iter().position(|entry| holds_data(replica, entry))
 }
 
-/// Whether an entry holds what clients sent. What frees room is little, and a full disk has room for it, as for changes of
-/// the group's members.
+/// Whether an entry holds client data. Deletions and membership changes are small, and are accepted even on a full
+/// disk.
 fn holds_data(replica: &Replica, entry: &RaftEntry) -> bool {
     let header = CommandHeader::decode(&entry.context);
     is_command(entry)

@@ -29,21 +29,21 @@ use crate::{
     rng::Stream,
 };
 
-/// Where a replica is held.
+/// A replica's quarantine: the entry that it stops before.
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
     pub(crate) index: LogIndex,
     /// The build that could not apply the entry.
     pub(crate) build: Bytes,
-    /// It was found by the replay of this start, and no record says so yet.
+    /// Set if this start's replay hit the entry and no quarantine record exists yet.
     pub(crate) found: Option<Met>,
 }
 
-/// What was found at an entry.
+/// An apply failure found during replay.
 #[derive(Clone, Debug)]
 pub(crate) struct Met {
     pub(crate) poisonous: PoisonEntry,
-    /// The command was not shown to the state machine, which is as the entry before left it.
+    /// The command never reached the state machine, so the state is still valid.
     pub(crate) is_intact: bool,
 }
 
@@ -53,13 +53,13 @@ impl Hold {
     }
 }
 
-/// The machine's image that came with a transferred state.
+/// The state machine image of a received snapshot.
 #[derive(Clone, Debug)]
 pub(crate) struct Transferred {
-    /// Up to here everything is in it.
+    /// The last index that the image includes.
     pub(crate) index: LogIndex,
     pub(crate) image: Bytes,
-    /// The last checkpoint that the group was added to since.
+    /// The last checkpoint that has captured the group since the snapshot.
     pub(crate) captured: Option<CheckpointNumber>,
 }
 
@@ -72,7 +72,7 @@ impl Replicas {
         });
     }
 
-    /// A read did not return the entry that was written.
+    /// Marks an entry as damaged after a failed read.
     pub(crate) fn mark_damaged(&mut self, read: &EntryRead) -> Damage {
         if let EntryFile::Wal(file) = read.location.file {
             self.wal.avoid(file);
@@ -109,7 +109,7 @@ impl Replicas {
             level: state.level(),
             group: id,
             replica: start.replica,
-            // Everything up to the record that holds this section is reflected: whoever reads it knows its place.
+            // A placeholder: replay uses the number of the WAL write that contains this record.
             write: WriteNumber(0),
             creation: replica.creation.encode().into(),
             term: start.hard_state.term,
@@ -146,7 +146,7 @@ impl Replicas {
         leader: Option<ReplicaId>,
     ) -> Result<(), Exit> {
         let replica = self.replicas.get_mut(&id).expect("a group that is removed is not switched any more");
-        // By now everything that the old log holds is placed and durable.
+        // All entries of the old log are durable by now, and have their WAL locations.
         start.keep_behind(replica.group.log(), replica.group.commit_index());
         let timeouts = Stream::new(config.seed, self.node, "election", id.0);
         let mut group = Group::new(start, timeouts, &self.logger).map_err(|error| {
@@ -194,7 +194,7 @@ impl Replicas {
     /// Checkpoints wait for a held replica while it is suspended.
     pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
         self.replicas.get_mut(&id).expect("the caller looked it up").suspended = is_suspended;
-        // Its state was not read meanwhile.
+        // The image was not read while the replica was suspended.
         self.image_moved |= id == GroupId::METADATA && !is_suspended;
     }
 
@@ -217,13 +217,13 @@ impl Replicas {
         replica.group.take_role_change()
     }
 
-    /// A member needs a state instead of entries: that starts the transfer, and nothing else.
+    /// Gives Raft a snapshot announcement for a lagging member. It carries no state; the member fetches that.
     pub(crate) fn offer_snapshot(&mut self, id: GroupId, to: ReplicaId) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let (log_start, end) = log_bounds(replica);
         let data = Announcement { log_start, end }.encode();
         if let Err(error) = replica.group.provide_snapshot(to, data) {
-            // The role changed since, or the members did: Raft asks again if it has to.
+            // The role or the membership has changed. Raft asks again if it still needs a snapshot.
             debug!(self.logger, "no state is announced"; "group" => id.0, "to" => to.0, "reason" => %error);
         }
     }
@@ -236,7 +236,7 @@ impl Replicas {
     }
 }
 
-/// The end of what is applied.
+/// The end of the applied part of the log.
 pub(crate) fn end_of(log: &crate::log::segment::PartitionLog, state: &crate::partition::PartitionState) -> LogEnd {
     LogEnd { next_offset: state.next_offset(), bytes: log.applied_bytes() }
 }

@@ -1,8 +1,8 @@
-//! One replica on this node: its Raft group, its state machine, and who waits for what was proposed.
+//! One replica on this node: its Raft group, its state machine, and its pending proposals.
 //!
-//! Invariant: a waiter is answered once: by the response of its own entry (same replica, term and token), or with an
-//! error when this replica's term or role changes. Proposals beyond the group's byte budget wait in a queue, which
-//! together with those of other groups has a budget of its own (see [`super::proposals`]).
+//! Invariant: a waiter gets exactly one result: the response of its own entry (same replica, term and token), or an
+//! error when this replica's term or role changes. Proposals beyond the group's byte budget wait in a queue; all queues
+//! share a further budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,27 +26,27 @@ use crate::{
     time::{Monotonic, Wall},
 };
 
-/// See the module head.
+/// A Raft group member on this node, with its state machine and proposals.
 pub struct Replica {
-    /// Where this one runs.
+    /// This node's id.
     node: NodeId,
     pub(crate) group: Group,
     pub(crate) creation: GroupCreation,
     pub(crate) places: ReplicaAssignment,
-    /// The group shall not have the members, or not all of them, that it was created with.
+    /// The assigned replicas differ from those that the group was created with.
     pub(crate) has_moved: bool,
     pub(crate) machine: Machine,
-    /// A transferred state is about to take this one's place: the group is left alone until it has.
+    /// The group is paused until a snapshot or a rebuilt state replaces the current one.
     pub(crate) suspended: bool,
-    /// An entry cannot be applied here: the group is left alone for as long as this process runs.
+    /// Set if an entry cannot be applied. The group is then paused until this process exits.
     pub(crate) hold: Option<Hold>,
-    /// Its history differs from that of its group: it is left alone until it is removed.
+    /// The replica's history differs from its group's, so it is paused until it is removed.
     pub(crate) has_diverged: bool,
-    /// The machine's image that a transfer brought, until a checkpoint holds one that is as new.
+    /// The image of the last received snapshot, kept until a checkpoint covers it.
     pub(crate) transferred: Option<Transferred>,
     pub(crate) queue: ProposalQueue,
     pub(crate) proposed: BTreeMap<WaiterToken, Proposed>,
-    /// Owners of commands that were refused, to be told.
+    /// The origins of refused commands that have not been notified yet.
     refused: Vec<ProposalOrigin>,
     pub(super) refused_batches: RefusedBatches,
     /// Producers whose transaction was open when this leader began to serve. After `kauri recover` it may have ended.
@@ -55,25 +55,25 @@ pub struct Replica {
     pub(crate) confirming: BTreeMap<ReadToken, Waiter>,
     /// Runs while no leader is known.
     pub(super) campaign: Option<Campaign>,
-    /// The term in which this replica, as leader, has applied its own first entry. Nothing else makes it serve: a term
-    /// that passed meanwhile ends that, however short it was and whoever led it.
+    /// The term in which this replica, as leader, applied its own first entry. It serves only while that term is
+    /// current.
     pub(super) served_term: Option<Term>,
-    /// Since when this replica leads.
+    /// When this replica became the leader.
     pub(crate) led_since: Option<Monotonic>,
     /// The version of the last configuration that this leadership proposed.
     pub(super) configured: Option<ImageVersion>,
-    /// It leaves it to others to lead until then.
+    /// The replica does not campaign before this time.
     pub(super) campaigns_from: Monotonic,
 }
 
-/// A command that is in the log of this term.
+/// A proposed command that awaits its result.
 #[derive(Debug)]
 pub(crate) struct Proposed {
     pub(crate) term: Term,
     pub(crate) owner: ProposalOrigin,
 }
 
-/// Who waits for a command.
+/// The source of a proposal, which receives its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProposalOrigin {
     Nobody,
@@ -81,7 +81,7 @@ pub(crate) enum ProposalOrigin {
     Produce(Waiter),
     /// A call of this node to the metadata group.
     Call(u64),
-    /// What the leader of the metadata group says about a node being up.
+    /// The controller's liveness command for a node.
     Liveness(NodeId),
     /// A batch of commands of a coordinator.
     Coordinator(Ticket),
@@ -97,7 +97,7 @@ pub(crate) enum ProposalOrigin {
     },
 }
 
-/// What a producer sent.
+/// Whether the proposal is a producer's record batch.
 fn is_batch(proposal: &Proposal) -> bool {
     matches!(proposal.owner, ProposalOrigin::Produce(_)) && PartitionCommand::is_batch(proposal.kind)
 }
@@ -130,18 +130,18 @@ impl Replica {
         }
     }
 
-    /// What the start says beside the rest.
+    /// Sets the quarantine and the snapshot that start-up found.
     pub(crate) fn found_at_start(&mut self, hold: Option<Hold>, transferred: Option<Transferred>) {
         self.hold = hold;
         self.transferred = transferred;
     }
 
-    /// Neither ticks, nor votes, nor takes anything.
+    /// Whether the replica currently ignores ticks and messages.
     pub(crate) fn is_paused(&self) -> bool {
         self.suspended || self.hold.is_some() || self.has_diverged
     }
 
-    /// The machine is not what the entries up to the applied one made of it.
+    /// Whether the state machine may be invalid because it is being rebuilt after a failed apply.
     pub(crate) fn is_rebuilding(&self) -> bool {
         self.suspended && self.hold.is_some()
     }
@@ -151,8 +151,7 @@ impl Replica {
         self.served_term == Some(self.group.term()) && self.group.is_leader()
     }
 
-    /// Where a replica of the group runs, if it runs at all. Another one that was placed on this node is gone with a disk
-    /// that this node had, though the members, or the places known so far, may still name it.
+    /// The node of a member, if it still exists. Any other replica assigned to this node was lost with a previous disk.
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         if replica == self.group.replica() {
             return Some(self.node);
@@ -160,10 +159,10 @@ impl Replica {
         self.places.node_of(replica).filter(|node| *node != self.node)
     }
 
-    /// The metadata place the group's replicas there. `has_moved`: they are not those of the creation.
+    /// Updates the replica assignment from the metadata. `has_moved`: it differs from the initial one.
     pub(super) fn place(&mut self, places: ReplicaAssignment, has_moved: bool) {
         for (replica, _) in places.ranked() {
-            // It may speak before this replica hears that it was added.
+            // A new member may send messages before this replica learns that it was added.
             self.group.introduce(replica);
         }
         self.places = places;
@@ -182,9 +181,8 @@ impl Replica {
         }
     }
 
-    /// Puts what waits into the log, as far as the budget goes: one message to Raft for all of it. `producers_max`: what
-    /// may be proposed and not applied for another batch of a producer to join it. `topic`: whose configuration the log
-    /// has to hold ahead of a batch; a partition's.
+    /// Proposes queued commands in batches, as far as the budget allows. `producers_max` limits the unapplied bytes for
+    /// record batches. `topic` supplies the configuration that must precede a record batch in the log.
     pub(super) fn propose_queued(
         &mut self,
         wall: Wall,
@@ -193,7 +191,7 @@ impl Replica {
         topic: Option<&Topic>,
     ) {
         if producers_max < GROUP_PROPOSED_BYTES_MAX && self.queue.iter().any(is_batch) {
-            // What keeps the group and the cluster going does not wait behind batches that are held back.
+            // Control commands must not wait behind throttled record batches.
             self.queue.put_last(is_batch);
         }
         loop {
@@ -244,10 +242,9 @@ impl Replica {
                         self.next_token = token;
                     }
                 }
-                // While leadership is handed over, what waits goes on waiting: it is refused when another replica leads, and
-                // proposed if none takes over.
+                // Keep the queue. After a leader transfer it is refused, and after a failed transfer it is proposed.
                 Err(ProposeError::Busy | ProposeError::Transferring) => return,
-                // Another replica leads: nothing of this is in the log. Who waits is told, and tries again there.
+                // Nothing was appended, so the waiters can safely retry at the new leader.
                 Err(ProposeError::NotLeader { .. }) => {
                     self.refused.extend(self.queue.take_all().map(|proposal: Proposal| proposal.owner));
                     return;
@@ -257,14 +254,14 @@ impl Replica {
         }
     }
 
-    /// The command that puts the topic's configuration in force, unless that or a newer one is in the log already.
+    /// The command that applies the topic's configuration, unless that or a newer one is in the log already.
     fn outdated_configuration(&self, topic: &Topic) -> Option<PartitionCommand> {
         let is_proposed = self.configured.is_some_and(|version| version >= topic.configs_version);
         let partition = self.partition().filter(|_| !is_proposed)?;
         partition.state.configure(topic.configs_version, &topic.configs)
     }
 
-    /// Batches that are not in the log yet find no room there: whoever sent them tries again.
+    /// Refuses the queued record batches because disks are full. Their producers retry.
     pub(super) fn refuse_batches(&mut self) {
         for proposal in self.queue.iter().filter(|proposal| is_batch(proposal)) {
             self.refused.push(proposal.owner);
@@ -273,19 +270,19 @@ impl Replica {
         self.queue.retain(|proposal| !is_batch(proposal));
     }
 
-    /// What counts as proposed by this node: nothing that another leader sent.
+    /// The queued bytes, plus the unapplied bytes if this replica leads.
     pub(crate) fn proposed_bytes(&self) -> usize {
         self.queue.bytes() + if self.group.is_leader() { self.group.unapplied_bytes() } else { 0 }
     }
 
-    /// Everybody who waits, because the replica ends.
+    /// Takes the origins of all pending commands, each with `true` if it was never proposed.
     pub(super) fn take_all(&mut self) -> Vec<(ProposalOrigin, bool)> {
         let proposed = std::mem::take(&mut self.proposed).into_values().map(|proposed| (proposed.owner, false));
         proposed.chain(self.queue.take_all().map(|proposal| (proposal.owner, true))).collect()
     }
 
-    /// Everybody who waits for a command of another term, or of a leadership that is over; `true` with those whose
-    /// command was never in a log.
+    /// Takes the origins of commands that were refused or whose leadership ended, each with `true` if it was never
+    /// proposed.
     pub(super) fn take_failed(&mut self) -> Vec<(ProposalOrigin, bool)> {
         let leads = self.group.is_leader();
         let term = self.group.term();

@@ -1,10 +1,10 @@
 //! Which Raft groups the broker visits, and when.
 //!
-//! A *marked* group may have work, and is advanced in this turn. An *active* group is visited by ticks and periodic tasks.
-//! Does not decide who hibernates: each group does.
+//! A *marked* group may have work, and is advanced in this turn. An *active* group is visited by ticks and periodic
+//! tasks. Each group decides itself when to hibernate.
 //!
-//! Invariant: a group that is not active hibernates, has no periodic task pending, and returns when its hibernation expires.
-//! A group that is advanced for any reason returns at once. Groups are visited in the order of their ids.
+//! Invariant: an inactive group hibernates and has no periodic task pending. It becomes active when its hibernation
+//! expires, or when it is advanced for any reason. Groups are visited in id order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,18 +19,18 @@ use crate::{
 pub(crate) struct Schedule {
     marked: BTreeSet<GroupId>,
     active: BTreeSet<GroupId>,
-    /// An entry may outlive its hibernation. It then costs one needless visit.
+    /// When hibernations expire. A stale entry costs only one needless visit.
     expiries: BTreeSet<(Monotonic, GroupId)>,
     /// Groups that wait for a write of the WAL to be durable.
     writing: BTreeMap<WriteNumber, BTreeSet<GroupId>>,
-    /// Groups that wait with apply until segments were written.
+    /// Groups whose apply is paused until segments are flushed.
     paused: BTreeSet<GroupId>,
     tick_at: Monotonic,
     ticks: u64,
 }
 
 impl Schedule {
-    /// All `groups` are marked.
+    /// Starts with all `groups` marked.
     pub(super) fn new(now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
         let (active, expiries, writing, paused) = Default::default();
         Self { marked: groups.collect(), active, expiries, writing, paused, tick_at: now + TICK, ticks: 0 }
@@ -63,7 +63,7 @@ impl Schedule {
         std::mem::replace(&mut self.writing, later).into_values().flatten()
     }
 
-    /// The group has committed entries that it may not apply yet. [`Self::resume_apply`] marks it.
+    /// Records that a group may not apply its committed entries until [`Self::resume_apply`].
     pub(super) fn pause_apply(&mut self, group: GroupId) {
         self.paused.insert(group);
     }
@@ -77,7 +77,7 @@ impl Schedule {
         if now < self.tick_at {
             return false;
         }
-        // A node that was paused ticks once, not for all the time it missed: it cannot know what it missed.
+        // After a process pause, tick only once rather than making up for the missed ticks.
         self.tick_at = now + TICK;
         self.ticks += 1;
         while let Some(&(_, group)) = self.expiries.first().filter(|(at, _)| *at <= now) {
@@ -95,7 +95,7 @@ impl Schedule {
         self.tick_at == now + TICK
     }
 
-    /// In the past if a group is marked.
+    /// The next tick, or a time in the past if a group is marked.
     pub(crate) fn next_deadline(&self) -> Monotonic {
         if self.has_marked() { Monotonic(0) } else { self.tick_at }
     }
@@ -119,7 +119,7 @@ impl Schedule {
 }
 
 impl Replicas {
-    /// Follows the periodic tasks, so that they have seen the last state of each group that leaves.
+    /// Stops visiting hibernating groups. Runs after the periodic tasks, so that they see each group's last state.
     pub(crate) fn deactivate_hibernating(&mut self, has_tasks: impl Fn(GroupId, &Replica) -> bool) {
         let Schedule { active, expiries, .. } = &mut self.schedule;
         active.retain(|id| {
@@ -142,7 +142,8 @@ impl Replicas {
         }
     }
 
-    /// The node went down or came up, perhaps as a new process that knows of no agreement to hibernate.
+    /// Wakes the groups that depend on a node that went down or came up. A restarted node has forgotten their
+    /// hibernation.
     pub(crate) fn wake_groups_of(&mut self, node: NodeId) {
         for (id, replica) in &mut self.replicas {
             let is_follower = || replica.group.is_leader() && replica.places.ranked().any(|(_, at)| at == node);
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_hears_of_a_durable_write_only_if_it_is_its_own_or_a_later_one() {
+    fn a_group_is_notified_only_when_its_write_is_durable() {
         let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
         (1..=3).for_each(|number| schedule.await_write(WriteNumber(number), GroupId(number)));
         assert!(schedule.take_durable(WriteNumber(2)).eq([GroupId(1), GroupId(2)]));

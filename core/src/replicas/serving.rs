@@ -1,4 +1,4 @@
-//! What a leader does for requests: it prepares to serve, queues proposals and confirms reads.
+//! A leader's work for requests: it prepares to serve, queues proposals and confirms reads.
 //!
 //! Invariant: a leader serves only after it has applied an entry of its own term.
 
@@ -25,7 +25,8 @@ use crate::{
 };
 
 impl Replicas {
-    /// A new leader serves once its own first entry, and so everything before it, is applied. Returns whether it begins now.
+    /// A new leader serves once its own first entry, and so everything before it, is applied. Returns whether it begins
+    /// now.
     pub(crate) fn try_serve(
         &mut self,
         image: &MetadataImage,
@@ -43,7 +44,7 @@ impl Replicas {
         {
             return false;
         }
-        // It asks the coordinator before it adds to a transaction that is open already.
+        // A new leader checks with the coordinator before it adds to a transaction that is already open.
         let open = self.participant(id).map(|state| state.all_open()).unwrap_or_default();
         let replica = self.replicas.get_mut(&id).expect("it is led here");
         replica.inherited_transactions = open.iter().map(|open| open.producer.id).collect();
@@ -57,8 +58,8 @@ impl Replicas {
         self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer);
     }
 
-    /// What a new leader has to have in its log before it serves. `false`: something was proposed, ask again when it
-    /// is applied.
+    /// Proposes the entries that a new leader needs before it serves. Returns false if it is not ready; call again
+    /// after apply.
     fn prepare_leader(
         &mut self,
         image: &MetadataImage,
@@ -83,10 +84,10 @@ impl Replicas {
                 }
                 false
             }
-            // The metadata needs none: after a full stop, nodes register before they serve.
+            // The metadata group needs no distinct entry: after a full stop, the nodes' registrations provide one.
             Machine::Coordinator(_) | Machine::Partition(_) if replica.group.needs_distinct_entry() => {
                 if replica.group.applied() == replica.group.last_index() {
-                    // Commands without an effect, which a full disk takes too.
+                    // Use a no-op command that is accepted even on a full disk.
                     let nothing = PartitionCommand::ExpireProducers { before: Wall(i64::MIN) };
                     let (kind, data) = match replica.partition() {
                         Some(_) => (nothing.kind(), nothing.into_data()),
@@ -97,7 +98,7 @@ impl Replicas {
                 false
             }
             Machine::Coordinator(_) => true,
-            // Its configuration goes into the log ahead of the first batch.
+            // The topic must be known, because its configuration is proposed before the first batch.
             Machine::Partition(_) => image.topic_of_group(id).is_some(),
         }
     }
@@ -116,7 +117,7 @@ impl Replicas {
             transaction: None,
         };
         if replica.group.propose(vec![(header.encode(), data)]).is_err() {
-            // Leadership is being handed over, or much is not applied yet: the next tick asks again, not this turn.
+            // A leader transfer or too many unapplied entries block the proposal. Retry at the next tick.
             replica.configured = None;
             return;
         }
@@ -147,22 +148,21 @@ impl Replicas {
         self.schedule.mark(GroupId::METADATA);
     }
 
-    /// For tests/cluster.
+    /// Proposes a metadata command, for tests/cluster.
     #[cfg(feature = "simulation")]
     pub fn propose_in_test(&mut self, command: MetadataCommand) {
         self.propose_metadata(command, ProposalOrigin::Nobody);
     }
 
-    /// To be called when a group's queue, its log or its role may have changed.
+    /// Updates a group's count of proposed bytes. Call it when the group's queue, log or role may have changed.
     pub(crate) fn report_proposed(&mut self, network: &Network, group: GroupId) {
-        // What nobody else has room for is no reason to keep other partitions waiting.
+        // Do not count a group that is blocked by full disks, or it would stall other partitions.
         let counted = self.replicas.get(&group).filter(|replica| self.majority_has_room(network, replica));
         let bytes = counted.map_or(0, Replica::proposed_bytes);
         self.proposed_bytes.report(group, bytes);
     }
 
-    /// Takes back what was not proposed of a request that is answered: its client may send as much again, and what
-    /// waits for a group that does not move must not grow with every attempt.
+    /// Removes the queued proposals of a finished request, so that retries cannot grow the queue of a stalled group.
     pub(crate) fn withdraw(&mut self, request: RequestId) {
         for (group, replica) in self.replicas.iter_mut().filter(|(_, replica)| !replica.queue.is_empty()) {
             replica.queue.retain(|proposal| match proposal.owner {
@@ -178,14 +178,14 @@ impl Replicas {
         }
     }
 
-    /// A client is gone. What it sent is written all the same, unless too much waits already.
+    /// Removes the queued proposals of a disconnected client, but only if the proposal budget is exhausted.
     pub(crate) fn withdraw_if_crowded(&mut self, request: RequestId) {
         if !self.proposed_bytes.has_room() {
             self.withdraw(request);
         }
     }
 
-    /// Whoever waits for this very command: same token, same term.
+    /// Removes and returns the origin of the proposal with this token and term.
     pub(crate) fn take_origin(&mut self, id: GroupId, token: WaiterToken, term: Term) -> Option<ProposalOrigin> {
         let replica = self.replicas.get_mut(&id)?;
         let proposed = replica.proposed.get(&token).filter(|proposed| proposed.term == term)?;
@@ -194,7 +194,7 @@ impl Replicas {
         Some(owner)
     }
 
-    /// Asks a majority whether this node still leads; the waiter gets the high watermark of then or later.
+    /// Confirms leadership with a read index request. The waiter then gets a high watermark at least that recent.
     pub(crate) fn confirm(&mut self, waits: &mut Waits, group: GroupId, waiter: Waiter) -> Result<(), ErrorCode> {
         let replica = self.replicas.get(&group).ok_or(ErrorCode::NotLeaderOrFollower)?;
         if planted!(StaleLeaderAnswers)
@@ -216,7 +216,7 @@ impl Replicas {
         Ok(())
     }
 
-    /// Asks a majority to confirm the leader. The group's output names the token when it has, or has not.
+    /// Starts a read index request. The group's output reports the token when it succeeds or fails.
     pub(crate) fn read_index(&mut self, id: GroupId) -> Result<ReadToken, ReadError> {
         self.last_read_token += 1;
         let token = ReadToken(self.last_read_token);
@@ -228,7 +228,7 @@ impl Replicas {
     pub(crate) fn finish_confirmation(&mut self, waits: &mut Waits, id: GroupId, token: ReadToken, is_confirmed: bool) {
         let Some(replica) = self.replicas.get_mut(&id) else { return };
         let Some(waiter) = replica.confirming.remove(&token) else { return };
-        // Consumer groups have no offsets of their own: that they are as of now is all there is to say.
+        // A coordinator has no high watermark; only the confirmation matters.
         let end = replica.partition().map_or_else(Offset::default, |partition| partition.state.next_offset());
         let result = if is_confirmed { Ok(end) } else { Err(ErrorCode::NotLeaderOrFollower) };
         waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });

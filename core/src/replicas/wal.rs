@@ -85,7 +85,7 @@ impl Replicas {
         let known = self.replicas.get_mut(&group)?;
         let replica = known.group.replica();
         let trim = WalRecord::Trim { group, replica, before, position };
-        // The state that replaces a suspended one says itself what is committed: its log may end before that.
+        // Skip the commit index of a suspended replica: the incoming snapshot has its own, and its log may end earlier.
         let commit = if known.suspended { None } else { known.group.commit_record() };
         let commit = commit.filter(|_| !planted!(TrimWithoutCommit));
         Some((replica, self.wal.append(commit.into_iter().chain([trim]))))
@@ -137,8 +137,8 @@ impl Replicas {
         }
     }
 
-    /// Releases the WAL before `wal`. Unapplied entries in released files are read from the newest checkpoint from now on,
-    /// which has `carried`.
+    /// Releases the WAL before `wal`. Unapplied entries in released files are read from the newest checkpoint from now
+    /// on, which has `carried`.
     pub(crate) fn release_files(
         &mut self,
         wal: FileSequence,

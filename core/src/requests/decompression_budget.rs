@@ -1,8 +1,7 @@
-//! What compressed records may come to while they are checked: a small request can unpack to gigabytes.
+//! Limits decompression while batches are validated: a small request can expand to gigabytes.
 //!
-//! A request has an allowance in proportion to its length, and a part that every request has. When a turn has unpacked
-//! [`UNPACKED_TURN_BYTES`], no further request with records is started in it: whoever sends what is costly to check waits,
-//! and everybody else is served in between.
+//! Each request has a fixed allowance plus one in proportion to its size. Once a turn has decompressed
+//! [`UNPACKED_TURN_BYTES`], it starts no further request with records, so that other requests are served in between.
 
 use crate::{
     ids::RequestId,
@@ -12,14 +11,13 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(crate) struct DecompressionBudget {
-    /// Whose batches are being checked, and what they came to so far.
+    /// The request being validated, and its decompressed bytes so far.
     request: Option<(RequestId, usize)>,
     turn_bytes: usize,
 }
 
 impl DecompressionBudget {
-    /// What the next batch of a request may come to. Records that the topic would take uncompressed, up to
-    /// `message_bytes_max`, pass however well they compress.
+    /// The most bytes that the request's next batch may decompress to. Up to `message_bytes_max`, any ratio is allowed.
     pub(crate) fn allowance(&mut self, context: &RequestContext, message_bytes_max: usize) -> usize {
         let used = self.request.filter(|(request, _)| *request == context.id).map_or(0, |(_, used)| used);
         self.request = Some((context.id, used));
@@ -27,7 +25,7 @@ impl DecompressionBudget {
         paid.saturating_add(UNPACKED_BYTES_FREE.max(message_bytes_max)).min(UNPACKED_BYTES_MAX).saturating_sub(used)
     }
 
-    /// A batch of that request came to `bytes`.
+    /// Counts the decompressed bytes of a batch of the current request.
     pub(crate) fn unpacked(&mut self, bytes: usize) {
         if let Some((_, used)) = &mut self.request {
             *used += bytes;
@@ -40,12 +38,12 @@ impl DecompressionBudget {
         self.turn_bytes < UNPACKED_TURN_BYTES
     }
 
-    /// The same for requests of a client that is gone, which cannot wait.
+    /// Whether a disconnected client's request may start. It cannot wait for another turn, so its limit is higher.
     pub(crate) fn has_room_for_last(&self) -> bool {
         self.turn_bytes < UNPACKED_BYTES_MAX
     }
 
-    /// Returns whether requests may wait for the next turn.
+    /// Resets the budget. Returns whether it was exhausted, so that requests may be waiting.
     pub(crate) fn end_turn(&mut self) -> bool {
         let had_room = self.has_room();
         self.turn_bytes = 0;

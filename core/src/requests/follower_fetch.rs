@@ -1,13 +1,13 @@
 //! Fetching from followers (KIP-392): which replica serves a consumer that names its rack.
 //!
-//! The leader redirects the consumer to an in-sync follower in that rack. The follower serves what it has applied. If it is
-//! not current or not intact, it sends the consumer back. Followers report both cases to their leader, which then sends
-//! commits at once, or stops redirecting to that follower for a while. A consumer can cause that by the offset it
-//! asks for, so it concerns only the consumers of the same user.
+//! The leader redirects the consumer to an in-sync follower in that rack, which serves its applied records. A stale or
+//! damaged follower sends the consumer back. Followers report both to their leader, which then sends commit indexes at
+//! once, or stops redirecting to that follower for a while. A consumer can provoke a refusal with its offset, so a
+//! refusal affects only consumers of the same user.
 //!
-//! Invariant: a follower serves only applied records, and calls an offset out of range only below its log start. Clocks and
-//! reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately, or redirected in
-//! the current term.
+//! Invariant: a follower serves only applied records, and calls an offset out of range only below its log start. Clocks
+//! and reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately, or
+//! redirected in the current term.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,64 +27,63 @@ use crate::{
     waits::Waits,
 };
 
-/// In a report it stands for all partitions, because no consumer reads this group.
+/// Means "all partitions" in a report. The id is free because no consumer reads the metadata group.
 const ALL_GROUPS: GroupId = GroupId::METADATA;
-/// Version of the messages.
 const VERSION: u8 = 1;
 const REPORT_BYTES_MIN: usize = 9;
 const REPORT_BYTES_MAX: usize = REPORT_BYTES_MIN + 8;
-/// So many reports keep a message out of the bulk lane.
+/// The most reports per message, so that it stays out of the bulk lane.
 const REPORTS_MAX: usize = RAFT_LANE_PAYLOAD_BYTES_MAX / REPORT_BYTES_MAX - 1;
 
-/// A follower sends consumers back when it has missed its leader, a committed entry or a requested offset for this long.
+/// A follower sends consumers back after waiting this long for its leader, a committed entry or a requested offset.
 const STALE_AFTER: Duration = Duration::from_secs(3);
 /// A leader sends commits at once for this long after a follower has reported consumers.
 const PROMPT_FOR: Duration = Duration::from_secs(15);
-/// A leader redirects nobody to a follower for this long after it has sent a consumer back.
+/// A leader avoids a follower for this long after the follower has sent a consumer back.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
 /// Expired state is removed this often.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// A follower forgets a partition that nobody has fetched for this long.
 const UNUSED_AFTER: Duration = Duration::from_secs(60);
-/// Different offsets beyond a follower's end that the consumers of one user and partition may wait for.
+/// The most distinct offsets past a follower's end that one user may wait for in a partition.
 const AWAITED_MAX: usize = 16;
 
 const _: () = assert!(TICK.as_nanos() * 2 * (HEARTBEAT_TICKS as u128) < STALE_AFTER.as_nanos(), "one may be lost");
 
-/// What a consumer asks of one partition.
+/// A consumer's fetch position in one partition.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position {
     pub(crate) group: GroupId,
-    /// Of the leader that the consumer knows.
+    /// The leader epoch known to the consumer.
     pub(crate) epoch: LeaderEpoch,
     pub(crate) offset: Offset,
-    /// See [`owner`].
+    /// The user whose share the request takes, if any.
     pub(crate) user: Option<UserId>,
 }
 
-/// What this node does with a fetch of one partition.
+/// How this node handles a fetch of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// It reads as the leader.
+    /// Read as the leader.
     Leader,
-    /// It leads, and names this follower instead of reading.
+    /// As the leader, redirect the consumer to this follower.
     Redirect(NodeId),
-    /// It reads as a follower.
+    /// Read as a follower.
     Follower,
-    /// It follows and has not applied the offset yet. The fetch waits.
+    /// As a follower, wait until the offset is applied.
     Behind,
 }
 
-/// What a follower tells its leader about a partition.
+/// A follower's report to its leader about a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Report {
     Serving,
-    /// Without a user it concerns all.
+    /// The follower sent back a consumer of this user. `None` applies to all users.
     SentBack(Option<UserId>),
 }
 
 impl Report {
-    /// Reports may be lost, so they are repeated while they are true.
+    /// How often to repeat the report while it holds, since it may be lost.
     fn interval(self) -> Duration {
         match self {
             Self::Serving => PROMPT_FOR / 3,
@@ -93,15 +92,15 @@ impl Report {
     }
 }
 
-/// See the module head.
+/// The follower fetch state of this node, both as leader and as follower.
 #[derive(Debug, Default)]
 pub(crate) struct FollowerFetch {
     followed: BTreeMap<GroupId, Followed>,
-    /// By leader. They leave at the end of the turn.
+    /// Reports to send at the end of the turn, by leader.
     reports: BTreeMap<NodeId, Vec<(GroupId, Report)>>,
     /// Groups led here that send commits at once, and until when.
     prompt: BTreeMap<GroupId, Monotonic>,
-    /// Followers of groups led here that get no consumers of a user, or of any, and until when.
+    /// Followers that get no redirects, for one user or for all, and until when.
     avoided: BTreeMap<(GroupId, NodeId, Option<UserId>), Monotonic>,
     pub(super) redirected: Redirects,
     sweep_at: Monotonic,
@@ -142,7 +141,7 @@ impl Followed {
         has_room
     }
 
-    /// Forgets the users who are gone. Returns whether the partition is still fetched.
+    /// Drops the state of inactive users. Returns whether the partition is still fetched.
     fn sweep(&mut self, now: Monotonic) -> bool {
         let is_used = |at: Monotonic| now.since(at) < UNUSED_AFTER;
         self.awaited.retain(|_, own| own.iter().any(|(_, since)| is_used(*since)));
@@ -187,7 +186,7 @@ impl FollowerFetch {
         ]);
     }
 
-    /// This node refuses a consumer in `rack`. Returns the leader if only a preferred read replica gets the consumer there:
+    /// Records the refusal of a consumer in `rack`. Returns the leader if it must be named as preferred read replica:
     /// franz-go stays with a follower, whatever the error, until its metadata show another leader epoch.
     pub(crate) fn send_back(
         &mut self,
@@ -209,7 +208,7 @@ impl FollowerFetch {
         is_known.then_some(leader.node)
     }
 
-    /// Counts what a response holds of one partition.
+    /// Updates the metrics for one partition of a response.
     pub(crate) fn count_fetch(&mut self, route: Route, record_bytes: usize) {
         match route {
             Route::Leader | Route::Behind => {}
@@ -223,8 +222,7 @@ impl FollowerFetch {
         }
     }
 
-    /// A shutdown has begun. Waiting consumers are sent back, and no leader redirects to this node, not even one that is
-    /// about to take over from it.
+    /// At shutdown, sends waiting consumers back and tells all nodes, including future leaders, not to redirect here.
     pub(crate) fn stop_serving_as_follower(&mut self, config: &NodeConfig, waits: &mut Waits, network: &Network) {
         if config.rack.is_some() {
             waits.wake_all();
@@ -257,7 +255,7 @@ impl FollowerFetch {
         Ok(())
     }
 
-    /// Ends a turn: sends the reports, and now and then removes what has expired.
+    /// Sends the turn's reports, and periodically removes expired state.
     pub(crate) fn flush_reports(&mut self, network: &mut Network, replicas: &mut Replicas, now: Now) {
         let Self { followed, reports, prompt, avoided, redirected, sweep_at, .. } = self;
         for (leader, reports) in std::mem::take(reports) {
@@ -282,7 +280,8 @@ impl FollowerFetch {
         });
     }
 
-    /// Chooses an in-sync follower in the rack that has responded to this leader, and has not sent this user back lately.
+    /// Chooses an in-sync follower in the rack that has responded to this leader, and has not sent this user back
+    /// lately.
     pub(crate) fn redirect(
         &mut self,
         network: &Network,
@@ -340,8 +339,9 @@ impl FollowerFetch {
         Some((view, if is_behind { Route::Behind } else { Route::Follower }))
     }
 
-    /// The leader's node, if the replica is a voter and in touch with the newest leader that this node knows. A hibernating
-    /// follower hears nothing from its leader, so the failure detector and the gossip stand in for heartbeats.
+    /// The leader's node, if the replica is a voter and in touch with the newest leader that this node knows. A
+    /// hibernating follower gets no messages from its leader, so the failure detector and the gossip stand in for
+    /// heartbeats.
     fn current_leader(
         &self,
         config: &NodeConfig,
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn each_awaited_offset_has_its_own_time_and_their_number_is_bounded() {
+    fn awaited_offsets_time_out_separately_and_are_bounded() {
         let (mut followed, later) = (Followed::default(), START + STALE_AFTER);
         assert!(followed.may_wait(START, None, Offset(1000), Offset(0)));
         assert!(followed.may_wait(later, None, Offset(1), Offset(0)));

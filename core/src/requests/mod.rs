@@ -1,4 +1,4 @@
-//! What a node keeps for its clients between requests: logins, quotas, fetch sessions, redirects and memory budgets.
+//! Client state that outlives a request: logins, quotas, fetch sessions, redirects and memory budgets.
 //!
 //! These owners do not call each other, and nothing in them is durable. Handlers borrow them from the broker.
 
@@ -36,10 +36,10 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// A connection was closed by us.
+    /// Logs that this node closed a client connection.
     pub(crate) fn client_closed(&mut self, logger: &Logger, connection: ConnectionId, reason: CloseReason) {
         if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
-            // Clients come back until somebody serves them, and the audit log has the failed logins.
+            // Too noisy: clients reconnect until they are served, and the audit log has the failed logins.
             return;
         }
         if let CloseReason::UnsupportedRequest { key, version, from } = reason
@@ -50,7 +50,7 @@ impl Clients {
         info!(logger, "a client's connection is closed"; "connection" => connection.0, "reason" => %reason);
     }
 
-    /// Connections were closed because there are too many.
+    /// Warns that connections were closed because of a connection limit.
     pub(crate) fn clients_crowded(&self, config: &NodeConfig, logger: &Logger, crowd: &Crowd) {
         warn!(logger, "clients have too many connections: some were closed"; "closed" => crowd.closed,
             "connections" => crowd.connections, "most_from" => %crowd.address, "from_there" => crowd.of_address,
@@ -58,7 +58,7 @@ impl Clients {
             "max_connections_per_address" => config.connections_per_address.get());
     }
 
-    /// The request that is being handled takes about so much of the thread.
+    /// Adds to the estimated processor time of the current request.
     pub(crate) fn add_work(&mut self, time: Duration) {
         self.work += time;
     }

@@ -1,13 +1,13 @@
-//! How much of the node's memory answers may hold: what sockets have not taken, and what is read for more.
+//! Limits the memory of responses: unsent bytes, partial responses and pending reads.
 //!
-//! A fetch takes at most a quarter of what is free, so that a few clients that do not read leave something to the
-//! others. When nothing is free there is a reserve for answers of small batches; whoever wants more waits, and is woken
-//! when something was freed. Clients that read nothing meanwhile are closed (see [`crate::session`]).
+//! A fetch takes at most a quarter of the free memory, so that a few slow readers cannot use it all. When none is free,
+//! a reserve serves small batches; larger fetches wait until memory is freed. Clients that read nothing meanwhile are
+//! disconnected.
 //!
-//! A user's own answers count twice against it, so that it leaves half of the memory to other users.
+//! A user's own responses count twice against it, so that it leaves half of the memory to other users.
 //!
-//! Invariant: what is counted here reaches the limit plus the reserve, plus one batch: the first batch of an answer may
-//! be larger than what is free.
+//! Invariant: usage never exceeds the limit plus the reserve plus one batch; a response's first batch may exceed the
+//! free memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,24 +24,25 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct ResponseBudget {
     bytes_max: usize,
-    /// In the waiting fetches of users who have logged in. A user beyond its share gets its responses at once.
+    /// The most partitions in the waiting fetches of logged-in users. A user beyond its share gets its responses at
+    /// once.
     partitions_max: usize,
-    /// Whose request is being handled.
+    /// The user of the current request.
     user: Option<UserId>,
-    /// Complete answers that sockets have not taken, as they count for that user.
+    /// Bytes of complete but unsent responses, as they count against the current user.
     unsent_bytes: usize,
-    /// What the answers that wait for the disk will hold.
+    /// Memory reserved for responses that wait for the disk.
     expected: Held,
-    /// The partitions of fetches. Each has a place in an answer while its fetch waits.
+    /// The partition counts of fetches. Each partition takes memory while its fetch waits.
     partitions: Held,
-    /// Parts of answers that wait for other parts.
+    /// The bytes held by partially complete responses.
     parts: BTreeMap<RequestId, usize>,
     parts_bytes: usize,
     /// Fetches that found too little room.
     starved: BTreeMap<Option<UserId>, BTreeSet<RequestId>>,
 }
 
-/// What requests hold, and so their users.
+/// Usage per request and per user.
 #[derive(Debug, Default)]
 struct Held {
     by_request: BTreeMap<RequestId, (Option<UserId>, usize)>,
@@ -63,14 +64,14 @@ impl Held {
     }
 }
 
-/// What an answer may have now.
+/// The memory available for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Room {
-    /// Bytes of whole batches.
+    /// The most bytes of whole batches to return.
     pub(crate) bytes: usize,
-    /// Memory that they, and reads for them, may keep alive. A small batch may be a part of a large allocation.
+    /// Memory that the batches and their reads may keep alive. A small batch may be a part of a large allocation.
     pub(crate) held_bytes: usize,
-    /// Whether the first batch may be larger.
+    /// Whether the first batch may exceed `bytes`.
     pub(crate) at_least_one: bool,
 }
 
@@ -83,23 +84,23 @@ impl ResponseBudget {
         }
     }
 
-    /// The following calls are about a request of this user.
+    /// Selects the user that the following calls apply to.
     pub(super) fn serve(&mut self, user: Option<UserId>, unsent_bytes: usize) {
         (self.user, self.unsent_bytes) = (user, unsent_bytes);
     }
 
-    /// The request waits for the disk, and its answer will hold so much.
+    /// Reserves memory for the response of a request that waits for the disk.
     pub(crate) fn expect(&mut self, request: RequestId, bytes: usize) {
         self.expected.set(request, self.user, bytes);
     }
 
-    /// Whether a fetch of so many partitions may wait.
+    /// Counts a fetch's partitions, and returns whether its user's share allows it to wait.
     pub(crate) fn may_wait(&mut self, request: RequestId, partitions: usize) -> bool {
         self.partitions.set(request, self.user, partitions);
         self.user.is_none() || self.partitions.shares.has_room(self.user, 0, self.partitions_max)
     }
 
-    /// `read_bytes` are on their way from the disk.
+    /// The memory available to the current user, given `read_bytes` of pending disk reads.
     pub(crate) fn room(&self, read_bytes: usize) -> Room {
         let used = self.unsent_bytes + self.parts_bytes + read_bytes + self.expected.shares.of(self.user);
         match self.bytes_max.saturating_sub(used) {
@@ -111,7 +112,7 @@ impl ResponseBudget {
         }
     }
 
-    /// A part of an answer is there, and waits for the others.
+    /// Counts a finished part of a response while the other parts are pending.
     pub(crate) fn keep(&mut self, request: RequestId, bytes: usize) {
         if bytes > 0 {
             *self.parts.entry(request).or_default() += bytes;
@@ -119,19 +120,20 @@ impl ResponseBudget {
         }
     }
 
-    /// The request would have more if there were room. It holds no records while it waits.
+    /// Makes a request wait for memory. It holds no records meanwhile.
     pub(crate) fn starve(&mut self, request: RequestId) {
         self.parts_bytes -= self.parts.remove(&request).unwrap_or(0);
         self.expected.remove(request);
         self.starved.entry(self.user).or_default().insert(request);
     }
 
-    /// Whether somebody waits for room.
+    /// Whether any request waits for memory.
     pub(crate) fn has_starved(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    /// The requests that have waited for room, and have it now. [`ResponseBudget::serve`] has to follow.
+    /// Takes the waiting requests that now have room. Changes the current user, so call [`ResponseBudget::serve`]
+    /// afterwards.
     pub(super) fn take_starved(
         &mut self,
         read_bytes: usize,
@@ -147,7 +149,7 @@ impl ResponseBudget {
         woken
     }
 
-    /// The request is answered, or nobody wants its answer any more.
+    /// Releases the memory of a finished or abandoned request.
     pub(crate) fn remove(&mut self, request: RequestId) {
         self.parts_bytes -= self.parts.remove(&request).unwrap_or(0);
         self.expected.remove(request);
@@ -158,7 +160,7 @@ impl ResponseBudget {
         });
     }
 
-    /// Wakes the requests whose answers have room now.
+    /// Wakes the requests whose responses now fit into the memory budget.
     pub(crate) fn wake_starved(&mut self, waits: &mut Waits, storage: &Storage, unsent: &UnsentBytes) {
         let read_bytes = storage.reads().fetch_bytes();
         for request in self.take_starved(read_bytes, |user| unsent.counted_for(user)) {
@@ -166,7 +168,7 @@ impl ResponseBudget {
         }
     }
 
-    /// A request of this client starts or goes on.
+    /// Selects the client's share of the response budget before its request starts or resumes.
     pub(crate) fn serve_client(&mut self, client: &Client, unsent: &UnsentBytes) {
         let user = client.user_id();
         self.serve(user, unsent.counted_for(user));
@@ -181,7 +183,7 @@ mod tests {
     const BUDGET: usize = Resources::REFERENCE.response_bytes;
 
     #[test]
-    fn what_waits_for_other_parts_counts_until_its_request_is_over() {
+    fn partial_responses_count_until_their_request_ends() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
         let mut answers = ResponseBudget::new(&Resources::REFERENCE);
         let free = answers.room(0);
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_answered_is_not_woken() {
+    fn a_finished_request_is_not_woken() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
         let mut answers = ResponseBudget::new(&Resources::REFERENCE);
         answers.starve(request(1));

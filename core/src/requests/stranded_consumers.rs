@@ -1,8 +1,9 @@
 //! Brings consumers back from a follower whose node is down.
 //!
-//! Such a follower cannot send them back, and franz-go leaves it only when the partition has a new leader epoch. So a leader
-//! that has redirected consumers there hands its leadership over. Owns the redirects of the current terms. Invariant: a
-//! partition without a redirect to that node keeps its leader. Does not help a partition that has no other voter left.
+//! Such a follower cannot send them back, and franz-go leaves it only when the partition has a new leader epoch. So a
+//! leader that has redirected consumers there hands its leadership over. Owns the redirects of the current terms.
+//! Invariant: a partition without a redirect to that node keeps its leader. Does not help a partition that has no other
+//! voter left.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,11 +20,12 @@ use crate::{
 /// A transfer that fails stops producers for an election timeout, so the next one waits this long.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// By the follower's node, so that nodes that are up cost no time for each partition.
+/// The redirects of the current terms, keyed by follower node so that live nodes are skipped cheaply.
 #[derive(Debug, Default)]
 pub(super) struct Redirects(BTreeMap<NodeId, BTreeMap<GroupId, Redirect>>);
 
-/// It holds for the whole term, because a paused consumer stays with its follower without any fetch.
+/// A redirect to a follower. It holds for the whole term, because a paused consumer stays with its follower without any
+/// fetch.
 #[derive(Debug)]
 struct Redirect {
     term: Term,

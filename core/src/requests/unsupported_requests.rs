@@ -1,8 +1,8 @@
-//! Warnings about requests for an API, or a version of one, that this broker lacks. Their connections are closed, as in Kafka,
-//! and many clients say no more than that the broker went away.
+//! Warnings about requests for an API, or a version of one, that this broker lacks. Their connections are closed, as in
+//! Kafka, and many clients report only that the broker went away.
 //!
-//! Invariant: each API and version is warned of once, and only so many, because clients repeat such requests for as long as
-//! they run.
+//! Invariant: each API and version causes one warning, up to a total limit, because clients repeat such requests
+//! forever.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use slog::{Logger, warn};
 
 use crate::limits::UNSUPPORTED_REQUESTS_WARNED_MAX;
 
-/// Keys and versions that were warned of.
+/// The API keys and versions that have caused a warning.
 #[derive(Debug, Default)]
 pub(super) struct UnsupportedRequests(BTreeSet<(i16, i16)>);
 
 impl UnsupportedRequests {
-    /// Logs a warning, unless there was one already; whether it did.
+    /// Logs a warning once per API and version. Returns whether it logged one.
     pub(super) fn warn(&mut self, logger: &Logger, key: i16, version: i16, from: IpAddr) -> bool {
         if self.0.len() >= UNSUPPORTED_REQUESTS_WARNED_MAX || !self.0.insert((key, version)) {
             return false;
@@ -42,7 +42,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps what is logged, with its values.
+    /// Captures log records with their values.
     struct Lines(Arc<Mutex<Vec<String>>>);
 
     impl Drain for Lines {
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn each_api_and_version_is_warned_of_once() {
+    fn each_api_and_version_warns_once() {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let logger = Logger::root(Lines(Arc::clone(&lines)), o!());
         let mut requests = UnsupportedRequests::default();

@@ -20,13 +20,13 @@ use crate::{
     time::Monotonic,
 };
 
-/// Key, version and correlation id.
+/// The size of API key, version and correlation id.
 const HEADER_BYTES_MIN: usize = 8;
 
-/// What a request ends with.
+/// The result of a request.
 #[derive(Debug)]
 pub enum Reply {
-    /// A complete response frame, length prefix included, and how much memory its slices keep alive beside themselves.
+    /// A complete response frame with its length prefix, and the additional memory that its slices keep alive.
     Frame {
         slices: Vec<Bytes>,
         beside_bytes: usize,
@@ -35,21 +35,21 @@ pub enum Reply {
     },
     /// Nothing is sent (Produce with acks=0).
     Silent,
-    /// The connection is closed, after the answers of earlier requests.
+    /// The connection is closed, after the responses to earlier requests.
     Close(CloseReason),
 }
 
-/// Why a connection is closed by us.
+/// Why this node closes a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// As Kafka does: only ApiVersions gets an answer when the key or version is not known.
+    /// An unknown API key or version. As in Kafka, only ApiVersions gets a response instead.
     #[error("API {key} is not supported in version {version}")]
     UnsupportedRequest { key: i16, version: i16, from: IpAddr },
     #[error("the request cannot be decoded")]
     Malformed,
     #[error("the request or its response is too large")]
     TooLarge,
-    /// acks=0 has no answer that could carry an error.
+    /// A Produce with acks=0 failed, and has no response to carry the error.
     #[error("a produce request without acknowledgement failed")]
     SilentFailure,
     #[error("it does not take its answers")]
@@ -58,7 +58,7 @@ pub enum CloseReason {
     HoldsMemory,
     #[error("cluster metadata is not loaded yet: another one may serve the client")]
     NotServing,
-    /// The audit log has the reason.
+    /// The client has no valid login. The audit log has the details.
     #[error("it has not logged in, or its session is over")]
     NotLoggedIn,
     #[error("its user was removed")]
@@ -66,7 +66,7 @@ pub enum CloseReason {
 }
 
 impl Reply {
-    /// How much a client is sent.
+    /// The size of the response on the wire.
     pub fn bytes(&self) -> usize {
         match self {
             Self::Frame { slices, .. } => slices.iter().map(Bytes::len).sum(),
@@ -74,7 +74,7 @@ impl Reply {
         }
     }
 
-    /// Memory that waits for the client.
+    /// The memory that the response holds until it is sent.
     fn held_bytes(&self) -> usize {
         match self {
             Self::Frame { slices, beside_bytes, .. } => slices.iter().map(Bytes::len).sum::<usize>() + beside_bytes,
@@ -83,13 +83,13 @@ impl Reply {
     }
 }
 
-/// See the module head of [`crate::session`].
+/// One client connection, with its requests and responses in order.
 #[derive(Debug)]
 pub(super) struct Connection {
     id: ConnectionId,
     client: Arc<Client>,
     budget_of: fn(ApiKey) -> Budget,
-    /// When it came, or asked for something last.
+    /// When the connection was opened or last sent a request.
     heard: Monotonic,
     /// Frames that were received and not started yet. Bounded by the credit given to the driver.
     waiting: VecDeque<Bytes>,
@@ -97,14 +97,14 @@ pub(super) struct Connection {
     started: VecDeque<Slot>,
     first_sequence: u64,
     unsent: Unsent,
-    /// Nothing that follows this request starts before it is answered. So a connection holds the records of one fetch at
-    /// most, as in Kafka, and no request overtakes a login.
+    /// A request that must finish before any later one starts. So a connection holds the records of one fetch at most,
+    /// as in Kafka, and no request overtakes a login.
     alone: Option<u64>,
     /// The newest request waits for a quota.
     pub(super) is_throttled: bool,
-    /// Of those that have started.
+    /// The most requests that may be in progress.
     pub(super) requests_max: usize,
-    /// A frame came that is too short for a header: nothing behind it is taken, for frames without bytes cost no credit.
+    /// A frame was too short for a header. Later frames are dropped, because empty frames cost no credit.
     ended: bool,
     /// Set by the first request that closes the connection; nothing is started any more.
     closing: bool,
@@ -114,16 +114,16 @@ pub(super) struct Connection {
 #[derive(Debug)]
 struct Slot {
     frame_bytes: usize,
-    /// Its client has chosen how long it waits.
+    /// The client controls how long this request waits.
     is_long_poll: bool,
     reply: Option<Reply>,
 }
 
-/// What leaves a connection at the end of a turn.
+/// A connection's output at the end of a turn.
 #[derive(Debug, Default)]
 pub(super) struct Flushed {
     pub(super) slices: Vec<Bytes>,
-    /// Bytes of frames that are answered, so that the driver may deliver as many again.
+    /// The frame bytes of finished requests, which are returned as read credit.
     pub(super) credit: usize,
     pub(super) close: Option<CloseReason>,
 }
@@ -177,24 +177,24 @@ impl Connection {
         self.client.user_id()
     }
 
-    /// Applies to the requests that start from now on.
+    /// Sets the login for the requests that start from now on.
     pub(super) fn set_login(&mut self, login: Login) {
         Arc::make_mut(&mut self.client).login = login;
     }
 
-    /// Closes the connection behind the responses of the requests that have started.
+    /// Closes the connection after the responses to the requests that have started.
     pub(super) fn close_behind(&mut self, frame_bytes: usize, reason: CloseReason) {
         self.started.push_back(Slot { frame_bytes, is_long_poll: false, reply: Some(Reply::Close(reason)) });
         self.closing = true;
         self.waiting.clear();
     }
 
-    /// Since when the client has wanted nothing; whoever waits for an answer, or has to take one, comes behind all others.
+    /// The eviction order: whether the connection has pending requests or responses, then when it was last active.
     pub(super) fn idle_since(&self) -> (bool, Monotonic) {
         (!(self.waiting.is_empty() && self.started.is_empty() && self.unsent.is_taken()), self.heard)
     }
 
-    /// The client asks for something.
+    /// Records that the client sent a request.
     pub(super) fn heard(&mut self, now: Monotonic) {
         self.heard = now;
     }
@@ -216,7 +216,7 @@ impl Connection {
         !self.waiting.is_empty() || self.is_throttled || self.alone.is_some() || self.is_parked()
     }
 
-    /// Whether its requests wait for as long as the client likes: for a long poll, or until it reads its responses.
+    /// Whether the client controls how long its requests wait, through a long poll or by not reading responses.
     pub(super) fn is_parked(&self) -> bool {
         self.closing
             || self.started.front().is_some_and(|slot| slot.is_long_poll)
@@ -227,7 +227,7 @@ impl Connection {
         self.unsent.take(bytes);
     }
 
-    /// Gives a request its answer. A connection that is closed takes none.
+    /// Stores a request's reply. Ignored if the connection is closed.
     pub(super) fn reply(&mut self, sequence: u64, reply: Reply) {
         if self.closed {
             return;
@@ -249,17 +249,17 @@ impl Connection {
         }
     }
 
-    /// Memory of answers that wait for earlier ones or for the socket.
+    /// The memory of responses that wait for earlier ones or for the socket.
     pub(super) fn held_bytes(&self) -> usize {
         self.unsent.held_bytes()
     }
 
-    /// Whether the socket has taken everything that the driver has.
+    /// Whether the driver has written all its responses to the socket.
     pub(super) fn is_taken(&self) -> bool {
         self.unsent.is_taken()
     }
 
-    /// What the next request needs; `None` if none may start.
+    /// The budget that the next request needs; `None` if none may start.
     pub(super) fn next_budget(&self) -> Option<Budget> {
         let frame = self.waiting.front().filter(|_| self.can_start())?;
         if self.client.login.is_headerless {
@@ -269,7 +269,7 @@ impl Connection {
         Some(api.map_or(Budget::Responses, self.budget_of))
     }
 
-    /// Whether a request waits that may start.
+    /// Whether a waiting request may start.
     pub(super) fn can_start(&self) -> bool {
         !self.waiting.is_empty()
             && !self.closing
@@ -325,7 +325,7 @@ impl Connection {
         out
     }
 
-    /// Nothing more is taken or sent. What the driver has counts until the socket has taken it.
+    /// Stops receiving and sending. Responses already given to the driver count until they are written.
     fn close(&mut self) {
         self.closed = true;
         for slot in self.started.drain(..) {
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_leave_in_the_order_of_requests() {
+    fn responses_are_sent_in_request_order() {
         let mut connection = connection();
         let length = metadata_frame(0).len();
         for correlation in 0..3 {
@@ -426,7 +426,7 @@ mod tests {
         connection.receive(metadata_frame(0));
         connection.receive(metadata_frame(1));
         let first = connection.start_next(Monotonic(0)).unwrap();
-        // Six bytes that keep much more alive, as a small batch that is a part of a large read does.
+        // Six bytes that keep much more memory alive, like a small batch within a large read.
         let reply = Reply::Frame {
             slices: vec![Bytes::from_static(b"answer")],
             beside_bytes: CLIENT_UNSENT_BYTES_MAX,
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_leave_without_bytes_make_room_for_requests() {
+    fn silent_replies_make_room_for_requests() {
         let mut connection = connection();
         (0..=CLIENT_REQUESTS_MAX).for_each(|at| connection.receive(metadata_frame(at as i32)));
         let started = std::iter::from_fn(|| connection.start_next(Monotonic(0))).count();
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_behind_a_frame_without_a_header_is_kept() {
+    fn frames_after_one_without_a_header_are_dropped() {
         let mut connection = connection();
         (0..1000).for_each(|_| connection.receive(Bytes::new()));
         assert_eq!(connection.waiting.len(), 1);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_connection_counts_what_its_socket_has_not_taken_and_nothing_else() {
+    fn a_closed_connection_counts_only_unwritten_bytes() {
         let mut connection = connection();
         (0..3).for_each(|correlation| connection.receive(metadata_frame(correlation)));
         while connection.start_next(Monotonic(0)).is_some() {}
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_request_closes_after_earlier_answers() {
+    fn an_unknown_request_closes_after_earlier_responses() {
         let mut connection = connection();
         connection.receive(metadata_frame(0));
         connection.receive(Bytes::from_static(&[0x7f, 0xff, 0, 3, 0, 0, 0, 1, 0xff, 0xff]));

@@ -1,13 +1,13 @@
-//! How many connections clients have, by address, and what is said when they want more.
+//! Counts client connections by address, and reports when the limits are exceeded.
 //!
-//! Invariant: counts are those of the connections that are open and not about to be closed for want of a place.
+//! Invariant: the counts include all open connections except those about to be closed for exceeding a limit.
 
 use core::net::IpAddr;
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::time::Monotonic;
 
-/// Time between two reports: thousands of clients may come and be closed within a second.
+/// The minimum interval between reports, since thousands of connections may be closed per second.
 const REPORT_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -17,25 +17,24 @@ pub(super) struct ConnectionQuotas {
     total: usize,
     by_address: BTreeMap<IpAddr, usize>,
     closed: u64,
-    /// As of the last report.
+    /// The value of `closed` at the last report.
     reported: u64,
     report_at: Monotonic,
 }
 
-/// Connections were closed because there are too many.
+/// A report of connections closed because of a connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Crowd {
-    /// Since the last report.
+    /// Connections closed since the last report.
     pub closed: u64,
-    /// How many are open.
+    /// The number of open connections.
     pub connections: usize,
-    /// Who has most of them, and how many.
+    /// The address with the most connections.
     pub address: IpAddr,
     pub of_address: usize,
 }
 
 impl ConnectionQuotas {
-    /// `per_address`: what one address may have.
     pub(super) fn new(total_max: usize, per_address: usize) -> Self {
         let (total, by_address) = (0, BTreeMap::new());
         Self { per_address, total_max, total, by_address, closed: 0, reported: 0, report_at: Monotonic::default() }
@@ -55,7 +54,7 @@ impl ConnectionQuotas {
         }
     }
 
-    /// One of its connections is closed for want of a place.
+    /// Records that a connection from `address` is closed because of a limit.
     pub(super) fn closed(&mut self, address: IpAddr) {
         self.ended(address);
         self.closed += 1;
@@ -78,12 +77,12 @@ impl ConnectionQuotas {
         self.by_address.iter().max_by_key(|(_, count)| **count).map(|(address, count)| (*address, *count))
     }
 
-    /// Connections that were closed for want of a place since the start.
+    /// The number of connections closed because of a limit since the start.
     pub(super) fn closed_total(&self) -> u64 {
         self.closed
     }
 
-    /// What is to be said now, if anything is.
+    /// Takes a report, if connections were closed and one is due.
     pub(super) fn take_report(&mut self, now: Monotonic) -> Option<Crowd> {
         if self.closed == self.reported || now < self.report_at {
             return None;
@@ -100,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_reported_once_in_a_while() {
+    fn reports_of_a_flood_are_rate_limited() {
         let (one, other) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let mut quotas = ConnectionQuotas::new(10, 2);
         assert_eq!(quotas.take_report(Monotonic(1)), None);

@@ -1,7 +1,7 @@
-//! Logins: who a connection is, and the SASL exchange that leads there.
+//! Logins: a connection's identity, and the SASL exchange that establishes it.
 //!
-//! Invariant: until its last message, an exchange looks the same whether the user exists or not. A session begins only with
-//! a credential that is in the image at that moment. Does not decide what a user may do.
+//! Invariant: until its last message, an exchange looks the same whether the user exists or not. A session begins only
+//! with a credential that is in the image at that moment. Does not decide what a user may do.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,12 +24,12 @@ use crate::{
 
 /// How far the clock of a token's issuer may differ from the cluster's, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 30_000;
-/// A password that PLAIN has verified needs no PBKDF2 for so long.
+/// How long a password verified for PLAIN is cached, to skip PBKDF2.
 const REMEMBERED: Duration = Duration::from_secs(300);
 /// RFC 7628: the client acknowledges this, and then gets the error.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
-/// What a connection has proven, and how far its exchange is.
+/// A connection's authenticated session, and its SASL exchange in progress.
 #[derive(Clone, Debug, Default)]
 pub struct Login {
     pub session: Option<Session>,
@@ -42,10 +42,10 @@ pub struct Login {
 pub struct Session {
     /// The principal without `User:`.
     pub user: Arc<str>,
-    /// `None`: a certificate.
+    /// `None` for a login by client certificate.
     pub mechanism: Option<Mechanism>,
     pub until: Option<Monotonic>,
-    /// The stored credential that it rests on.
+    /// The stored credential that authenticated the session.
     credential: Option<(Hash, ImageVersion)>,
 }
 
@@ -56,17 +56,17 @@ pub(crate) enum Exchange {
     TokenRefused(Failure),
 }
 
-/// Why a login failed. Only the audit log is told.
+/// Why a login failed. The reason goes only to the audit log.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) user: String,
     pub(crate) reason: &'static str,
 }
 
-/// What follows from a client's message.
+/// The server's next step after a SASL message.
 pub(crate) enum Step {
     Continue(String, Exchange),
-    /// [`Authenticator::verified`] takes the result.
+    /// The driver must verify the proof, and [`Authenticator::verified`] takes the result.
     Verify(Proof, Unverified),
     LoggedIn(String, Session),
     Failed(Failure),
@@ -81,16 +81,16 @@ pub(crate) enum Unverified {
 /// The server's side of all exchanges of one node.
 pub(crate) struct Authenticator {
     config: SecurityConfig,
-    /// Differs between all processes.
+    /// A key that is unique to this process.
     process_key: Secret,
     nonces: u64,
     admin: BTreeMap<Hash, Vec<Keys>>,
     unknown_users: UnknownUsers,
-    /// By user: a keyed hash of the last password that was right, the keys that it led to, and until when.
+    /// The password cache. Per user: a keyed hash of the last correct password, its derived keys, and the expiry.
     remembered: BTreeMap<String, (Secret, Keys, Monotonic)>,
 }
 
-/// What a password is checked against.
+/// The credential that a password is checked against.
 struct Stored {
     salt: Vec<u8>,
     iterations: u32,
@@ -115,7 +115,7 @@ impl Session {
 }
 
 impl Authenticator {
-    /// `process`: bytes that no other start of any node has.
+    /// `process` must be unique among all starts of all nodes.
     pub(crate) fn new(config: SecurityConfig, process: &[u8]) -> Self {
         let keys_of = |hash: Hash| {
             let salt = derived_salt(&config.keys[0], ADMIN, hash);
@@ -136,7 +136,7 @@ impl Authenticator {
         }
     }
 
-    /// PLAIN and OAUTHBEARER send their secret as it is, so they need TLS.
+    /// The mechanisms to offer. PLAIN and OAUTHBEARER send their secret in the clear, so they need TLS.
     pub(crate) fn mechanisms(&self, is_tls: bool) -> impl Iterator<Item = Mechanism> {
         Mechanism::ALL.into_iter().filter(move |mechanism| match mechanism {
             Mechanism::Scram(_) => true,
@@ -149,7 +149,7 @@ impl Authenticator {
     pub(crate) fn step(&mut self, now: Now, state: &SecurityState, exchange: &Exchange, message: &[u8]) -> Step {
         let malformed = || failed("", "the message is malformed");
         match exchange {
-            // The driver lets longer frames pass after the first login.
+            // Check the size here too: the driver allows longer frames after the first login.
             _ if message.len() > LOGIN_BYTES_MAX => malformed(),
             Exchange::Chosen(Mechanism::Scram(hash)) => {
                 let Some(first) = ClientFirst::parse(message) else { return malformed() };
@@ -194,7 +194,7 @@ impl Authenticator {
         }
     }
 
-    /// `now.wall` is the time that a majority of the nodes agrees on.
+    /// Continues a login with the driver's result. `now.wall` is the time that a majority of the nodes agrees on.
     pub(crate) fn verified(&mut self, now: Now, state: &SecurityState, login: Unverified, result: Verified) -> Step {
         match (login, result) {
             (Unverified::Password { user, hash, fingerprint }, Verified::SaltedPassword(salted)) => {
@@ -219,7 +219,7 @@ impl Authenticator {
         }
     }
 
-    /// Users were removed.
+    /// Drops the cached passwords of removed users.
     pub(crate) fn forget_passwords(&mut self, state: &SecurityState) {
         self.remembered.retain(|user, _| state.users().contains_key(user.as_str()));
     }
@@ -248,10 +248,10 @@ impl Authenticator {
         })
     }
 
-    /// An unknown user gets a salt like a real one, and keys that no password leads to.
+    /// Looks up a credential. An unknown user gets a realistic salt, and keys that match no password.
     fn stored(&mut self, state: &SecurityState, user: &str, hash: Hash) -> Stored {
         let key = &self.config.keys[0];
-        // For known users too, so that both take the same time.
+        // Compute the fake salt for known users too, so that both cases take the same time.
         let (salt, iterations) = self.unknown_users.challenge(state, key, user, hash);
         let nobody = Keys { stored: self.process_key.clone(), server: self.process_key.clone() };
         match state.credential(user, hash) {

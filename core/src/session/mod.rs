@@ -1,11 +1,9 @@
-//! Client connections: which requests wait, in which order answers leave, how much a client may have outstanding.
+//! Client connections: request scheduling, response order, and limits on outstanding work.
 //!
-//! Invariant: answers leave a connection in the order its requests came (Kafka's clients match them by position), and
-//! neither unanswered requests nor unsent answers of a connection exceed their limits; a client that takes nothing of
-//! its answers for too long is closed, so that what it holds is needed by others for a bounded time. There are at most
-//! `max.connections` connections. Those without a required login give way first, and then whoever
-//! has fewest gets the next one. What a request
-//! means is not known here: [`crate::api`] answers it, now or later, by its [`RequestId`].
+//! Invariant: a connection's responses are sent in request order, and its pending requests and unsent responses stay
+//! within their limits. A client that reads nothing for too long is disconnected, so it holds memory for a bounded
+//! time. At `max.connections`, connections without a required login are evicted first, then those of the address with
+//! the most. Requests are opaque here: the API layer responds to each by its [`RequestId`].
 
 mod admission;
 mod connection;
@@ -52,10 +50,10 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// While all connections are taken and busy, they are looked at once in this time.
+/// The delay before searching again for an idle connection, or retrying a throttled request that has no room.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
-/// The oldest connections of an address, among which one is chosen to give way. It bounds the cost of a new connection.
+/// Eviction examines only this many of an address's oldest connections, which bounds the cost of a new one.
 const CANDIDATES_MAX: usize = 4096;
 
 /// All client connections of a shard.
@@ -66,7 +64,7 @@ pub struct Sessions {
     quotas: ConnectionQuotas,
     /// Connections that are closed in this turn, because there are too many.
     surplus: BTreeSet<ConnectionId>,
-    /// No connection of the address that has most becomes idle before this time.
+    /// The next search for an idle connection to evict is not before this time.
     none_idle_until: Monotonic,
     unsent: UnsentBytes,
     work: Work,
@@ -76,19 +74,19 @@ pub struct Sessions {
     turn: Monotonic,
     /// Connections that may have requests to start.
     ready: BTreeSet<ConnectionId>,
-    /// Whose request was started last: connections take turns, or the first would have all the room when there is little.
+    /// The connection whose request started last. Round-robin keeps one connection from taking all of a scarce budget.
     last: ConnectionId,
-    /// Connections whose next request waits for room for what it brings.
+    /// Connections whose next request waits for the proposal budget.
     await_proposal_room: BTreeSet<ConnectionId>,
-    /// Connections whose next request waits for room for its answer.
+    /// Connections whose next request waits for the response budget.
     await_answer_room: Queues,
-    /// Connections that may have answers to send or credit to return.
+    /// Connections that may have responses to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
     admission: Admission,
     requires_login: bool,
-    /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they report
-    /// them, so the first is the oldest.
+    /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they
+    /// report them, so the first is the oldest.
     strangers: BTreeMap<ConnectionId, Monotonic>,
     /// Connections that have logged in during this turn.
     logins: Vec<ConnectionId>,
@@ -122,13 +120,13 @@ impl Sessions {
         }
     }
 
-    /// Applies to connections that are opened from now on.
+    /// Updates the limits for connections that are opened from now on.
     pub fn limit_connections(&mut self, config: &NodeConfig) {
         self.quotas.per_address = config.connections_per_address.get() as usize;
         self.quotas.total_max = config.resources.connections;
     }
 
-    /// Whether it is one too many, so that [`Sessions::close_surplus`] has something to do.
+    /// Registers a connection. Returns whether a limit is exceeded, so that [`Sessions::close_surplus`] must run.
     pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr, transport: Transport) -> bool {
         let connection = Connection::new(now.monotonic, id, address, transport, self.budget_of);
         if self.requires_login && connection.session().is_none() {
@@ -152,8 +150,8 @@ impl Sessions {
         true
     }
 
-    /// The connection that makes room for a new one, if any has to: one of the address that has most of them, and the one that
-    /// has been idle for longest. So nobody keeps others out, neither with connections that are forgotten nor with many.
+    /// Chooses the connection to evict for a new one: the longest idle of the address with the most. So neither leaked
+    /// connections nor a flood can lock other clients out.
     fn give_way(&mut self, now: Monotonic, newcomer: IpAddr) -> Option<ConnectionId> {
         let (largest, count) = self.quotas.largest()?;
         let has_fewer = self.quotas.of(newcomer) < count;
@@ -173,12 +171,12 @@ impl Sessions {
         if has_fewer || !is_busy && idle_at <= now {
             return Some(id);
         }
-        // Those that are busy now have to be looked at again, but not for each of thousands that come at once.
+        // Busy connections must be checked again, but not for each of thousands of new connections.
         self.none_idle_until = if is_busy { now + LOOK_PAUSE } else { idle_at.min(now + LOOK_PAUSE) };
         None
     }
 
-    /// Closes the connections that are too many.
+    /// Closes the connections that exceed a limit.
     pub fn close_surplus(&mut self, effects: &mut Effects) -> Vec<ConnectionId> {
         let surplus: Vec<ConnectionId> = std::mem::take(&mut self.surplus).into_iter().collect();
         for id in &surplus {
@@ -188,7 +186,7 @@ impl Sessions {
         surplus
     }
 
-    /// What is to be said of connections that were closed because there are too many.
+    /// Takes the report of connections closed because of a limit, if one is due.
     pub fn take_crowd(&mut self, now: Now) -> Option<Crowd> {
         self.quotas.take_report(now.monotonic)
     }
@@ -198,8 +196,8 @@ impl Sessions {
         self.quotas.closed_total()
     }
 
-    /// The next request of a connection that is about to be forgotten, whatever there is room for. Those of a user may have
-    /// waited for their turn, so their work limits them instead of their number.
+    /// The next request of a closed connection, regardless of the shared budgets. A user's requests may have queued for
+    /// their turn, so they are limited by estimated work rather than by count.
     pub fn next_request_of(&mut self, now: Now, id: ConnectionId) -> Option<Request> {
         let connection = self.connections.get_mut(&id)?;
         if connection.user().is_some() {
@@ -209,7 +207,7 @@ impl Sessions {
         if is_spent { None } else { connection.start_next(now.monotonic) }
     }
 
-    /// Forgets the connection. Requests of it that are still being worked on answer into the void.
+    /// Forgets the connection. Replies to its pending requests are discarded.
     pub fn closed(&mut self, id: ConnectionId) {
         self.remove(id);
     }
@@ -233,7 +231,7 @@ impl Sessions {
         Some(connection)
     }
 
-    /// Takes the result of a SASL request, before its reply. An error closes the connection behind that reply.
+    /// Takes the result of a SASL request, before its reply. An error closes the connection after that reply.
     pub fn set_login(&mut self, id: ConnectionId, login: Result<Login, CloseReason>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match login {
@@ -250,7 +248,7 @@ impl Sessions {
         }
     }
 
-    /// Closes the connections whose credential was removed, and drops what they were still to get.
+    /// Closes the connections whose credential was removed, and drops their unsent responses.
     pub fn close_revoked(&mut self, state: &SecurityState, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let revoked =
             self.connections.iter().filter(|(_, it)| it.session().is_some_and(|session| session.is_revoked(state)));
@@ -260,20 +258,20 @@ impl Sessions {
 
     fn abort(&mut self, id: ConnectionId, reason: CloseReason, effects: &mut Effects) -> (ConnectionId, CloseReason) {
         effects.client_aborts.push(id);
-        // What it held is dropped with it.
+        // An abort drops the unsent responses, so release their memory now.
         self.remove(id);
         (id, reason)
     }
 
-    /// Takes a request back that has not begun. [`Sessions::next_request`] returns it again at `until`, and nothing behind it
-    /// before.
+    /// Delays a request that has not started, and all later ones of its connection. [`Sessions::next_request`] returns
+    /// it at `until`.
     pub fn throttle(&mut self, request: Request, until: Monotonic) {
         let id = request.context.id.connection;
         self.connections.get_mut(&id).expect("the request has just come from it").is_throttled = true;
         self.throttled.insert((until, request.context.started, id), request);
     }
 
-    /// Quotas have changed, so every throttled request is due.
+    /// Makes all throttled requests due, after quotas have changed.
     pub fn end_throttles(&mut self) {
         self.admission.end_throttles();
         let all = std::mem::take(&mut self.throttled).into_iter();
@@ -298,15 +296,14 @@ impl Sessions {
         &self.unsent
     }
 
-    /// A request of this client has taken about so much of the node's thread.
+    /// Charges a request's estimated processor time to the client's user.
     pub fn add_work(&mut self, now: Now, client: &Client, time: Duration) {
         if let Some(user) = client.user_id() {
             self.work.add(now.monotonic, user, time);
         }
     }
 
-    /// Whether some request may wait until a socket has taken answers: no connection alone, nor all together, hold as
-    /// much as they may before that.
+    /// Whether unsent responses may be blocking a request. Below this total, no response limit can be reached.
     pub fn may_wait_for_sockets(&self) -> bool {
         self.unsent.total() >= CLIENT_UNSENT_BYTES_MAX
     }
@@ -320,12 +317,13 @@ impl Sessions {
         }
     }
 
-    /// The driver reports on the credit of a connection.
+    /// Handles a credit report from the driver.
     pub fn credit(&mut self, now: Now, id: ConnectionId, report: CreditReport) {
         self.admission.report(now.monotonic, id, report);
     }
 
-    /// Gives the driver credit for requests that could start. `throttled_until` tells when a client's quota allows an API again.
+    /// Gives the driver credit for requests that could start. `throttled_until` tells when a client's quota allows an
+    /// API again.
     pub fn admit(
         &mut self,
         now: Now,
@@ -338,13 +336,14 @@ impl Sessions {
         });
     }
 
-    /// Frees memory that frames wait for: throttled requests become due, and overdue connections are closed. Returns those, or
-    /// `None` if there was no need to look. To be called after [`Sessions::admit`].
+    /// Frees memory that frames wait for: throttled requests become due, and overdue connections are closed. Returns
+    /// the closed connections, or `None` if no check was due. To be called after [`Sessions::admit`].
     pub fn reclaim_memory(&mut self, now: Now, effects: &mut Effects) -> Option<Vec<(ConnectionId, CloseReason)>> {
         if !self.admission.begin_review(now.monotonic) {
             return None;
         }
-        // Only these two are not read during a debt. Other requests could evade their quota by their size.
+        // Only Produce and Fetch may start early, because reading them is throttled too. Other requests could evade
+        // their quota by being large.
         let has_gate = |request: &Request| matches!(request.context.api, ApiKey::Produce | ApiKey::Fetch);
         let throttled =
             |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
@@ -360,12 +359,12 @@ impl Sessions {
         Some(overdue.into_iter().map(|id| self.abort(id, CloseReason::HoldsMemory, effects)).collect())
     }
 
-    /// What requests hold of `queued.max.request.bytes`.
+    /// The bytes of `queued.max.request.bytes` that are in use.
     pub fn request_bytes(&self) -> usize {
         self.admission.borrowed_bytes()
     }
 
-    /// Connections that are not read for want of that memory.
+    /// The number of connections that wait for request memory.
     pub fn waiting_for_memory(&self) -> usize {
         self.admission.waiting_frames()
     }
@@ -378,14 +377,15 @@ impl Sessions {
             if connection.is_taken() {
                 self.stalls.remove(id);
             } else if self.await_answer_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
-                // While requests wait for the room that it takes, a client cannot keep its responses by taking a byte now and then.
+                // A partial write resets the stall timer only if no request waits for the memory, or a trickle could
+                // hold it forever.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);
         }
     }
 
-    /// Gives the answer to a request.
+    /// Stores the reply to a request.
     pub fn reply(&mut self, id: RequestId, reply: Reply) {
         if let Some(connection) = self.connections.get_mut(&id.connection) {
             let before = connection.held_bytes();
@@ -408,8 +408,8 @@ impl Sessions {
         self.connections.is_empty()
     }
 
-    /// The next request that may start, if any; one that brings records only if there is room for them. To be called
-    /// until it returns `None`; answering in between may make room for more.
+    /// The next request that may start; one that proposes needs `has_proposal_room`. Call it until it returns `None`.
+    /// Replies in between may make room for more.
     pub fn next_request(&mut self, now: Now, has_proposal_room: bool) -> Option<Request> {
         if has_proposal_room {
             self.ready.append(&mut self.await_proposal_room);
@@ -440,7 +440,7 @@ impl Sessions {
                         self.ready.insert(id);
                         return Some(request);
                     }
-                    // It was found to be malformed.
+                    // The request is malformed, so the connection closes at the next flush.
                     None => {
                         self.touched.insert(id);
                     }
@@ -462,9 +462,9 @@ impl Sessions {
         Some(id)
     }
 
-    /// Sends what is ready; [`Sessions::admit`] returns its credit. The connections that are closed by it are named with the reason; whatever
-    /// they asked after the request that closed them is not answered. They count until the driver says that they are
-    /// gone, for their last answers may take long.
+    /// Sends the ready responses; [`Sessions::admit`] returns their credit. Returns the connections that a reply
+    /// closed, whose later requests get no response. They count until the driver reports them closed, since their last
+    /// responses may take long.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         self.turn = now.monotonic;
         effects.client_logins.append(&mut self.logins);
@@ -487,16 +487,15 @@ impl Sessions {
             } else if connection.can_start()
                 && (connection.held_bytes() == 0 || !self.unsent.is_short(connection.user()))
             {
-                // Answers that left made room.
+                // The sent responses made room for another request.
                 self.ready.insert(id);
             }
         }
         closed
     }
 
-    /// Closes clients that have taken nothing for too long: any for [`CLIENT_STALL_MAX`], and while others wait for the
-    /// memory the slowest of those that have not for [`CLIENT_STALL_CROWDED_MAX`]. Also closes those that have not logged in
-    /// within [`LOGIN_TIMEOUT`].
+    /// Closes clients that have read nothing for [`CLIENT_STALL_MAX`], or for [`CLIENT_STALL_CROWDED_MAX`] while memory
+    /// is short, slowest first. Also closes clients that have not logged in within [`LOGIN_TIMEOUT`].
     pub fn close_stalled(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         let mut closed = Vec::new();
         while let Some((_, id)) = self.next_stalled().filter(|(at, _)| *at <= now.monotonic) {
@@ -508,7 +507,7 @@ impl Sessions {
         closed
     }
 
-    /// The connection that is closed next if it takes nothing, and when.
+    /// The connection that is closed next if it reads nothing, and when.
     fn next_stalled(&self) -> Option<(Monotonic, ConnectionId)> {
         let is_short = |(_, id): &(Monotonic, ConnectionId)| self.unsent.is_short(self.connections[id].user());
         let crowded = if self.unsent.is_crowded() { self.stalls.iter().find(is_short) } else { None };
@@ -516,7 +515,8 @@ impl Sessions {
         crowded.map(|(since, id)| (since + CLIENT_STALL_CROWDED_MAX, id)).into_iter().chain(any).min()
     }
 
-    /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its user's turn.
+    /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its
+    /// user's turn.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let login = self.strangers.values().next().copied();
         let throttled = self.throttled.keys().next().map(|(until, ..)| *until);
@@ -527,7 +527,7 @@ impl Sessions {
             .min()
     }
 
-    /// Whether [`Sessions::next_request`] may have something.
+    /// Whether [`Sessions::next_request`] may return a request.
     pub fn may_start(&self, has_proposal_room: bool) -> bool {
         !self.ready.is_empty()
             || has_proposal_room && !self.await_proposal_room.is_empty()

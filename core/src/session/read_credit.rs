@@ -1,7 +1,7 @@
-//! A driver's count of what it may read from one connection. The node and the simulator both use it.
+//! A driver's count of the bytes that it may read from one connection. The node and the simulator both use it.
 //!
-//! Invariant: no byte of a frame is read without credit; only its length prefix is free. Decides nothing: the core gives and
-//! recalls credit.
+//! Invariant: no byte of a frame is read without credit; only its length prefix is free. Decides nothing: the core
+//! gives and recalls credit.
 
 use kauri_protocol::frame::FrameSplitter;
 
@@ -9,10 +9,10 @@ use crate::{io::CreditReport, limits::CLIENT_ALLOWANCE_BYTES};
 
 const PREFIX_BYTES: usize = 4;
 
-/// See the module head. Every `frames` is the connection's splitter, with all complete frames taken out.
+/// A connection's read credit. Each `frames` argument is its splitter, with all complete frames removed.
 #[derive(Debug)]
 pub struct ReadCredit {
-    /// Includes what has arrived of the next frame.
+    /// The credit, including the bytes already received of the next frame.
     bytes: usize,
     is_reported: bool,
 }
@@ -29,7 +29,7 @@ impl ReadCredit {
         self.bytes + PREFIX_BYTES - frames.buffered_bytes()
     }
 
-    /// A frame of this length goes to the core.
+    /// Spends the credit of a frame that is delivered to the core.
     pub fn deliver(&mut self, length: usize) {
         self.bytes -= length;
     }
@@ -48,7 +48,7 @@ impl ReadCredit {
         (bytes > 0).then_some(CreditReport::Returned { bytes })
     }
 
-    /// The report for the core, once each time that no room is left.
+    /// Returns a report for the core, once each time the credit runs out.
     pub fn exhausted(&mut self, frames: &FrameSplitter) -> Option<CreditReport> {
         let (length, head) = frames.partial_frame().filter(|_| !self.is_reported && self.room(frames) == 0)?;
         self.is_reported = true;

@@ -1,4 +1,4 @@
-//! A request as the session layer hands it over: who sent it, and what its response needs.
+//! A request as the session layer passes it to a handler.
 
 use core::net::IpAddr;
 use std::{sync::Arc, time::Duration};
@@ -12,27 +12,27 @@ use crate::{
     time::Monotonic,
 };
 
-/// A request whose header was understood.
+/// A request whose header was decoded.
 #[derive(Debug)]
 pub struct Request {
     pub context: RequestContext,
     /// ApiVersions of a version that is not supported: the response has version 0 (KIP-511), and the body is not read.
     pub unknown_version: bool,
-    /// It was throttled, and starts early because others wait for its memory. Its client is charged as usual.
+    /// The request was throttled, and starts early because others wait for its memory. Its client is charged as usual.
     pub skips_quota: bool,
-    /// Starts behind the header.
+    /// A reader positioned after the header.
     pub body: Reader,
 }
 
 /// Everything about a request but its body. It does not keep the request's frame in memory.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
-    /// Names the connection, too.
+    /// Identifies the request and its connection.
     pub id: RequestId,
     pub api: ApiKey,
     pub version: i16,
     pub correlation: i32,
-    /// Of the whole request, whose slices its fields are.
+    /// The size of the request's frame, which its decoded fields keep alive.
     pub frame_bytes: usize,
     pub started: Monotonic,
     pub client: Arc<Client>,
@@ -41,29 +41,30 @@ pub struct RequestContext {
 /// The other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Its `client.id`, or empty.
+    /// The client's `client.id`, or empty.
     pub id: String,
     pub address: IpAddr,
     /// When the connection was accepted.
     pub connected: Monotonic,
-    /// The name of the listener that it connected to.
+    /// The name of the listener that the client connected to.
     pub listener: &'static str,
     pub is_tls: bool,
     pub login: Login,
 }
 
 impl Client {
-    /// Its principal without `User:`.
+    /// The client's principal without `User:`.
     pub fn user(&self) -> &str {
         self.login.session.as_ref().map_or(ANONYMOUS, |session| &session.user)
     }
 
-    /// `None` without a login.
+    /// The id of the logged-in user; `None` without a login.
     pub fn user_id(&self) -> Option<UserId> {
         self.login.session.as_ref().map(|session| UserId::of(&session.user))
     }
 
-    /// The user whose share a request takes. `None` without a login, and for the administrator, who may exceed the shares.
+    /// The user whose share a request takes. `None` without a login, and for the administrator, who may exceed the
+    /// shares.
     pub fn owner(&self) -> Option<UserId> {
         self.user_id().filter(|_| self.user() != ADMIN)
     }
@@ -72,18 +73,18 @@ impl Client {
 /// The memory budget that must have room before a request starts. See [`crate::limits`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Budget {
-    /// Its own bytes wait for a Raft log.
+    /// The request's bytes wait to be committed to a Raft log.
     Proposals,
-    /// Its response waits for a socket.
+    /// The response waits to be written to the socket.
     Responses,
     /// As `Responses`. The response may take a large share, so the connection starts nothing else meanwhile.
     Records,
-    /// As `Responses`. It may change who the client is, so the connection starts nothing else meanwhile.
+    /// As `Responses`. The request may change the client's identity, so the connection starts nothing else meanwhile.
     Login,
 }
 
 impl RequestContext {
-    /// When the timeout in the request's body ends. A negative one has ended at the start.
+    /// The deadline for a timeout from the request's body. A negative timeout counts as zero.
     pub fn deadline(&self, timeout_ms: i32) -> Monotonic {
         self.started + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0))
     }

@@ -1,6 +1,6 @@
-//! Connections that hold bytes, and since when they have made no progress: responses that their sockets do not take.
+//! Tracks connections with unwritten responses, and how long each has made no progress.
 //!
-//! Invariant: the time is that of the last progress, or of the first byte.
+//! Invariant: a connection's time is that of its last write, or else of its first queued byte.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ pub(super) struct Stalls {
 }
 
 impl Stalls {
-    /// The connection was given bytes. One that has some already is not younger for it.
+    /// Starts the timer when a connection gets bytes to send. A running timer is not reset.
     pub(super) fn given(&mut self, id: ConnectionId, at: Monotonic) {
         if let std::collections::btree_map::Entry::Vacant(place) = self.by_connection.entry(id) {
             place.insert(at);
@@ -21,25 +21,25 @@ impl Stalls {
         }
     }
 
-    /// The connection took some bytes and has others left.
+    /// Resets the timer after a partial write.
     pub(super) fn took(&mut self, id: ConnectionId, at: Monotonic) {
         self.remove(id);
         self.given(id, at);
     }
 
-    /// The connection has taken everything, or is gone.
+    /// Stops the timer of a connection that is drained or closed.
     pub(super) fn remove(&mut self, id: ConnectionId) {
         if let Some(since) = self.by_connection.remove(&id) {
             self.by_time.remove(&(since, id));
         }
     }
 
-    /// From [`Stalls::first`] on.
+    /// All tracked connections, the longest stalled first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Monotonic, ConnectionId)> {
         self.by_time.iter().copied()
     }
 
-    /// The connection that has taken nothing for the longest time.
+    /// The connection that has been stalled for longest.
     pub(super) fn first(&self) -> Option<(Monotonic, ConnectionId)> {
         self.by_time.first().copied()
     }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_taking_bytes_makes_younger() {
+    fn only_written_bytes_reset_the_stall_timer() {
         let (one, other) = (ConnectionId(1), ConnectionId(2));
         let mut stalls = Stalls::default();
         stalls.given(one, Monotonic(10));

@@ -1,7 +1,7 @@
 //! The salt and the iterations that SCRAM shows for a user who does not exist.
 //!
-//! Invariant: they have the form of a stored credential, and depend only on the cluster key, the name and the set of forms.
-//! So all nodes show the same, as they do for a real user. Does not check passwords.
+//! Invariant: they have the form of a stored credential, and depend only on the cluster key, the name and the set of
+//! forms. So all nodes show the same, as they do for a real user. Does not check passwords.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use kauri_protocol::sasl::{
 
 use crate::metadata::security::{Credential, SecurityState};
 
-/// What a stranger sees of a credential, without the random bytes.
+/// The shape of a credential as an unauthenticated client sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Form {
     iterations: u32,
@@ -23,14 +23,14 @@ struct Form {
 enum SaltForm {
     /// A number in base 36, as Kafka's Java client and `kauri user add` write it.
     Printable,
-    /// So many random bytes, as librdkafka and franz-go choose them.
+    /// This many random bytes, as librdkafka and franz-go choose them.
     Bytes(usize),
 }
 
-/// See the module head.
+/// Generates realistic SCRAM challenges for users that do not exist.
 #[derive(Default)]
 pub(super) struct UnknownUsers {
-    /// The state that `forms` are of. A stranger's login must not visit every user.
+    /// The state from which `forms` was computed, so that a login need not scan all users.
     state: SecurityState,
     forms: BTreeSet<(Hash, Form)>,
 }
@@ -74,7 +74,7 @@ impl UnknownUsers {
     }
 }
 
-/// A printable salt that follows from the cluster key and the name.
+/// A printable salt derived from the cluster key and the name.
 pub(super) fn derived_salt(key: &Secret, user: &str, hash: Hash) -> Vec<u8> {
     scram::printable(key.derive(Mechanism::Scram(hash).name(), user.as_bytes()).expose()).into_bytes()
 }

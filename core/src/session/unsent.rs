@@ -1,15 +1,15 @@
-//! Answers of one connection that its socket has not taken, in order.
+//! The responses of one connection that are not yet written to its socket.
 //!
-//! Invariant: the sums are those of the answers. An answer holds its memory until its last byte was taken: a slice of
-//! it keeps a whole allocation alive.
+//! Invariant: a response counts in full until its last byte is written, because any slice keeps its whole allocation
+//! alive.
 
 use std::collections::VecDeque;
 
 #[derive(Debug, Default)]
 pub(super) struct Unsent {
-    /// Answers that the driver has.
+    /// Responses handed to the driver, in order.
     given: VecDeque<Given>,
-    /// Memory of all answers, also of those that wait behind the answer to an earlier request.
+    /// The memory of all responses, including those that wait for an earlier one.
     held_bytes: usize,
 }
 
@@ -20,22 +20,22 @@ struct Given {
 }
 
 impl Unsent {
-    /// An answer is complete.
+    /// Counts a completed response.
     pub(super) fn answered(&mut self, held_bytes: usize) {
         self.held_bytes += held_bytes;
     }
 
-    /// An answer that was not handed to the driver never will be.
+    /// Releases a response that will never be handed to the driver.
     pub(super) fn dropped(&mut self, held_bytes: usize) {
         self.held_bytes -= held_bytes;
     }
 
-    /// The next answer is handed to the driver.
+    /// Records that the next response was handed to the driver.
     pub(super) fn give(&mut self, bytes: usize, held_bytes: usize) {
         self.given.push_back(Given { left_bytes: bytes, held_bytes });
     }
 
-    /// The socket took so many bytes.
+    /// Records that `bytes` were written to the socket.
     pub(super) fn take(&mut self, mut bytes: usize) {
         while bytes > 0 {
             let first = self.given.front_mut().expect("the socket takes only what it was given");
@@ -53,7 +53,7 @@ impl Unsent {
         self.held_bytes
     }
 
-    /// Whether the socket has taken everything that the driver has.
+    /// Whether the driver has written all its responses to the socket.
     pub(super) fn is_taken(&self) -> bool {
         self.given.is_empty()
     }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_holds_its_memory_until_its_last_byte_was_taken() {
+    fn a_response_holds_its_memory_until_its_last_byte_is_written() {
         let mut unsent = Unsent::default();
         unsent.answered(1000);
         unsent.answered(50);

@@ -1,7 +1,7 @@
-//! What the connections of one user may take of the node's thread, and of the memory for responses.
+//! Limits each user's share of the core's thread and of the response memory.
 //!
-//! Invariant: a turn starts about [`USER_TURN`] of work for one user, and one request more. A user's unsent responses leave
-//! room for those of others. The connections of a user who has to wait go on in the order in which they stopped.
+//! Invariant: a turn starts about [`USER_TURN`] of work for one user, and one request more. A user's unsent responses
+//! leave room for those of others. A user's waiting connections resume in arrival order.
 //!
 //! Measures no time: requests report an estimate. Clients without a login have no user, and only the node's limits.
 
@@ -17,7 +17,7 @@ use crate::{
     time::Monotonic,
 };
 
-/// The memory of responses that sockets have not taken.
+/// The memory of responses not yet written to sockets, by user.
 #[derive(Debug)]
 pub struct UnsentBytes {
     shares: Shares,
@@ -33,8 +33,8 @@ impl UnsentBytes {
         self.shares.total()
     }
 
-    /// What the limits on responses are compared with for this user. Its own bytes count twice, so it gets half of the memory.
-    /// One response can exceed that half, and the excess of the largest user does not count for the others.
+    /// The usage that counts against the response budget for this user. Its own bytes count twice, so it gets half of
+    /// the memory. One response can exceed that half, and the excess of the largest user does not count for the others.
     pub fn counted_for(&self, user: Option<UserId>) -> usize {
         let half = self.budget / 2;
         let own = self.shares.of(user);
@@ -47,7 +47,8 @@ impl UnsentBytes {
         self.counted_for(user) < self.budget + RESPONSE_RESERVE_BYTES
     }
 
-    /// Whether the user alone holds all the memory. Then not even its Produce requests start: their responses can be large too.
+    /// Whether the user alone holds all the memory. Then not even its Produce requests start: their responses can be
+    /// large too.
     pub(super) fn has_all(&self, user: Option<UserId>) -> bool {
         self.shares.of(user) >= self.budget
     }
@@ -57,7 +58,7 @@ impl UnsentBytes {
         self.counted_for(user) >= self.budget
     }
 
-    /// Whether that may be so for any user.
+    /// Whether any user may be limited to small responses.
     pub(super) fn is_crowded(&self) -> bool {
         2 * self.total() >= self.budget && self.total() + self.shares.largest() >= self.budget
     }
@@ -67,7 +68,7 @@ impl UnsentBytes {
     }
 }
 
-/// Until when the work of each user is estimated to last.
+/// The time at which each user's estimated work ends.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     busy_until: BTreeMap<UserId, Monotonic>,
@@ -90,7 +91,7 @@ impl Work {
     }
 }
 
-/// Connections that wait for something that their user lacks, in the order of their arrival.
+/// Per-user queues of connections that wait for their user's share, in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
     by_user: BTreeMap<Option<UserId>, VecDeque<ConnectionId>>,
@@ -104,7 +105,7 @@ impl Queues {
         }
     }
 
-    /// The first connection of a user who may go on.
+    /// Takes the first connection of a user that may continue.
     pub(super) fn pop(&mut self, may_go_on: impl Fn(Option<UserId>) -> bool) -> Option<ConnectionId> {
         let user = self.users().find(|user| may_go_on(*user))?;
         let queue = self.by_user.get_mut(&user).expect("it was just listed");

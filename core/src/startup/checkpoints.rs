@@ -1,10 +1,10 @@
-//! Which checkpoint a start begins with.
+//! Chooses the checkpoint that start-up restores.
 //!
-//! The newest one that is whole is tried; whether it counts is known when the WAL behind it was read and a record there
-//! names it. Otherwise it is the turn of the next older one, and of the beginning of the WAL in the end.
+//! The newest intact checkpoint is tried first. It is valid if a record in the WAL after it names it. Otherwise the
+//! next older one is tried, and finally the beginning of the WAL.
 //!
-//! Invariant: before segments are opened, every checkpoint newer than the one that is restored is gone for good, because
-//! segments are cut to what that one and their side files prove.
+//! Invariant: all checkpoints newer than the restored one are durably deleted before segments are opened, because
+//! segments are truncated to the length that this checkpoint and their side files prove.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,27 +25,27 @@ use crate::{
     storage::{CheckpointStart, Kept},
 };
 
-/// What is there to begin with.
+/// A starting point for recovery.
 #[derive(Debug)]
 pub(super) struct Candidate {
-    /// `None`: the WAL from its beginning.
+    /// `None` to read the WAL from its beginning.
     pub(super) checkpoint: Option<Checkpoint>,
-    /// The next older one, should this one be damaged one day.
+    /// The next older checkpoint, kept as a fallback.
     older: Option<(CheckpointNumber, WalPosition)>,
 }
 
-/// See the module head. [`Candidates::poll`] must be called after any other call.
+/// Yields the checkpoints on disk, newest first. [`Candidates::poll`] must be called after any other call.
 #[derive(Debug)]
 pub(super) struct Candidates {
     key: WalKey,
     logger: Logger,
     step: Step,
     operation: Option<OperationId>,
-    /// All that are on disk, newest first.
+    /// All checkpoints on disk, newest first.
     found: Vec<CheckpointNumber>,
     images: Vec<FileName>,
     wal_files: BTreeSet<FileSequence>,
-    /// How many of them were given up.
+    /// How many checkpoints in `found` were rejected.
     given_up: usize,
 }
 
@@ -55,21 +55,21 @@ enum Step {
     ListImages,
     ListWal,
     Read(Box<Reader>),
-    /// The header of the next older one.
+    /// Reads the header of the next older checkpoint.
     Older {
         newest: Box<Checkpoint>,
         reader: Box<Reader>,
         place: usize,
     },
     Ready(Candidate),
-    /// Handed out.
+    /// Waits for the caller to accept or reject a candidate.
     Waiting,
     Discard(VecDeque<DiskAction>),
     Done,
 }
 
 impl Candidates {
-    /// Of the present life of a directory; what earlier ones left is passed over.
+    /// Considers only checkpoints of the directory's current incarnation.
     pub(super) fn new(identity: &Identity, logger: Logger) -> Self {
         Self {
             key: identity.wal_key,
@@ -149,7 +149,7 @@ impl Candidates {
         effects.disk.push(DiskOperation { id, action });
     }
 
-    /// The one that was handed out last does not count: no record in the WAL names it.
+    /// Rejects the last candidate, because no WAL record names it.
     pub(super) fn give_up(&mut self) {
         assert!(matches!(self.step, Step::Waiting), "one was handed out");
         self.given_up += 1;
@@ -173,7 +173,7 @@ impl Candidates {
         }
     }
 
-    /// The one that was handed out last is restored: those that are newer go now. [`Candidates::is_done`] says when.
+    /// Accepts the last candidate and deletes all newer checkpoints. [`Candidates::is_done`] reports completion.
     pub(super) fn settle(&mut self) {
         assert!(matches!(self.step, Step::Waiting), "one was handed out");
         let mut actions: VecDeque<DiskAction> = self.found[..self.given_up]
@@ -190,7 +190,7 @@ impl Candidates {
         matches!(self.step, Step::Done)
     }
 
-    /// Whether a file is on disk that entries may lie in.
+    /// Whether this WAL or checkpoint file exists.
     pub(super) fn has(&self, file: EntryFile) -> bool {
         match file {
             EntryFile::Wal(sequence) => self.wal_files.contains(&sequence),
@@ -198,7 +198,7 @@ impl Candidates {
         }
     }
 
-    /// False if the operation is none of these.
+    /// Handles a disk completion. Returns false if it belongs to another component.
     pub(super) fn handle(
         &mut self,
         operation: OperationId,
@@ -283,13 +283,13 @@ impl Candidate {
         self.checkpoint.as_ref().map(|checkpoint| checkpoint.done)
     }
 
-    /// From where on the WAL is read.
+    /// The position from which the WAL is read.
     pub(super) fn base(&self) -> Option<Base> {
         let from = self.done()?.from;
         Some(Base { file: from.file, write: from.write })
     }
 
-    /// The oldest WAL file that this checkpoint or the older one needs, or that entries lie in which members may ask for.
+    /// The oldest WAL file that this checkpoint or the older one needs, or that holds entries which followers may need.
     pub(super) fn needed_from(&self) -> Option<FileSequence> {
         let checkpoint = self.checkpoint.as_ref()?;
         let own = checkpoint.done.from.file;
@@ -298,9 +298,9 @@ impl Candidate {
         [Some(own), older, entries].into_iter().flatten().min()
     }
 
-    /// What a running node goes on from.
+    /// The checkpoint state for the running node.
     pub(super) fn start(&self, candidates: &Candidates, newest_named: CheckpointNumber) -> CheckpointStart {
-        // What the older one needs was not read. Its checkpoints are held, too, until it is not kept any more.
+        // The older checkpoint's dependencies were not read, so all earlier checkpoints stay on disk while it is kept.
         let older = self.older.map(|(number, from)| Kept {
             number,
             from,

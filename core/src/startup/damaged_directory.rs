@@ -1,19 +1,20 @@
 //! Decides whether a start that finds unexplained damage may abandon the directory's contents.
 //!
-//! A node that may have lost votes or acknowledgements must never use its old id. It first reads everything again, because
-//! reads fail too. Then it begins a new incarnation: its files move to `previous/`, and other nodes refill it.
+//! A node that may have lost votes or acknowledgements must never use its old id. It first reads everything again, in
+//! case a read error was transient. Then it begins a new incarnation: its files move to `previous/`, and other nodes
+//! refill it.
 //!
-//! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files of
-//! a newer build, a failed write and a single failed read are no reason either.
+//! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files
+//! of a newer build, a failed write and a single failed read never cause that either.
 
 use crate::io::{DiskError, Exit, FileName};
 
-/// Said by every start of a directory that somebody has to decide about.
+/// The start-up error for a directory that needs an operator's decision.
 pub(super) const BARRED: &str = "this disk lost what it had made durable, so this node must not go on as who it was; and \
     it has replicas of partitions or of the metadata that no majority of others has, so it does not give them up by itself: \
     save what you need of it (kauri log dump), then empty the directory";
 
-/// Whether an end means that something is missing of what was durable, or cannot be read.
+/// Whether the error means that durable data is missing or unreadable.
 pub(super) fn is_loss(exit: &Exit) -> bool {
     match exit {
         Exit::Damaged { .. } => true,

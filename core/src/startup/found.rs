@@ -1,4 +1,4 @@
-//! What checkpoint and WAL say is on this node: groups, their hard states, where their logs end.
+//! Reconstructs this node's groups, hard states and Raft logs from the checkpoint and the WAL.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,34 +24,34 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Found {
     pub(super) groups: BTreeMap<GroupId, FoundGroup>,
-    /// Replicas that were removed from this node for good; their files may be left.
+    /// Permanently removed replicas, whose files may remain.
     pub(super) removed: BTreeSet<(GroupId, ReplicaId)>,
-    /// Checkpoints that records name.
+    /// The checkpoints that WAL records mark as complete.
     done: Vec<CheckpointDone>,
 }
 
-/// One replica, as far as checkpoint and WAL tell.
+/// One replica, as recovered from the checkpoint and the WAL.
 #[derive(Debug)]
 pub(super) struct FoundGroup {
     pub(super) creation: GroupCreation,
     pub(super) start: GroupStart,
-    /// Records of WAL writes up to this one are in what follows already.
+    /// The restored state already includes the WAL writes up to this one.
     pub(super) write: WriteNumber,
     /// The state as of `start.applied`; `None`: it begins empty.
     pub(super) restored: Option<Restored>,
-    /// Entries behind that, in order.
+    /// The checkpoint's entries after `start.applied`, in order.
     pub(super) inline: Vec<InlineEntry>,
-    /// The replica was held when the process ended.
+    /// The quarantine recorded by an earlier process.
     pub(super) quarantine: Option<Quarantine>,
-    /// The replica is held.
+    /// The quarantine that applies to this process.
     pub(super) hold: Option<Hold>,
 }
 
-/// Why a section cannot be started from.
+/// Why a group's checkpoint section cannot be restored.
 #[derive(Debug)]
 enum SectionError {
     Damaged(String),
-    /// Another build wrote it: nothing is lost.
+    /// Another build wrote the section in an unknown format. No data is lost.
     Unknown(String),
 }
 
@@ -68,19 +68,19 @@ impl SectionError {
     }
 }
 
-/// The states that a section holds.
+/// The state machine and log images of a checkpoint section.
 #[derive(Debug)]
 pub(super) struct Restored {
     pub(super) machine: Bytes,
     pub(super) log: Option<LogImage>,
-    /// Where they were found.
+    /// The file that held the section.
     pub(super) file: FileName,
-    /// Up to here everything is in them.
+    /// The last index that the images include.
     pub(super) applied: LogIndex,
 }
 
 impl Found {
-    /// What a checkpoint says. `is_here`: whether a file is there that entries may lie in.
+    /// Restores the groups of a checkpoint. `is_here` tells whether a file with entries still exists.
     pub(super) fn from_checkpoint(
         checkpoint: &mut Checkpoint,
         is_here: impl Fn(EntryFile) -> bool,
@@ -89,7 +89,7 @@ impl Found {
         let mut found = Self { removed: checkpoint.destroyed.clone(), ..Self::default() };
         for section in &mut checkpoint.sections {
             let id = section.section.group;
-            // It was removed after its turn in the checkpoint.
+            // The replica was removed after the checkpoint captured it.
             if found.removed.contains(&(id, section.section.replica)) {
                 continue;
             }
@@ -99,7 +99,7 @@ impl Found {
         Ok(found)
     }
 
-    /// Whether a record names this checkpoint, and it is the one that was meant.
+    /// Whether a WAL record marks exactly this checkpoint as complete.
     pub(super) fn names(&self, done: &CheckpointDone) -> bool {
         self.done.contains(done)
     }
@@ -108,7 +108,7 @@ impl Found {
         self.done.iter().map(|done| done.number).max().unwrap_or_default()
     }
 
-    /// Takes in the next record of the WAL. Payloads are dropped: a replay reads them again.
+    /// Processes the next record of the WAL. Payloads are dropped: a replay reads them again.
     pub(super) fn take_in(&mut self, recovered: RecoveredRecord) -> Result<(), Exit> {
         let write = recovered.write;
         let damaged =
@@ -148,7 +148,7 @@ impl Found {
                 };
                 match recovered.payload {
                     PayloadState::Intact => found.start.fill(entry.index, entry.term, location),
-                    // It repairs nothing any more: what it was to repair is as it was.
+                    // A damaged repair record leaves the entry unchanged.
                     PayloadState::Damaged => {}
                 }
                 Ok(())
@@ -209,7 +209,7 @@ impl Found {
         let creation =
             GroupCreation::decode(creation).map_err(|error| format!("the creation of group {group}: {error}"))?;
         if self.removed.contains(&(group, replica)) {
-            // Removed again behind this, and the checkpoint knows it.
+            // The checkpoint shows that the replica was removed later.
             return Ok(());
         }
         if let Some(known) = self.groups.get(&group) {
@@ -224,12 +224,12 @@ impl Found {
         Ok(())
     }
 
-    /// Whether a replica of the group was here once.
+    /// Whether a replica of the group was removed from this node.
     fn is_removed(&self, group: GroupId) -> bool {
         self.removed.range((group, ReplicaId(0))..).next().is_some_and(|(removed, _)| *removed == group)
     }
 
-    /// The group that a record of a write belongs to; `None` if the record is to be passed over.
+    /// The group that a WAL record belongs to; `None` if the record must be skipped.
     fn group_of_record(
         &mut self,
         group: GroupId,
@@ -246,7 +246,7 @@ impl Found {
         Ok(self.groups.get_mut(&group).filter(|found| write > found.write))
     }
 
-    /// The state of a group was replaced by a transferred one.
+    /// Processes a switch record, which replaces a group's state with a snapshot.
     fn switch(&mut self, group: GroupId, write: WriteNumber, state: &Bytes) -> Result<(), SectionError> {
         let found = self.group_of_record(group, write, "a transferred state").map_err(SectionError::Damaged)?;
         if found.is_none() {
@@ -268,18 +268,18 @@ impl Found {
                     SectionError::Unknown(_) => error,
                 }
             })?;
-        // What lies behind the new state in the log before is kept, as it was when the state was switched to.
+        // Keep the old log's entries after the snapshot, as the original switch did.
         let before = self.groups.remove(&group).expect("a group that is not here was handled above");
         found.start.keep_behind(&before.start.log, before.start.hard_state.commit);
-        // Records come in their order, so that all that follow count, also those of the same write: a start copies into
-        // one write what earlier ones held.
+        // Keep the old write number, so that later records of this write count too: start-up may merge several writes
+        // into one.
         self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });
         Ok(())
     }
 }
 
 impl FoundGroup {
-    /// Earlier writes than that of the creation may hold entries of a replica of the same group that has moved away.
+    /// A new replica. It skips earlier writes, which may hold entries of a previous replica of the group.
     fn created(creation: GroupCreation, start: GroupStart, write: WriteNumber) -> Self {
         let write = WriteNumber(write.0.saturating_sub(1));
         Self { creation, start, write, restored: None, inline: Vec::new(), quarantine: None, hold: None }
@@ -312,25 +312,25 @@ impl FoundGroup {
         Ok(Self { creation, start, write, restored: Some(restored), inline, quarantine, hold: None })
     }
 
-    /// Whether the replica stays held: by a record of this very build, of an entry that is not applied.
+    /// Keeps the quarantine only if this same build recorded it and the entry is still unapplied.
     pub(super) fn judge_quarantine(&mut self, build: &str) {
         let quarantine = self.quarantine.take();
         let stays = quarantine.filter(|known| known.build == build && known.index > self.start.applied);
         self.hold = stays.map(|Quarantine { index, build }| Hold { index, build, found: None });
     }
 
-    /// The state that a transfer brought, which no checkpoint holds.
+    /// The received snapshot, if no checkpoint covers it yet.
     pub(super) fn transferred(&self) -> Option<Transferred> {
         let restored = self.restored.as_ref().filter(|restored| matches!(restored.file, FileName::Wal(_)))?;
         Some(Transferred { index: restored.applied, image: restored.machine.clone(), captured: None })
     }
 
-    /// Where its batches are, if it is a partition.
+    /// The settings of the group's log, if it is a partition.
     pub(super) fn settings(&self, config: &NodeConfig) -> Option<LogSettings> {
         self.creation.has_log().then(|| settings(&self.creation, self.start.replica, config))
     }
 
-    /// What of its log lies in segments and in the checkpoint.
+    /// Takes the restored image of the partition's log.
     pub(super) fn take_log(&mut self) -> Option<LogImage> {
         self.restored.as_mut().and_then(|restored| restored.log.take())
     }

@@ -1,11 +1,11 @@
-//! From a data directory to a running node.
+//! Start-up: recovers a running node from a data directory.
 //!
-//! In this order: identity (the number of this start is durable before anything else), the newest checkpoint that
-//! counts, the WAL behind it (which groups are here, and where their logs end), the files of partitions, and a replay that applies what was committed,
-//! through the same apply as live operation. Nothing is sent to a peer or a client before all of it is done.
+//! The steps, in order: the identity (the new boot number is durable first), the newest valid checkpoint, the WAL after
+//! it, the partitions' files, and a replay of committed entries through the normal apply path. Nothing is sent to a
+//! peer or a client before all are done.
 //!
-//! Invariant: what is found is either explained completely or the start is refused, naming file and place; nothing is
-//! cut that was durable. What then becomes of the directory is a matter of [`damaged_directory`].
+//! Invariant: start-up either explains everything it finds or fails, naming file and position; durable data is never
+//! truncated. [`damaged_directory`] decides how to handle a failure.
 
 mod checkpoints;
 mod damaged_directory;
@@ -41,20 +41,20 @@ use crate::{
 
 pub(crate) use self::survey::{Survey, SurveyedGroup};
 
-/// See the module head. [`Startup::poll`] must be called after any number of calls of the others.
+/// The start-up state machine. [`Startup::poll`] must follow any number of calls of the other methods.
 pub(crate) struct Startup {
     config: NodeConfig,
     logger: Logger,
     ids: OperationIds,
     keeper: IdentityKeeper,
     stage: Stage,
-    /// What was found first to be damaged.
+    /// The first damage found.
     damage: Option<Exit>,
-    /// What was found could not be explained once.
+    /// The directory was already read a second time after an inconsistency.
     has_looked_again: bool,
-    /// Files were changed since, so that another look finds something else.
+    /// Start-up may have modified files, so reading them again would not show the original state.
     has_written: bool,
-    /// The reason is known to the next start: nothing is done any more.
+    /// Start-up has failed, and only waits for the identity file to record that.
     is_over: bool,
 }
 
@@ -62,14 +62,14 @@ enum Stage {
     Identity,
     /// A new incarnation begins.
     Leaving,
-    /// The next start is to know why this one ends.
+    /// Records the failure in the identity file, then exits.
     Ending(Exit),
     Checkpoints(Box<Candidates>),
     Wal {
         recovery: Box<Recovery>,
         base: Box<BaseFound>,
     },
-    /// Checkpoints that do not count go, before the WAL behind them may.
+    /// Deletes the rejected checkpoints before the WAL is modified.
     Discard {
         recovery: Box<Recovery>,
         base: Box<BaseFound>,
@@ -78,7 +78,7 @@ enum Stage {
         opening: Box<Opening>,
         base: Box<BaseFound>,
     },
-    /// The WAL is there; from now on its absence is damage.
+    /// Records in the identity file that the WAL exists, so that its absence later counts as damage.
     HasWal {
         recovered: Box<Recovered>,
         base: Box<BaseFound>,
@@ -98,7 +98,7 @@ enum Stage {
     Done,
 }
 
-/// A checkpoint to begin with, or none, and what was found from there on.
+/// A candidate checkpoint, and the state recovered from it and the WAL so far.
 struct BaseFound {
     candidates: Candidates,
     candidate: Candidate,
@@ -131,7 +131,7 @@ impl Startup {
         self.take(now, operation, result).or_else(|exit| self.cannot_go_on(exit))
     }
 
-    /// Goes on as far as possible; what a running node starts from, once everything is done.
+    /// Advances start-up. Returns the running node's initial state when done.
     pub(crate) fn poll(&mut self, now: Now, effects: &mut Effects) -> Result<Option<Start>, Exit> {
         loop {
             match self.advance(now, effects) {
@@ -141,7 +141,7 @@ impl Startup {
         }
     }
 
-    /// See [`damaged_directory`]. The error, if that is the end of this start.
+    /// Handles a failure as [`damaged_directory`] describes. Returns the error if it is fatal.
     fn cannot_go_on(&mut self, exit: Exit) -> Result<(), Exit> {
         if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_goes_on(&self.config) {
             return Err(exit);
@@ -156,7 +156,7 @@ impl Startup {
             self.stage = Stage::Identity;
             return Ok(());
         }
-        // Without an identity nobody knows what else the directory may be.
+        // Without a readable identity, the directory's contents are unknown and must not be abandoned.
         let Some(identity) = self.keeper.identity() else { return Err(exit) };
         if identity.is_needed {
             error!(self.logger, "this directory holds data that no majority of other replicas has");
@@ -402,9 +402,8 @@ impl Startup {
         Ok(progress)
     }
 
-    /// The WAL behind a checkpoint is not what it should be. If the checkpoint does not count, that may be so: the WAL
-    /// may end before it. If it counts, whoever begins earlier finds the same damage, or that the WAL does not reach so
-    /// far back.
+    /// Tries an older checkpoint after WAL damage, since the WAL may end before an incomplete checkpoint. If this one
+    /// was valid, the older one fails too: it hits the same damage, or its WAL is gone.
     fn pass_over(&mut self, mut base: Box<BaseFound>, exit: Exit) -> Result<Stage, Exit> {
         let is_damage = matches!(exit, Exit::Damaged { .. });
         let first = if is_damage { self.damage.get_or_insert(exit).clone() } else { exit };
@@ -415,7 +414,7 @@ impl Startup {
         Ok(Stage::Checkpoints(Box::new(base.candidates)))
     }
 
-    /// The WAL was read: goes on if it names the checkpoint, else tries an older one.
+    /// Accepts the checkpoint if the WAL names it, and otherwise tries an older one.
     fn decide(&mut self, recovery: Box<Recovery>, mut base: Box<BaseFound>) -> Stage {
         if names_checkpoint(&recovery, &base) {
             self.has_written = true;
@@ -445,10 +444,10 @@ impl Startup {
     }
 }
 
-/// Whether the WAL, which was read, names the checkpoint that it was read behind; so it is if there is none.
+/// Whether the WAL has the completion record of the candidate checkpoint. True if there is no checkpoint.
 fn names_checkpoint(recovery: &Recovery, base: &BaseFound) -> bool {
     let Some(done) = base.candidate.done() else { return true };
-    // A record that is kept back is written once more, and durable, before anything relies on it.
+    // Records held back from the WAL's tail count too: they are rewritten durably before anything relies on them.
     let is_kept_back = recovery.kept_back().any(|record| match record {
         WalRecord::CheckpointDone { checkpoint } => CheckpointDone::decode(checkpoint) == Ok(done),
         WalRecord::Entry(_)

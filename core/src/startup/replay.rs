@@ -1,8 +1,8 @@
-//! Applies what was committed before the start: what the checkpoint carries, then the WAL once from front to back.
+//! Applies the committed entries at start-up: first those in the checkpoint, then the WAL in one pass.
 //!
-//! Invariant: an entry is applied only if its group's log still holds it at this very place, which a later truncation
-//! would have changed, and only up to the commit index that was durable, and up to the first one that is lost. Memory stays bounded: batches that segments do
-//! not prove yet are written behind meanwhile, and reading waits for that.
+//! Invariant: an entry is applied only if its group's log still has it at this location, and only up to the durable
+//! commit index or the first lost entry. Memory stays bounded: batches that are not in segments yet are flushed
+//! meanwhile, and reading waits for that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub(super) struct Replaying {
     /// See [`NodeConfig::build`] and [`NodeConfig::poison`].
     build: String,
     poison: Option<Bytes>,
-    /// Everything was read; what remains is nothing.
+    /// The whole WAL has been read.
     done: bool,
     removed: BTreeSet<(GroupId, ReplicaId)>,
     writer: LogWriter,
@@ -48,11 +48,11 @@ impl HasLog for (FoundGroup, Machine) {
     }
 }
 
-/// What a node runs with.
+/// The result of the replay.
 pub(super) struct Replayed {
     pub(super) wal: Wal,
     pub(super) replicas: BTreeMap<GroupId, Replica>,
-    /// Replicas that were removed; files of them may be left.
+    /// Removed replicas, whose files may remain.
     pub(super) destroyed: BTreeSet<(GroupId, ReplicaId)>,
     pub(super) writer: LogWriter,
 }
@@ -68,7 +68,7 @@ impl Replaying {
             let what = format!("the state ends at offset {}, the log at {}", state.next_offset(), log.applied_offset());
             return Err(contradiction(&group, &what));
         }
-        // One that was transferred may start later than the log that it came to.
+        // A snapshot's log start offset may be later than that of the local log.
         log.advance_log_start(state.log_start());
         let machine = Machine::Partition(Box::new(Partition { state, log }));
         self.writer.wake(group.creation.group);
@@ -76,14 +76,14 @@ impl Replaying {
         Ok(())
     }
 
-    /// A group without a log of records.
+    /// Adds a group without a log of records.
     pub(super) fn add_state(&mut self, group: FoundGroup) -> Result<(), Exit> {
         let machine = restore(&group)?.with_log(None);
         self.groups.insert(group.creation.group, (group, machine));
         Ok(())
     }
 
-    /// Applies what a checkpoint holds and was committed since, and begins with the WAL.
+    /// Applies the committed entries stored in the checkpoint, and starts reading the WAL.
     pub(super) fn begin(
         &mut self,
         now: Now,
@@ -145,7 +145,7 @@ impl Replaying {
         for recovered in records {
             let (WalRecord::Entry(record) | WalRecord::Fill(record)) = recovered.record else { continue };
             let location = recovered.location.expect("recovery locates every entry");
-            // A group that was removed later is not there any more.
+            // Skip the entries of groups that were removed later.
             let Some(group) = self.groups.get_mut(&record.group) else { continue };
             let is_here = recovered.payload == PayloadState::Intact;
             if is_here && recovered.write > group.0.write {
@@ -205,7 +205,7 @@ fn apply(
         return Ok(());
     }
     if found.hold.as_ref().is_some_and(|hold| record.index >= hold.index) {
-        // Behind where the replica is held, too: checkpoints carry it, so that it keeps no file of the WAL.
+        // Keep a quarantined replica's entries in memory, so that checkpoints store them and no WAL file stays pinned.
         start.supply(record.index, record.term, Payload { context: record.context, data: record.data });
         return Ok(());
     }
@@ -231,8 +231,8 @@ fn apply(
             }
             start.applied = index;
         }
-        // What follows a change of the membership is left to the running group, which alone applies it. So is what follows
-        // a payload that is lost, or that was repaired and comes late; there may be much of it, so it is read again.
+        // The running group applies the entries after a membership change, or after a lost or late-repaired payload.
+        // There may be many, so it reads them again.
         EntryKind::Normal if record.index <= start.hard_state.commit => {}
         EntryKind::Normal | EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
             let payload = Payload { context: record.context, data: record.data };

@@ -1,10 +1,9 @@
-//! What a data directory holds, read without changing anything: for a decision about directories of nodes that do not run.
+//! Reads a stopped node's data directory without changing it, for `kauri recover`.
 //!
-//! The same checkpoint is chosen and the same records are taken in as by a start, so that whoever decides by this decides
-//! by what a start will find. Beside that it keeps what a start leaves to the running groups: changes of membership, and
-//! everything of the metadata group; and how many records a batch has.
+//! It chooses the same checkpoint and processes the same records as start-up, so a plan matches what start-up will
+//! find. It also keeps membership changes, all entries of the metadata group, and the record count of each batch.
 //!
-//! Invariant: issues reads and lists only. Does not judge what it found.
+//! Invariant: it issues only reads and listings, and makes no recovery decisions.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +33,8 @@ use crate::{
     replication::group::{GroupStart, Payload},
 };
 
-/// See the module head. [`Survey::poll`] must be called after any number of calls of [`Survey::handle`].
+/// A read-only scan of a data directory. [`Survey::poll`] must be called after any number of calls of
+/// [`Survey::handle`].
 pub(crate) struct Survey {
     wal: WalConfig,
     has_wal: bool,
@@ -42,7 +42,7 @@ pub(crate) struct Survey {
     ids: OperationIds,
     stage: Stage,
     kept: Kept,
-    /// What was found first to be damaged.
+    /// The first damage found.
     damage: Option<Exit>,
 }
 
@@ -59,13 +59,13 @@ pub(crate) struct SurveyedGroup {
     pub(crate) start: GroupStart,
     /// The state machine as of `start.applied`; `None`: it begins empty.
     pub(crate) machine: Option<Bytes>,
-    /// The log of batches as of that.
+    /// The partition's log as of `start.applied`.
     pub(crate) log: Option<LogImage>,
-    /// A build could not apply this entry; a start of another one tries again.
+    /// An entry that a build could not apply. Any other build retries it at start-up.
     pub(crate) quarantine: Option<Quarantine>,
-    /// Entries whose payload was kept, see the module head; each may have been replaced since by one of another term.
+    /// The payloads of metadata entries and membership changes. Each may since have been overwritten in another term.
     pub(crate) kept: BTreeMap<LogIndex, KeptEntry>,
-    /// Records of batches whose payload is intact; the same holds for these.
+    /// The record count of each intact batch. Each entry may since have been overwritten in another term.
     pub(crate) records: BTreeMap<LogIndex, u32>,
 }
 
@@ -85,7 +85,7 @@ struct KeptOfGroup {
 }
 
 impl KeptOfGroup {
-    /// Nothing that was there before is replaced.
+    /// Records an entry, unless its index is already known.
     fn take_in(&mut self, group: GroupId, index: LogIndex, term: Term, kind: EntryKind, payload: &Payload) {
         if group == GroupId::METADATA || kind != EntryKind::Normal {
             self.entries.entry(index).or_insert_with(|| KeptEntry { term, payload: payload.clone().detached() });
@@ -150,11 +150,11 @@ impl Survey {
         }
     }
 
-    /// Goes on as far as possible; everything, once it was read.
+    /// Advances the scan. Returns all groups when it is done.
     ///
     /// # Errors
     ///
-    /// As of a start: what refuses to be read by one is of no use.
+    /// The errors that start-up would report for this directory.
     pub(crate) fn poll(&mut self, effects: &mut Effects) -> Result<Option<BTreeMap<GroupId, SurveyedGroup>>, Exit> {
         loop {
             self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
@@ -224,7 +224,7 @@ impl Survey {
             let log = group.take_log();
             let FoundGroup { creation, start, restored, inline, quarantine, .. } = group;
             let mut of_group = kept.remove(&id).unwrap_or_default();
-            // What came in the WAL is newer than what a checkpoint held.
+            // Add the checkpoint's entries last, so that the newer ones from the WAL take precedence.
             for entry in &inline {
                 of_group.take_in(id, entry.index, entry.term, entry.kind, &entry.payload);
             }

@@ -20,7 +20,8 @@ pub struct AwaitedMarker {
     pub number: u64,
 }
 
-/// Those whose coordinator and partition this node leads, if the partition takes proposals and has applied its whole log.
+/// The pending markers whose coordinator and partition this node leads, if the partition takes proposals and has
+/// applied its whole log.
 pub(crate) fn awaited_markers(broker: &Broker) -> Vec<AwaitedMarker> {
     let mut awaited = Vec::new();
     for (id, replica) in broker.replicas.iter() {

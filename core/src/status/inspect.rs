@@ -1,4 +1,4 @@
-//! A running node seen from the inside: for the simulator's checks, metrics and tools. Never for decisions.
+//! A read-only view of a node's internals, for the simulator's checks, metrics and tools. Never used for decisions.
 
 use crate::{
     broker::Broker,
@@ -12,7 +12,7 @@ use crate::{
     storage::{RepairCounts, ScrubCounts},
 };
 
-/// One node.
+/// The internal state of one node.
 #[derive(Clone, Debug)]
 pub struct Inspection {
     pub node: NodeId,
@@ -29,76 +29,76 @@ pub struct Inspection {
     pub proposed_bytes: usize,
     /// Bytes that wait for the WAL.
     pub wal_queued_bytes: usize,
-    /// Replicas that fetch a state which they missed, and how many did so since the start.
+    /// The number of snapshots being received, and the number received since the start.
     pub receiving: usize,
     pub received: u64,
     /// Entries whose payload was lost on this node's disk and replaced by another replica's, since the start.
     pub repaired: u64,
-    /// Groups that stand still because no replica holds an entry any more, as far as this node knows.
+    /// Groups that are stalled because, as far as this node knows, every replica has lost an entry.
     pub lost: Vec<GroupId>,
-    /// Replicas that were given up because their history differed.
+    /// Replicas that were discarded because their history differed.
     pub given_up: Vec<crate::io::GivenUp>,
     /// Groups that have stopped because no majority shares a history.
     pub conflicting: Vec<GroupId>,
-    /// Groups with damage that is not repaired yet, and what was found and repaired since the start.
+    /// The number of groups with unrepaired damage.
     pub damaged: usize,
-    /// Segments whose files were gone when the process started: only a disk that lost them explains that.
+    /// Segments whose files were missing at start-up, which means that the disk lost them.
     pub missing_segments: usize,
     pub repairs: RepairCounts,
     pub scrub: ScrubCounts,
-    /// The newest checkpoint that counts.
+    /// The newest valid checkpoint.
     pub checkpoint: Option<CheckpointNumber>,
     pub outstanding: Outstanding,
-    /// What nodes have reported to the balancer on this one. Empty at [`Depth::Shallow`].
+    /// The load reports that this node's balancer has received. Empty at [`Depth::Shallow`].
     pub loads: Vec<LoadInspection>,
 }
 
-/// Counts since the start. They are cheap to read, and tell when a closer look shows something new.
+/// Cheap counters that show when placement has changed and a full inspection is worthwhile.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlacementCounts {
     /// Membership changes that replicas on this node have applied.
     pub memberships: u64,
     /// Commands that the balancer on this node has proposed to move partitions.
     pub plans: u64,
-    /// The level at which the node writes.
+    /// The feature level at which the node writes.
     pub level: FeatureLevel,
 }
 
-/// How much waits for something, by what remembers it. All zero on a node that nobody asks anything.
+/// Counts of pending work, by kind. All zero on an idle node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// Requests of clients that are started and not answered.
+    /// Client requests that have started and have no response yet.
     pub requests: usize,
-    /// Requests that a partition wakes.
+    /// Requests that watch a partition.
     pub watched: usize,
     /// Requests with a time limit.
     pub deadlines: usize,
     /// Calls to the metadata group.
     pub calls: usize,
-    /// Commands that are queued or proposed and that somebody waits for.
+    /// Queued or proposed commands that await a result.
     pub commands: usize,
-    /// Confirmations of leadership, and of the metadata.
+    /// Pending read index requests, for partitions and for the metadata.
     pub confirmations: usize,
     /// Reads from the disk.
     pub reads: usize,
     /// Requests that wait for producer ids.
     pub producer_ids: usize,
-    /// Requests of members that wait for their groups.
+    /// Requests that wait for a coordinator.
     pub members: usize,
 }
 
-/// How closely to look.
+/// How much detail an inspection collects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
     /// Positions and roles: cheap enough for every turn.
     Shallow,
     /// All memberships and the load reports as well.
     Placement,
-    /// Hashes of states and contents as well, which read all of them.
+    /// Also hashes of all states and log contents, which is expensive.
     Deep,
 }
 
-/// One replica of it.
+/// The internal state of one replica.
 #[derive(Clone, Debug)]
 pub struct GroupInspection {
     pub group: GroupId,
@@ -107,9 +107,9 @@ pub struct GroupInspection {
     pub role: Role,
     pub term: Term,
     pub leader: Option<ReplicaId>,
-    /// Who belongs to the group as of `applied`. At [`Depth::Shallow`] only of a leader.
+    /// The membership as of `applied`. At [`Depth::Shallow`], set only for a leader.
     pub membership: Option<Membership>,
-    /// A change of members is proposed and not in force, or joint.
+    /// A membership change is pending, or the configuration is joint.
     pub changing: bool,
     /// A leader that has applied its own first entry.
     pub serving: bool,
@@ -118,15 +118,15 @@ pub struct GroupInspection {
     pub last: LogIndex,
     /// The first entry that was lost on this disk and is not repaired yet.
     pub faulty: Option<LogIndex>,
-    /// The entry before which the replica is held, because this build cannot apply it.
+    /// The index at which the replica is quarantined, because this build cannot apply that entry.
     pub held: Option<LogIndex>,
-    /// Equal on replicas that applied the same entries. Only if looked at deeply.
+    /// Equal on replicas that applied the same entries. Set only at [`Depth::Deep`].
     pub state_hash: Option<u64>,
     pub log_start: Offset,
     pub next_offset: Offset,
-    /// Everything before is compacted on this replica.
+    /// This replica has compacted all records before this offset.
     pub compacted_until: Offset,
-    /// Equal on replicas with the same next offset. Only if looked at deeply.
+    /// Equal on replicas with the same next offset. Set only at [`Depth::Deep`].
     pub content: Option<Content>,
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn placement_counts(broker: &Broker) -> PlacementCounts {
     }
 }
 
-/// `requests`: how many are started and not answered.
+/// Inspects the node. `requests` is the number of client requests in progress.
 pub(crate) fn inspect(broker: &Broker, depth: Depth, requests: usize) -> Inspection {
     let groups = broker.replicas.iter().map(|(id, replica)| {
         let group = &replica.group;

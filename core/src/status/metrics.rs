@@ -1,7 +1,7 @@
 //! Collects the metrics of a node: see [`crate::metrics`]. A counter lives in the part that counts it.
 //!
-//! Only the leader reports a partition, and only the coordinator reports a consumer group, so that sums over all nodes count
-//! nothing twice.
+//! Only the leader reports a partition, and only the coordinator reports a consumer group, so that sums over all nodes
+//! count nothing twice.
 
 use std::borrow::Cow;
 
@@ -144,7 +144,7 @@ fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
         "kauri_group_committed_offset",
         "What a consumer group has committed; kauri_partition_end_offset minus this is its lag.",
     );
-    // Names are whatever clients call their groups, and stay for a week. Those that run come first.
+    // Limit the samples: clients choose group names, and groups stay for a week. Groups with members come first.
     let has_members = |(_, group): &(_, &ClassicGroup)| !group.members().is_empty();
     let (running, others): (Vec<_>, Vec<_>) = broker
         .coordinators

@@ -1,6 +1,6 @@
 //! Reports on a running node, for operators, tools and the simulator's checks.
 //!
-//! Invariant: they only read the owners, and the node decides nothing by them.
+//! Invariant: reports only read state, and never affect the node's decisions.
 
 mod awaited_markers;
 mod health;

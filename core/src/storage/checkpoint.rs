@@ -1,13 +1,13 @@
-//! When checkpoints are taken, what goes into them, and what can be deleted once they are done.
+//! Schedules and writes checkpoints, and deletes the files that they make obsolete.
 //!
 //! A checkpoint is due when the WAL has grown by a part of its budget, when some time has passed and anything changed,
 //! after start-up, and before a clean shutdown. Applied batches are written to segments first, to keep the checkpoint
 //! small, for at most [`FLUSH_MAX`]. Groups are added in the order of their ids, a bounded number of bytes per turn,
 //! each as it is at that moment.
 //!
-//! Invariants: a checkpoint counts once the record that names it is durable, which is appended when everything it names
-//! is on disk. Then the oldest of three goes, and the WAL before the older remaining one; nothing that a log still
-//! refers to goes with them. A checkpoint that finds no room is given up and tried again.
+//! Invariants: a checkpoint is valid once its WAL record is durable, and that record is appended only after all its
+//! files are on disk. Then the oldest of three checkpoints is deleted, with the WAL before the older remaining one,
+//! except for files that a log still refers to. A checkpoint that hits a full disk is abandoned and retried.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -33,33 +33,32 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// How long segments are waited for before a checkpoint is taken.
+/// How long a checkpoint waits for segment flushes.
 const FLUSH_MAX: Duration = Duration::from_secs(5);
-/// The same for the last one of a process: it carries the rest.
+/// How long the shutdown checkpoint waits for segment flushes. It stores any batches that remain.
 const LAST_FLUSH_MAX: Duration = Duration::from_millis(500);
-/// After a checkpoint that found no room.
+/// The delay before retrying a checkpoint that hit a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Members that are behind are looked at this often while they keep something from going.
+/// How often to retry releasing files that lagging followers still need.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
-/// The share of the WAL's budget, in thousandths, that may be kept for members that are behind, although no recovery
-/// needs it.
+/// The share of the WAL's budget, in thousandths, that may be kept only for followers to catch up from.
 const KEPT_FOR_MEMBERS: u32 = 500;
-/// Files before the current one that are kept for members while no node is down.
+/// The number of old WAL files kept for followers while no node is down.
 const FILES_KEPT_WHILE_ALL_UP: u64 = 4;
-/// Beyond this share members that need so much get the state instead.
+/// Above this WAL fill, in thousandths, lagging followers no longer pin files and get a snapshot instead.
 const KEPT_FOR_LAGGING_MEMBERS: u32 = 700;
 
-/// What start-up found.
+/// The checkpoint state that start-up found.
 #[derive(Debug)]
 pub(crate) struct CheckpointStart {
     pub(crate) key: WalKey,
     pub(crate) scrub: ScrubPosition,
-    /// Oldest first.
+    /// The kept checkpoints, oldest first.
     pub(crate) kept: Vec<Kept>,
     pub(crate) next: CheckpointNumber,
-    /// Images on disk; those that no kept checkpoint names will go.
+    /// Image files on disk. Those that no kept checkpoint refers to are deleted.
     pub(crate) images: Vec<FileName>,
-    /// Checkpoints that are not kept; entries may still lie in them.
+    /// Obsolete checkpoints that may still hold Raft entries.
     pub(crate) held: BTreeSet<CheckpointNumber>,
 }
 
@@ -68,42 +67,42 @@ pub(crate) struct CheckpointStart {
 pub(crate) struct Kept {
     pub(crate) number: CheckpointNumber,
     pub(crate) from: WalPosition,
-    /// What its record says; `None` if that was not read.
+    /// The checkpoint's WAL record; `None` if it was not read.
     pub(crate) done: Option<CheckpointDone>,
-    /// The images it names, and the index whose state they hold; `None` if that was not read.
+    /// The checkpoint's image files, each with its applied index; `None` if they were not read.
     pub(crate) images: Option<BTreeMap<GroupId, (LogIndex, ImageFile)>>,
-    /// Entries that were not applied when it was taken.
+    /// The locations of the unapplied entries stored in the checkpoint.
     pub(crate) entries: BTreeMap<GroupId, Vec<PlacedEntry>>,
-    /// Files that hold others of that kind, which were not in memory then.
+    /// Files with unapplied entries that the checkpoint only refers to, because they were not in memory.
     pub(crate) needs: BTreeSet<EntryFile>,
 }
 
-/// See the module head.
+/// The kept checkpoints, and the progress of the next one.
 #[derive(Debug)]
 pub(crate) struct Checkpoints {
     key: WalKey,
-    /// What the next one records of the scrubber.
+    /// The scrubber position to store in the next checkpoint.
     pub(crate) scrub: ScrubPosition,
     kept: Vec<Kept>,
     next: CheckpointNumber,
     stage: Stage,
-    /// One is wanted whatever has changed.
+    /// Take a checkpoint even if nothing has changed.
     wanted: bool,
-    /// The first one of this start was taken, or given up.
+    /// The first checkpoint since start-up has finished or was abandoned.
     has_begun: bool,
-    /// The scrubber has come far since the last one began.
+    /// The scrubber has advanced far since the last checkpoint began.
     pub(super) changed: bool,
-    /// When and where in the WAL the last one began.
+    /// The time and WAL position at which the last checkpoint began.
     last_at: Monotonic,
     last_position: u64,
     retry_at: Monotonic,
-    /// Until then nothing more can go than what went already.
+    /// The earliest time for the next attempt to release files.
     release_at: Monotonic,
-    /// Segments that are to be written before the next one.
+    /// Partitions to flush before the next checkpoint.
     pub(super) flush: VecDeque<GroupId>,
-    /// Images that were on disk at the start.
+    /// The known image files on disk.
     found_images: Vec<FileName>,
-    /// Checkpoints that were on disk at the start and are not kept: they go when no entry lies in them any more.
+    /// Obsolete checkpoints found at start-up. Each is deleted once no log refers to its entries.
     held: BTreeSet<CheckpointNumber>,
     /// Files that are no longer needed.
     useless: Vec<FileName>,
@@ -118,9 +117,9 @@ enum Stage {
         carried_max: u64,
     },
     Capturing(Capture),
-    /// Everything was added.
+    /// All groups were added; waits for the disk.
     Writing(Capture),
-    /// The record that names it is under way.
+    /// Waits for the checkpoint's WAL record to become durable.
     Recording {
         capture: Capture,
         write: WriteNumber,
@@ -135,7 +134,7 @@ struct Capture {
     entries: BTreeMap<GroupId, Vec<PlacedEntry>>,
     images: BTreeMap<GroupId, (LogIndex, ImageFile)>,
     needs: BTreeSet<EntryFile>,
-    /// Replicas that were removed, as far as anyone needs to know, when it began and since.
+    /// Removed replicas that must be remembered, including those removed during the capture.
     gone: BTreeSet<(GroupId, ReplicaId)>,
 }
 
@@ -163,23 +162,23 @@ impl Checkpoints {
         }
     }
 
-    /// The newest one that counts.
+    /// The newest valid checkpoint.
     pub(crate) fn newest(&self) -> Option<CheckpointNumber> {
         self.kept.last().map(|kept| kept.number)
     }
 
-    /// A file of the newest one is damaged: another one is taken, and none names that file again.
+    /// Requests a new checkpoint because a file of the newest is damaged. That file is never reused.
     pub(super) fn replace(&mut self, damaged: FileName) {
         self.wanted = true;
         for (group, (index, image)) in self.kept.iter_mut().flat_map(|kept| kept.images.iter_mut().flatten()) {
             if damaged == (FileName::Image { group: *group, checkpoint: image.checkpoint }) {
-                // It holds the state of no index any more.
+                // Reset the index, so that no later checkpoint reuses this image.
                 *index = LogIndex(0);
             }
         }
     }
 
-    /// Files with entries that the next one names and does not hold.
+    /// Files with entries that the checkpoint in progress refers to.
     fn needs_under_way(&self) -> impl Iterator<Item = &EntryFile> {
         let capture = match &self.stage {
             _ if planted!(CheckpointLosesOlderOne) => None,
@@ -189,19 +188,19 @@ impl Checkpoints {
         capture.into_iter().flat_map(|capture| &capture.needs)
     }
 
-    /// Reads the newest one.
+    /// A reader for the newest checkpoint.
     pub(crate) fn reader_of_newest(&self) -> Option<Reader> {
         self.newest().map(|number| Reader::new(self.key, number))
     }
 
-    /// Everything that belongs to the newest one, itself first; nothing if its record was not read.
+    /// The newest checkpoint's file, followed by its images. Empty if its WAL record was not read.
     pub(super) fn files_of_newest(&self) -> VecDeque<WrittenFile> {
         let Some(kept) = self.kept.last() else { return VecDeque::new() };
         let images = kept.images.iter().flatten().map(|(group, (_, image))| image.written(self.key, *group));
         kept.done.iter().flat_map(|done| std::iter::once(done.written())).chain(images).collect()
     }
 
-    /// Clients are served only after the first one of a start: a start that came so far gives back what it takes.
+    /// Whether the first checkpoint since start-up has finished or was abandoned. Clients are served only after that.
     pub(crate) fn has_begun(&self) -> bool {
         self.has_begun
     }
@@ -218,12 +217,13 @@ impl Checkpoints {
 type Snapshots<'a> = &'a BTreeMap<GroupId, LogIndex>;
 
 impl Storage {
-    /// One is taken next, whatever has changed.
+    /// Requests a checkpoint, even if nothing has changed.
     pub fn checkpoint_soon(&mut self) {
         self.checkpoints.wanted = true;
     }
 
-    /// Asks for the checkpoint that this process ends with, unless one is under way or nothing changed since the newest.
+    /// Requests the shutdown checkpoint, unless one is in progress or nothing has changed. Returns the number to wait
+    /// for.
     pub(crate) fn begin_last_checkpoint(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
         let checkpoints = &mut self.checkpoints;
         let begun = CheckpointNumber(checkpoints.next.0 - 1);
@@ -253,7 +253,7 @@ impl Storage {
         }
     }
 
-    /// Called once a turn, before the WAL's next write.
+    /// Advances the checkpoint in progress. Called once per turn, before the WAL's next write.
     pub(crate) fn advance_checkpoint(
         &mut self,
         host: &mut Host<'_>,
@@ -299,7 +299,7 @@ impl Storage {
         }
     }
 
-    /// False if the operation belongs to no checkpoint.
+    /// Handles a disk completion. Returns false if it does not belong to a checkpoint.
     pub(super) fn finish_checkpoint_operation(
         &mut self,
         operation: OperationId,
@@ -331,8 +331,8 @@ impl Storage {
             || self.would_free_wal(host.replicas, now)
     }
 
-    /// The WAL has little room left, and another checkpoint lets files of it go: large writes may fill files before it
-    /// has grown by what is due, and nothing grows in a WAL that is full.
+    /// Whether the WAL is short of room and another checkpoint would free files. The growth trigger is not enough:
+    /// large writes may use up the files first, and a full WAL does not grow.
     fn would_free_wal(&self, replicas: &Replicas, now: Now) -> bool {
         if !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_MEMBERS {
             return false;
@@ -343,7 +343,7 @@ impl Storage {
             || now.monotonic >= self.checkpoints.release_at && self.has_outlived_needs(replicas, &kept[first..])
     }
 
-    /// Checkpoints that will stay keep files of the WAL for entries that are applied by now: another one does not.
+    /// Whether the remaining checkpoints pin WAL files only for entries that have since been applied.
     fn has_outlived_needs(&self, replicas: &Replicas, remaining: &[Kept]) -> bool {
         let is_wal = |file: &&EntryFile| matches!(file, EntryFile::Wal(_));
         let mut needs: BTreeSet<EntryFile> =
@@ -359,25 +359,24 @@ impl Storage {
         !needs.is_empty()
     }
 
-    /// Whether more is carried in memory than a checkpoint should hold; says which segments shall be written.
+    /// Whether unsynced batches exceed `carried_max`. If so, chooses the partitions to flush.
     fn wants_flush(&mut self, carried_max: u64) -> bool {
         let excess = self.writer.scheduler.unsynced().saturating_sub(carried_max);
         let flush = &mut self.checkpoints.flush;
         if excess == 0 {
             flush.clear();
         } else if flush.is_empty() && self.writer.scheduler.writing() == 0 {
-            // What was chosen before is written, and others got more meanwhile.
+            // Earlier flushes are done, but other partitions may have grown meanwhile.
             flush.extend(fewest_to_write(self.writer.scheduler.unsynced_each(), excess));
         }
         excess > 0
     }
 
-    /// What a checkpoint may carry that is due now. One that is taken because time has passed may carry all that waits
-    /// in memory: that costs less than many syncs. One that the growth of the WAL asks for adds no more than a part of
-    /// what was written since the last one.
+    /// The most bytes of unflushed batches that the due checkpoint may store. A periodic checkpoint gets the full
+    /// limit, which is cheaper than many syncs. One triggered by WAL growth gets about a quarter of that growth.
     fn carried_max(&self, host: &Host<'_>, now: Now) -> u64 {
         let checkpoints = &self.checkpoints;
-        // Clients wait for the first one of a start, and what it carries is in memory already.
+        // Clients wait for the first checkpoint after start-up, so it flushes nothing.
         if !checkpoints.has_begun {
             return u64::MAX;
         }
@@ -425,7 +424,7 @@ impl Storage {
                 is_whole = true;
                 break;
             };
-            // Its record may be in writes that this checkpoint counts as reflected: it is added when it is the new one.
+            // Wait for the snapshot switch to finish: its WAL record may be in writes that this checkpoint covers.
             if host.replicas[&id].suspended {
                 break;
             }
@@ -449,13 +448,12 @@ impl Storage {
         let images = |back: usize| kept.len().checked_sub(back).and_then(|place| kept[place].images.as_ref()?.get(&id));
         let replica = &replicas[&id];
         let applied = replica.group.applied();
-        // Not the file of the newest one: of two checkpoints that are kept, one is whole when an image of the other is
-        // damaged.
+        // Never reuse the newest checkpoint's image, so that one damaged file cannot invalidate both kept checkpoints.
         let known = images(CHECKPOINTS_KEPT).filter(|(index, file)| {
             *index == applied && images(1).is_none_or(|(_, newest)| newest.checkpoint != file.checkpoint)
         });
         let image = match known {
-            // The state is the one that the file holds.
+            // The state has not changed since this file was written.
             Some((_, file)) => MachineImage::File(*file),
             None => {
                 let bytes = encode_image(&replica.machine);
@@ -505,7 +503,7 @@ impl Storage {
         Stage::Idle
     }
 
-    /// The record is durable: from now on recovery starts here.
+    /// Completes a checkpoint whose WAL record is durable. Recovery now starts from it.
     fn checkpoint_done(&mut self, host: &mut Host<'_>, now: Now, capture: Capture) {
         let Capture { writer, entries, images, needs, .. } = capture;
         let (number, from, done) = (writer.number(), writer.from(), writer.done());
@@ -515,19 +513,19 @@ impl Storage {
         checkpoints.has_begun = true;
         checkpoints.release_at = now.monotonic;
         checkpoints.kept.push(Kept { number, from, done, images: Some(images), entries, needs });
-        // Only the newest one says where entries that are not applied lie.
+        // Only the newest checkpoint's entry locations are needed.
         let older = checkpoints.kept.len() - 1;
         checkpoints.kept[..older].iter_mut().for_each(|kept| kept.entries.clear());
     }
 
-    /// Lets go what neither a kept checkpoint nor a log needs: the oldest of three checkpoints, and WAL files.
+    /// Releases the old checkpoints and WAL files that no kept checkpoint and no log needs.
     fn release_logs(&mut self, host: &mut Host<'_>, now: Now, sent: Snapshots<'_>) {
         let kept = &self.checkpoints.kept;
         if kept.len() < CHECKPOINTS_KEPT {
             return;
         }
         let first = kept.len() - CHECKPOINTS_KEPT;
-        // Files that are let go are used again, for which a full disk has room.
+        // Released WAL files are reused, which works even on a full disk.
         let is_full = host.replicas.backpressure().is_wal_full() || host.replicas.wal().fill().0 > KEPT_FOR_MEMBERS;
         let unwanted =
             if is_full { host.replicas.wal().current_file() } else { self.oldest_wal_file_for_members(host) };
@@ -562,8 +560,8 @@ impl Storage {
         useless.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
     }
 
-    /// While all nodes are up, the ring stays short: a new file must first be filled with zeros, and a used one need not.
-    /// Leaders pin what their lagging members need in any case.
+    /// The oldest WAL file to keep for followers. Few are kept while all nodes are up, because reusing a file avoids
+    /// filling a new one with zeros. Leaders still pin the files that lagging followers need.
     fn oldest_wal_file_for_members(&self, host: &Host<'_>) -> FileSequence {
         if host.network.others().all(|node| host.network.is_up(node)) {
             FileSequence(host.replicas.wal().current_file().0.saturating_sub(FILES_KEPT_WHILE_ALL_UP))
@@ -572,7 +570,7 @@ impl Storage {
         }
     }
 
-    /// Files before these bounds that something still refers to and cannot do without.
+    /// The files before these bounds that are still needed.
     fn pinned_files(
         &self,
         replicas: &Replicas,
@@ -582,11 +580,11 @@ impl Storage {
     ) -> BTreeSet<EntryFile> {
         let is_released = |file: &EntryFile| is_released(*file, wal, checkpoint);
         let mut pinned: BTreeSet<EntryFile> = self.reads().entry_files().filter(is_released).collect();
-        // What a kept checkpoint names may be behind what is applied by now: a start from it needs it all the same.
+        // Recovery from a kept checkpoint needs the entries it refers to, even if they have been applied since.
         let kept = &self.checkpoints.kept;
         let remaining = &kept[kept.len().saturating_sub(CHECKPOINTS_KEPT)..];
         pinned.extend(remaining.iter().flat_map(|kept| &kept.needs).copied().filter(is_released));
-        // So does a start from the one that is under way, whatever groups have applied since it came by.
+        // Recovery from the checkpoint in progress will need the entries it refers to.
         pinned.extend(self.checkpoints.needs_under_way().copied().filter(is_released));
         let keeps_for_members =
             !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
@@ -597,7 +595,7 @@ impl Storage {
             if keeps_for_members && let Some(first) = wanted.min() {
                 pinned.extend(group.files_from(first).into_iter().filter(is_released));
             }
-            // What is not applied was taken into the newest checkpoint, unless it was not in memory then.
+            // The newest checkpoint holds the unapplied entries, except those that were not in memory.
             let unapplied = group.files_from(group.applied().next());
             if unapplied.iter().any(is_released) {
                 let inline = newest.entries.get(id).map_or(&[][..], Vec::as_slice);
@@ -616,7 +614,7 @@ impl Storage {
         pinned
     }
 
-    /// Images that no kept checkpoint names go.
+    /// Deletes the images that no kept checkpoint refers to.
     fn forget_images(&mut self) {
         let Checkpoints { kept, found_images, useless, .. } = &mut self.checkpoints;
         if kept.iter().any(|kept| kept.images.is_none()) {
@@ -631,7 +629,7 @@ impl Storage {
         *found_images = keep;
         let go: Vec<FileName> = go;
         useless.extend(go);
-        // Those that were written since are found among the next ones.
+        // Track newly written images, so that a later call can delete them.
         for image in named {
             if !found_images.contains(&image) {
                 found_images.push(image);

@@ -1,6 +1,6 @@
-//! Entries that lie close together in one file: one read, not one for each.
+//! Merges the reads of entries that are close together in one file.
 //!
-//! Invariant: a run is bounded, unless it is a single entry; and no small entry keeps the memory of a whole run.
+//! Invariant: a run of several entries has a bounded size, and a small entry never keeps the run's buffer alive.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::{
     },
 };
 
-/// Entries of one group lie among those of others; so many bytes between two are read along.
+/// The largest gap that one read spans. A group's entries are interleaved with those of other groups.
 const GAP_BYTES_MAX: u64 = 16 << 10;
 const RUN_BYTES_MAX: u64 = 1 << 20;
 
@@ -21,7 +21,7 @@ pub(crate) struct Run {
     pub(crate) file: EntryFile,
     start: u64,
     end: u64,
-    /// Each with its place among those that are wanted.
+    /// The entries, each with its position in the requested list.
     pub(crate) entries: Vec<(usize, EntryRead)>,
 }
 
@@ -31,7 +31,7 @@ impl Run {
         Self { file, start: offset, end: offset + read.length() as u64, entries: vec![(place, read)] }
     }
 
-    /// Whether the entry was taken in.
+    /// Adds an entry if it is close enough. Returns whether it was added.
     pub(crate) fn extend(&mut self, place: usize, read: EntryRead) -> bool {
         let EntryLocation { file, offset, .. } = read.location;
         let end = offset + read.length() as u64;
@@ -49,7 +49,7 @@ impl Run {
         DiskAction::Read { file: self.file.name(), offset: self.start, length }
     }
 
-    /// The bytes of an entry, or fewer if fewer were read.
+    /// The bytes of one entry, truncated if the read was short.
     pub(crate) fn slice(&self, bytes: &Bytes, read: &EntryRead) -> Bytes {
         let from = usize::try_from(read.location.offset - self.start).expect("a run is bounded");
         let slice = bytes.slice(from.min(bytes.len())..(from + read.length()).min(bytes.len()));

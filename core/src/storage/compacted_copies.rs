@@ -1,8 +1,8 @@
-//! Copies what others have compacted to replicas that lack it: those that were away for so long that the segments they
-//! miss are gone everywhere, and those whose disk lost it.
+//! Copies compacted files to replicas that lack them, because the replica was down until the segments were compacted
+//! everywhere, or because its disk lost the file.
 //!
-//! Invariant: a copy is taken whole or not at all, from whoever has everything before the offset at which the segments here
-//! begin. A replica that lacks something says so to readers, and does not switch to a transferred state before it has it.
+//! Invariant: a copy is installed whole or not at all, from a replica that has all records before the first local
+//! segment. Until then, reads of the missing range fail and the replica does not switch to a received snapshot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,40 +30,40 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// Then another member is asked.
+/// After this many consecutive timeouts, the copy moves to another source.
 const UNANSWERED_MAX: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct CompactedCopies {
-    /// Replicas that lack something, as was just found.
+    /// Replicas that were just found to lack compacted records.
     wanted: BTreeSet<GroupId>,
-    /// Of these at most [`TRANSFERS_MAX`] come in; the others look for somebody who has what they lack.
+    /// Copies in progress. At most [`TRANSFERS_MAX`] receive data; the others look for a source.
     copies: BTreeMap<GroupId, Copy>,
     last_number: u64,
-    /// Answers to be sent.
+    /// Responses to send.
     answers: Vec<(NodeId, PeerResponse)>,
-    /// Reads from the disk for answers.
+    /// The number of pending disk reads for responses.
     reads: usize,
-    /// Copies that ended since the start.
+    /// The number of copies completed since the start.
     pub(super) done: u64,
 }
 
 #[derive(Debug)]
 struct Copy {
-    /// Whom it comes from, and what that one has.
+    /// The source replica and the file that it offers.
     source: Option<(ReplicaId, Offer)>,
     asked: Option<Asked>,
     /// Members that could not help in this round.
     tried: BTreeSet<ReplicaId>,
-    /// Questions to the source that were not answered in time, one after the other.
+    /// The number of consecutive requests that timed out.
     unanswered: u32,
-    /// Nothing is asked before.
+    /// The earliest time for the next request.
     ask_at: Monotonic,
-    /// The same, while the budget of moves is spent. It is set anew in every turn, because the throttle may change.
+    /// When the move budget allows the next request. Recomputed in every turn, because the throttle may change.
     throttled_until: Monotonic,
     /// Paces a copy that restores redundancy.
     throttle: Throttle,
-    /// What came is on its way to the disk: nothing is to be done before something else happens.
+    /// The copy waits for a disk operation and needs no timer.
     waits: bool,
     pause: Duration,
 }
@@ -91,7 +91,7 @@ impl Copy {
         }
     }
 
-    /// Whoever was asked does not help.
+    /// Gives up on the current source, so that the next member is tried.
     fn pass_on(&mut self) {
         let asked = self.asked.take().map(|asked| asked.replica);
         let source = self.source.take().map(|(replica, _)| replica);
@@ -100,21 +100,21 @@ impl Copy {
 }
 
 impl CompactedCopies {
-    /// The group's log lacks something.
+    /// Schedules a copy for a log that lacks compacted records.
     pub(super) fn want(&mut self, group: GroupId) {
         if !self.copies.contains_key(&group) {
             self.wanted.insert(group);
         }
     }
 
-    /// An operation of its files is over.
+    /// Resumes the group's copy after a disk operation completed.
     pub(super) fn wake(&mut self, group: GroupId) {
         if let Some(copy) = self.copies.get_mut(&group) {
             copy.waits = false;
         }
     }
 
-    /// The group is gone from this node.
+    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.wanted.remove(&group);
         self.copies.remove(&group);
@@ -132,7 +132,7 @@ impl CompactedCopies {
 impl Storage {
     pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.compacted_copies.answers) {
-            // If it gets lost, it is asked for again.
+            // The requester retries if the response is lost.
             host.network.try_send_parts(now, node, PeerMessage::CompactedResponse, answer.encode());
         }
         for group in std::mem::take(&mut self.compacted_copies.wanted) {
@@ -150,7 +150,7 @@ impl Storage {
         copy.throttled_until = Monotonic(0);
         if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
             copy.unanswered += 1;
-            // What came so far is worth some patience.
+            // Retry the same source a few times, so as not to lose the bytes received so far.
             if copy.source.is_none() || copy.unanswered > UNANSWERED_MAX {
                 copy.tried.insert(late.replica);
                 copy.source = None;
@@ -169,7 +169,7 @@ impl Storage {
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
-                // Otherwise it waits for the disk.
+                // The next position is unknown while the copy waits for the disk.
                 copy.waits = log.copied().is_none();
                 let Some(place) = log.copied() else { return };
                 let budget = &self.moves.fetching;
@@ -181,7 +181,7 @@ impl Storage {
                     if is_move { budget.response_bytes(copies) } else { TRANSFER_RESPONSE_BYTES_MAX } as u32;
                 Some((source, Ask::Bytes { file: offer.number, place, bytes_max }))
             }
-            // The file came to nothing: there may have been no room for it.
+            // The log abandoned the file, perhaps because the disk was full.
             Some(_) => {
                 copy.source = None;
                 copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
@@ -204,11 +204,11 @@ impl Storage {
         }
     }
 
-    /// Asks the next member whether it has what is lacking: first the leader, which has what is newest.
+    /// Requests an offer from the next member. The leader comes first, because its file is the newest.
     fn look_for_source(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, before: Offset) {
         let replica = &host.replicas[&group];
         let (own, leader) = (replica.group.replica(), replica.group.leader());
-        // A replica that joins knows of no members yet.
+        // Include the leader: a joining replica knows no members yet.
         let members: BTreeSet<ReplicaId> = replica.group.membership().members().into_iter().chain(leader).collect();
         let tried = self.compacted_copies.copies[&group].tried.clone();
         let mut others: Vec<ReplicaId> =
@@ -219,7 +219,7 @@ impl Storage {
                 return;
             }
         }
-        // Nobody can help just now. What is here and was damaged may have been misread.
+        // No member can help now. Back off, and clear the local damage mark in case the read error was transient.
         let copy = self.compacted_copies.copies.get_mut(&group).expect("looked at above");
         copy.tried.clear();
         copy.ask_at = now.monotonic + copy.pause;
@@ -301,7 +301,7 @@ impl Storage {
         Ok(())
     }
 
-    /// The replica has everything now, or does not need it any more.
+    /// Ends a copy that is complete or no longer needed.
     fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
         let copy = self.compacted_copies.copies.remove(&group);
         let partition = host.replicas.partition_mut(group);
@@ -357,7 +357,7 @@ impl Storage {
         Ok(())
     }
 
-    /// A read for another replica is over.
+    /// Completes a disk read for another replica and responds to it.
     pub(super) fn part_read_ended(
         &mut self,
         host: &mut Host<'_>,

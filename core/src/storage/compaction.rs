@@ -1,10 +1,11 @@
 //! Compacts the partitions of topics that keep the newest record of each key.
 //!
-//! The leader of a partition decides how far by a command, and each replica then runs a pass over its own log. Partitions
-//! get a thread in the order in which they became due. The computation runs in jobs, so it delays no request.
+//! The leader of a partition proposes the target offset in a command, and each replica then runs a pass over its own
+//! log. Partitions get a thread in the order in which they became due. The computation runs in jobs, so it delays no
+//! request.
 //!
-//! Invariant: nothing goes but what the command allows, and a leader decides the next one only when it has done the last.
-//! A replica copies what it lacks instead of compacting it: see [`super::compacted_copies`].
+//! Invariant: a pass removes only records that the command allows, and a leader proposes the next compaction only after
+//! finishing the last. A replica that lacks records copies the compacted file instead of compacting.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -23,7 +24,7 @@ use crate::{
     time::{Monotonic, Now, Wall, earliest},
 };
 
-/// Of a partition whose pass met damage or a full disk.
+/// The backoff range after a pass hit damage or a full disk.
 const PAUSES: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
 /// An unused throttle accumulates for this long, so that the time of a step does not lower the rate.
 const CREDIT: Duration = Duration::from_millis(100);
@@ -31,21 +32,21 @@ const CREDIT: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Compactions {
     threads: usize,
-    /// Bytes per second.
+    /// The limit on compaction I/O, in bytes per second.
     throttle: Option<u64>,
     /// When partitions are checked next.
     look_at: Monotonic,
-    /// Replicas that are not compacted as far as they should be, and have no pass.
+    /// Replicas that are behind their compaction target and wait for a pass.
     due: WorkQueue,
     passes: BTreeMap<GroupId, Pass>,
-    /// Not handed to the driver yet.
+    /// Jobs not yet handed to the driver.
     jobs: Vec<Job>,
     /// No pass begins before this time.
     begin_at: Monotonic,
     /// No step begins before this time.
     step_at: Monotonic,
     secrets: Stream,
-    /// Passes that ended since the start.
+    /// The number of passes completed since the start.
     pub(super) done: u64,
 }
 
@@ -63,7 +64,7 @@ enum State {
     Ready,
     Reading,
     Computing(OperationId),
-    /// For an operation of its files.
+    /// Waits for a disk operation of the log.
     Waiting,
 }
 
@@ -101,21 +102,21 @@ impl Compactions {
         effects.jobs.append(&mut self.jobs);
     }
 
-    /// An operation of its files is over.
+    /// Resumes the group's pass after a disk operation completed.
     pub(super) fn wake(&mut self, group: GroupId) {
         if let Some(pass) = self.passes.get_mut(&group).filter(|pass| pass.state == State::Waiting) {
             pass.state = State::Ready;
         }
     }
 
-    /// A copy has replaced what passes failed at, so there is room and that damage is gone. The next pass must not wait for
-    /// minutes: only a pass finds out that later damage can be replaced in the same way.
+    /// Clears the backoff after a successful pass or copy. The next pass must run soon: only a pass discovers that
+    /// later damage can be replaced by a copy too.
     pub(super) fn reset_pause(&mut self, group: GroupId) {
         self.due.remove(group);
         self.want(group);
     }
 
-    /// The group is gone from this node.
+    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.due.remove(group);
         self.passes.remove(&group);
@@ -139,7 +140,7 @@ impl Compactions {
             let Some(target) = wanted(partition) else { continue };
             let settings = PassSettings {
                 memory_bytes: host.config.resources.compaction_key_bytes / self.threads,
-                // The disk may have room for a shorter pass without a scratch file.
+                // After a failure, the disk may still have room for a shorter pass without a scratch file.
                 may_spill: !self.due.has_failed(group),
                 secret: self.secrets.bytes16(),
             };
@@ -186,12 +187,12 @@ pub(crate) fn compaction_backlog(replicas: &BTreeMap<GroupId, Replica>, image: &
     replicas.iter().filter_map(of_replica).sum()
 }
 
-/// How far the log of a replica is to be compacted, if it is not and can be.
+/// The replica's compaction target, if a pass is due and can start.
 fn wanted(partition: &Partition) -> Option<Compaction> {
     let newest = partition.state.compactions().newest();
     let is_due = newest.until > partition.log.compacted_until().max(partition.log.log_start());
     let is_whole = || {
-        // A log that others have deleted the beginning of, or that is being filled, comes later.
+        // Postpone a log that lacks its beginning or is receiving a snapshot.
         partition.state.next_offset() == partition.log.next_offset()
             && partition.log.lacks_before().is_none()
             && !partition.log.is_compacting()
@@ -200,7 +201,7 @@ fn wanted(partition: &Partition) -> Option<Compaction> {
 }
 
 impl Storage {
-    /// Looks for what is to be compacted, and goes on with what is under way.
+    /// Schedules due compactions and advances the running passes.
     pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic >= self.compactions.look_at {
             self.compactions.look_at = now.monotonic + host.config.compaction_check;
@@ -241,7 +242,7 @@ impl Storage {
                 self.compactions.want(*id);
             } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
                 && !partition.log.is_compacting()
-                // The command says when it was decided, and that has to be true.
+                // Require an agreed time, because the command records when it was decided.
                 && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
             {
                 decided.push((*id, next));
@@ -254,7 +255,7 @@ impl Storage {
         }
     }
 
-    /// Something was applied: perhaps that the partition is to be compacted.
+    /// Schedules a pass if the applied entry made one due.
     pub(super) fn compaction_applied(&mut self, host: &mut Host<'_>, group: GroupId) {
         let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
         if partition.is_some_and(|partition| wanted(partition).is_some()) {
@@ -265,7 +266,7 @@ impl Storage {
     fn begin_step(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
         let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
         if pass.target.until <= log.log_start() {
-            // Nothing is left of what was to be compacted.
+            // All records up to the target have been deleted.
             log.abandon_compaction();
         }
         match log.advance_pass() {
@@ -299,7 +300,7 @@ impl Storage {
         }
     }
 
-    /// The computation of a step has ended.
+    /// Handles the result of a compaction step's job.
     pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
         let Compactions { passes, throttle, step_at, .. } = &mut self.compactions;
         let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
@@ -315,7 +316,7 @@ impl Storage {
         self.writer.scheduler.wake(group);
     }
 
-    /// A read for a pass is over.
+    /// Completes a disk read of a pass.
     pub(super) fn pass_read_ended(
         &mut self,
         host: &mut Host<'_>,
@@ -333,7 +334,7 @@ impl Storage {
                 ReadResult::Damaged
             }
         };
-        // Of a replica that had the place of this one, nobody waits for it.
+        // The read may belong to a previous replica of this group, whose pass is gone.
         if self.compactions.passes.get(&group).is_some_and(|pass| pass.state == State::Reading) {
             self.pass_read(host, group, result);
         } else if let ReadResult::NeedsDisk(plan) = result
@@ -344,7 +345,7 @@ impl Storage {
     }
 }
 
-/// What the leader of a partition decides next, if it is worth while.
+/// The next compaction for the leader to propose, if one is due.
 fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> Option<Compaction> {
     if !configs.compacts() {
         return None;

@@ -1,9 +1,8 @@
-//! Partitions whose logs hold something in memory, or have something on its way to the disk.
+//! Tracks the partition logs that hold batches in memory or have writes in flight.
 //!
 //! Invariant: the totals use each log's last recorded size, and a log that changed is recorded
 //! ([`FlushScheduler::settle`]) before its turn ends. So the cost of a turn does not depend on the partition count; all
-//! of them are looked at only now and then, to choose what is written next. Does not choose: that is
-//! [`crate::log::segment::writes_due`].
+//! logs are scanned only periodically, when [`crate::log::segment::writes_due`] chooses the next writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -18,46 +17,47 @@ use crate::{
     time::Monotonic,
 };
 
-/// During a start, clients and peers need no memory. Tails may take this many budgets, so that thousands of small ones are
-/// replayed without a sync each.
+/// During start-up, unflushed batches may use this multiple of their budget, so that replay need not sync thousands of
+/// small logs. Clients and peers need no memory yet.
 pub(super) const STARTUP_BUDGETS: usize = 4;
-/// Partitions are looked at this often when nothing was written meanwhile.
+/// The base interval between scans of all logs.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
-/// Many partitions are looked at less often: a look at all of them takes the same share of time.
+/// Added to the scan interval per log, so that scans take a constant share of the time.
 const LOOK_INTERVAL_PER_LOG: Duration = Duration::from_micros(20);
-/// The same for a look that is wanted soon.
+/// The minimum interval, per log, before an early scan.
 const LOOK_SOON_PER_LOG: Duration = Duration::from_micros(5);
-/// Groups that have nothing in memory are looked at with the others, for their Raft entries.
+/// Added to the scan interval per group, because a scan also checks every group's cached Raft entries.
 const LOOK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
 
 #[derive(Debug)]
 pub(super) struct FlushScheduler {
     logs: BTreeMap<GroupId, Live>,
-    /// Changed since they were settled.
+    /// Logs that changed since their sizes were last recorded.
     touched: BTreeSet<GroupId>,
     memory: usize,
-    /// What all logs may usually have in memory.
+    /// The normal memory budget of all logs together.
     budget: usize,
-    /// What they may have now. More than usual after a start that found more.
+    /// The current memory limit. It exceeds the budget for a while after a large replay.
     memory_max: usize,
     unsynced: u64,
-    /// What all logs use of [`SEGMENTS_UNSYNCED_SHARED`]. Segments that ended for their size count too, so it may be more.
+    /// The used part of [`SEGMENTS_UNSYNCED_SHARED`]. It may exceed that limit, because segments rolled by size count
+    /// too.
     extra_segments: usize,
     writing: usize,
-    /// What the last look chose, without what was begun since.
+    /// Logs that the last scan chose to flush and that have not started yet.
     chosen: VecDeque<GroupId>,
-    /// So many of them are written whatever syncs were spent.
+    /// How many of the chosen logs bypass the sync rate limit.
     at_once: usize,
-    /// Memory is short: what was chosen is written whatever it costs.
+    /// Memory is short, so all chosen logs bypass the sync rate limit.
     urgent: bool,
-    /// Something waits for these to be on disk.
+    /// Logs whose flush another task is waiting for.
     wanted: BTreeSet<GroupId>,
     full: Full,
-    /// The disk had no room a moment ago.
+    /// The disk counts as full until this time.
     lacks_room_until: Monotonic,
     looked_at: Monotonic,
     look_at: Monotonic,
-    /// Something waits for the next look: it gets a turn of its own, if none takes place then.
+    /// An early scan was requested, so it gets its own deadline rather than waiting for a tick.
     is_look_wanted: bool,
 }
 
@@ -67,7 +67,7 @@ enum Full {
     No,
     /// A write just failed.
     Found,
-    /// Nothing is written before.
+    /// Writes are paused until this time.
     Until(Monotonic),
 }
 
@@ -82,7 +82,7 @@ struct Live {
 }
 
 impl FlushScheduler {
-    /// After a start nobody knows which logs hold something.
+    /// Starts by tracking all `groups`, since any log may hold replayed batches.
     pub(super) fn new(now: Monotonic, budget: usize, groups: impl Iterator<Item = GroupId>) -> Self {
         let mut live = Self {
             logs: BTreeMap::new(),
@@ -111,13 +111,13 @@ impl FlushScheduler {
         self.budget
     }
 
-    /// Batches were appended.
+    /// Records that batches were appended to a log.
     pub(super) fn appended(&mut self, group: GroupId, at: Monotonic) {
         self.logs.entry(group).or_default().appended = at;
         self.touched.insert(group);
     }
 
-    /// Runs `append`, in which the log may begin as many segments as the other logs leave to it.
+    /// Runs `append`, allowing the log to use the rest of the shared budget for unsynced segments.
     pub(super) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
         let Some(log) = holder.log() else { return append(holder) };
         let (group, before) = (log.group(), log.extra_unsynced_segments());
@@ -133,25 +133,24 @@ impl FlushScheduler {
         result
     }
 
-    /// It has something to do: an operation of its files is over, or bytes of them are to be replaced.
+    /// Schedules a log that has work to do: a disk operation completed, or a repair must be written.
     pub(super) fn wake(&mut self, group: GroupId) {
         self.logs.entry(group).or_default();
         self.touched.insert(group);
         self.look_soon();
     }
 
-    /// Something waits for what it holds to be on disk. Whoever waits says so in every turn.
+    /// Requests a flush of the log. The caller repeats this in every turn while it waits.
     pub(super) fn want(&mut self, group: GroupId) {
         self.wanted.insert(group);
     }
 
-    /// A write found the disk full.
+    /// Records that a write failed because the disk is full.
     pub(super) fn found_full(&mut self) {
         self.full = Full::Found;
     }
 
-    /// Whether writes are held back because the disk was full a moment ago: what failed would fail again, as fast as the
-    /// disk says so.
+    /// Whether writes are paused after a full disk, to avoid retrying in a tight loop.
     pub(super) fn waits_for_room(&mut self, now: Monotonic) -> bool {
         match self.full {
             Full::Found => {
@@ -164,7 +163,7 @@ impl FlushScheduler {
         self.full != Full::No
     }
 
-    /// Whether the disk was full when something was to be written last.
+    /// Whether a recent write found the disk full.
     pub(super) fn lacks_room(&self, now: Monotonic) -> bool {
         self.full != Full::No || now < self.lacks_room_until
     }
@@ -179,12 +178,12 @@ impl FlushScheduler {
         self.lacks_room_until
     }
 
-    /// The next one that something waits for.
+    /// Takes the next log whose flush was requested.
     pub(super) fn next_wanted(&mut self) -> Option<GroupId> {
         self.wanted.pop_first()
     }
 
-    /// The log may have changed, or be gone.
+    /// Marks a log as possibly changed or removed.
     pub(super) fn touch(&mut self, group: GroupId) {
         self.touched.insert(group);
     }
@@ -193,7 +192,7 @@ impl FlushScheduler {
         std::mem::take(&mut self.touched)
     }
 
-    /// Takes up what a log has now; without a log, or with one that has nothing left, it is forgotten.
+    /// Records a log's current sizes. Stops tracking a log that is removed or idle.
     pub(super) fn settle(&mut self, group: GroupId, log: Option<&PartitionLog>) {
         let Some(known) = self.logs.get_mut(&group) else { return };
         self.memory -= known.memory;
@@ -212,7 +211,7 @@ impl FlushScheduler {
         self.unsynced += known.unsynced;
         self.extra_segments += known.extra_segments;
         self.writing += usize::from(known.is_writing);
-        // Nothing is left to be written, followed or dropped: it costs nothing until the next batch.
+        // The log is idle, so stop tracking it until its next batch.
         if known.memory == 0 && known.unsynced == 0 && !known.is_writing && !log.is_mending() {
             self.logs.remove(&group);
         }
@@ -227,22 +226,22 @@ impl FlushScheduler {
         self.logs.keys().copied()
     }
 
-    /// Groups with the bytes that are not on disk.
+    /// The unsynced bytes of each log.
     pub(super) fn unsynced_each(&self) -> impl Iterator<Item = (GroupId, u64)> {
         self.logs.iter().map(|(group, live)| (*group, live.unsynced))
     }
 
-    /// What all logs hold in memory.
+    /// The bytes that all logs hold in memory.
     pub(super) fn memory(&self) -> usize {
         self.memory
     }
 
-    /// Logs have as much in memory as they may.
+    /// Whether the logs exceed their memory limit.
     pub(super) fn is_full(&self) -> bool {
         self.memory > self.memory_max
     }
 
-    /// And so many bytes more.
+    /// Whether the logs exceed their memory limit by over `more` bytes.
     pub(super) fn is_full_beyond(&self, more: usize) -> bool {
         self.memory > self.memory_max + more
     }
@@ -252,25 +251,25 @@ impl FlushScheduler {
         self.unsynced
     }
 
-    /// Logs with a write or a sync under way.
+    /// The number of logs with a write or a sync under way.
     pub(super) fn writing(&self) -> usize {
         self.writing
     }
 
-    /// Whether all logs are to be looked at. When nothing waits for it, that is done in turns that tick.
+    /// Whether a scan of all logs is due. Unless one was requested, scans run only in turns with a Raft tick.
     pub(super) fn is_look_due(&self, now: Monotonic, ticks: bool) -> bool {
         now >= self.look_at && (ticks || self.is_look_wanted)
     }
 
-    /// When a turn has to take place for the next look.
+    /// The deadline of a requested scan.
     pub(super) fn look_deadline(&self) -> Option<Monotonic> {
         (self.is_look_wanted && !self.logs.is_empty()).then_some(self.look_at)
     }
 
-    /// A look at all logs was taken, of a node with so many groups.
+    /// Records the result of a scan and schedules the next. `groups` is the number of groups on this node.
     pub(super) fn looked(&mut self, now: Monotonic, groups: usize, writes: Writes) {
         let many = |each: Duration, count: usize| each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        // What is left from the start goes down to what is usual, and there is room for new batches meanwhile.
+        // Shrink the start-up limit towards the budget, while leaving room for new batches.
         self.memory_max = self.memory_max.min(self.memory + self.budget / 2).max(self.budget);
         self.looked_at = now;
         self.is_look_wanted = false;
@@ -281,29 +280,29 @@ impl FlushScheduler {
         self.urgent = writes.urgent;
     }
 
-    /// Room was made, or is wanted.
+    /// Requests an early scan, because memory was freed or is needed.
     pub(super) fn look_soon(&mut self) {
         let pause = LOOK_SOON_PER_LOG.saturating_mul(u32::try_from(self.logs.len()).unwrap_or(u32::MAX));
         self.look_at = self.look_at.min(self.looked_at + pause);
         self.is_look_wanted = true;
     }
 
-    /// Whether memory is short, so that what was chosen is written whatever it costs.
+    /// Whether memory is so short that flushes bypass the sync rate limit.
     pub(super) fn is_urgent(&self) -> bool {
         self.urgent
     }
 
-    /// Whether the next one that was chosen waits for nothing.
+    /// Whether the next chosen log bypasses the sync rate limit.
     pub(super) fn is_next_at_once(&self) -> bool {
         self.urgent || self.at_once > 0
     }
 
-    /// Something was chosen that is not being written yet.
+    /// Whether a chosen log still waits for its flush.
     pub(super) fn has_chosen(&self) -> bool {
         !self.chosen.is_empty()
     }
 
-    /// The next one that was chosen to be written.
+    /// Takes the next log that was chosen for a flush.
     pub(super) fn next_chosen(&mut self) -> Option<GroupId> {
         self.at_once = self.at_once.saturating_sub(1);
         self.chosen.pop_front()
@@ -317,7 +316,7 @@ mod tests {
     const BUDGET: usize = 64 << 20;
 
     #[test]
-    fn looks_at_many_partitions_are_rare_and_at_few_ones_frequent() {
+    fn the_scan_interval_grows_with_the_number_of_partitions() {
         let now = Monotonic(0) + Duration::from_secs(1);
         let mut many = FlushScheduler::new(now, BUDGET, (0..10_000).map(GroupId));
         assert_eq!(many.look_at, now, "after a start at once");
@@ -334,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_start_found_may_be_more_than_usual_but_not_for_ever() {
+    fn the_memory_limit_returns_to_the_budget_after_startup() {
         let now = Monotonic(0);
         let mut live = FlushScheduler::new(now, BUDGET, std::iter::empty());
         live.memory = STARTUP_BUDGETS * BUDGET;

@@ -1,12 +1,10 @@
 //! Frames that are kept alive by the batches in them.
 //!
-//! A batch of 32 KiB or more is never copied: it is a slice of the frame that it came in, and keeps all of it in memory.
-//! Whoever holds such a slice charges the bytes of the slice, because apply does not know frames; a frame whose other
-//! batches are long gone is then held for little. So frames are counted here as well, whole: a handle of each large one is
-//! kept, and let go when it is the only one left. Past the budgets of tails and entries together, everything applied is written
-//! to segments and dropped from memory.
+//! A batch of 32 KiB or more is never copied: it is a slice of its frame and keeps the whole frame in memory. Other
+//! budgets count only the slice, so large frames are also counted here in full, until this handle is their last. When
+//! they exceed the tail and entry budgets together, all applied batches are flushed and dropped from memory.
 //!
-//! Invariant: what is not counted is smaller than the smallest shared batch, and nothing is a slice of it for long.
+//! Invariant: an uncounted frame is smaller than the smallest shared batch, so no slice keeps it alive for long.
 
 use std::collections::VecDeque;
 
@@ -26,7 +24,7 @@ impl Frames {
         }
     }
 
-    /// Bytes of the frames that somebody else holds a part of.
+    /// The total size of the frames that are still referenced elsewhere. Releases the others.
     pub(super) fn bytes(&mut self) -> usize {
         self.alive.retain(|frame| !frame.is_unique());
         self.alive.iter().map(Bytes::len).sum()

@@ -13,12 +13,13 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct IndexCache {
     sweep_at: Monotonic,
-    /// Of side files, since the last sweep.
+    /// Bytes of side files loaded since the last sweep.
     loaded_bytes: usize,
 }
 
 impl IndexCache {
-    /// Called in every turn with the bytes of side files that were read. Needs no deadline: nothing grows on an idle node.
+    /// Called in every turn with the bytes of side files that were read. Needs no deadline: nothing grows on an idle
+    /// node.
     pub(super) fn poll(&mut self, host: &mut Host<'_>, now: Monotonic, loaded_bytes: usize) {
         let budget = host.config.resources.segment_index_bytes;
         self.loaded_bytes += loaded_bytes;

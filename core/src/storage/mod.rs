@@ -4,10 +4,11 @@
 //! them. It reaches the rest of the node through a [`Host`] and reports [`StorageEvent`]s. The bytes of one log are a
 //! [`PartitionLog`], which lies beside the partition's state so that apply changes both at once.
 //!
-//! Start-up and `kauri recover` have no peers or clients. They use the parts that need none: [`OpeningLogs`] and [`LogWriter`].
+//! Start-up and `kauri recover` have no peers or clients. They use the parts that need none: [`OpeningLogs`] and
+//! [`LogWriter`].
 //!
-//! Invariant: whoever changes a [`PartitionLog`] notifies [`Storage`] in the same turn. Knows no Kafka API and
-//! proposes nothing.
+//! Invariant: code that changes a [`PartitionLog`] notifies [`Storage`] in the same turn. Storage knows no Kafka API
+//! and proposes nothing.
 
 mod checkpoint;
 mod coalesced_reads;
@@ -80,15 +81,15 @@ use crate::{
 pub struct Storage {
     checkpoints: Checkpoints,
     moves: MoveBudgets,
-    /// As the driver last reported it.
+    /// The disk space that the driver last reported.
     disk: Option<DiskSpace>,
     writer: LogWriter,
     frames: Frames,
-    /// Frames that batches keep alive hold as much memory as they may.
+    /// The frames kept alive by batches exceed their memory limit.
     frames_held: bool,
-    /// Applied batches hold as much memory as they may.
+    /// Applied batches exceed their memory limit.
     tails_full: bool,
-    /// And there is no room for them in segments.
+    /// Applied batches exceed their memory limit, and the disk is too full to flush them.
     segments_full: bool,
     reads: Reads,
     retention: RetentionClock,
@@ -104,7 +105,7 @@ pub struct Storage {
     events: Vec<StorageEvent>,
 }
 
-/// What [`Storage`] may read and call.
+/// The parts of the node that [`Storage`] may read and call.
 pub(crate) struct Host<'a> {
     pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
@@ -117,7 +118,7 @@ pub(crate) struct Host<'a> {
     pub(crate) is_catching_up: bool,
 }
 
-/// What the broker has to act on.
+/// An event that the broker must handle.
 pub(crate) enum StorageEvent {
     Read(Waiter, ReadOutcome),
     /// Retention or compaction is due in a partition that this node leads.
@@ -129,20 +130,20 @@ pub(crate) enum StorageEvent {
     Verified(GroupId),
     EntryReadForPeer(EntryRead, Box<AskedFor>, Option<Payload>),
     TransferRead(Box<PendingResponse>, Result<Vec<Bytes>, Option<ReadError>>),
-    /// It is time to check the cache of Raft entries, and to free at least so many bytes of it.
+    /// Check the Raft entry cache, and evict at least this many bytes.
     EvictEntries(usize),
     /// Applied batches are within their memory budget again.
     MemoryFreed,
 }
 
-/// Who waits for a read of an entry that another replica lost.
+/// A peer's repair request that waits for a disk read.
 #[derive(Debug)]
 pub(crate) struct AskedFor {
     pub(crate) node: NodeId,
     pub(crate) question: repair::message::PeerRequest,
 }
 
-/// An answer that waits for the disk.
+/// A response that waits for a disk read.
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
     pub(crate) node: NodeId,
@@ -152,7 +153,7 @@ pub(crate) struct PendingResponse {
     pub(crate) origin: BatchOrigin,
 }
 
-/// For metrics and checks.
+/// Counters for metrics and the simulator's checks.
 pub(crate) struct LogCounts {
     pub(crate) open_reads: usize,
     pub(crate) verified_bytes: u64,
@@ -253,18 +254,18 @@ impl Storage {
         self.moves.configure(config);
     }
 
-    /// The partition applied an entry.
+    /// Schedules flushing and compaction after a partition applied an entry.
     pub(crate) fn applied(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
         self.appended(now, group);
         self.compaction_applied(host, group);
     }
 
-    /// The log got batches.
+    /// Records that batches were appended to a log.
     pub(crate) fn appended(&mut self, now: Monotonic, group: GroupId) {
         self.writer.scheduler.appended(group, now);
     }
 
-    /// See [`LogWriter::appending`].
+    /// Runs `append` within the node's limits on segments; see [`LogWriter::appending`].
     pub(crate) fn appending<T>(&mut self, machine: &mut Machine, append: impl FnOnce(&mut Machine) -> T) -> T {
         if let Some(partition) = machine.partition_mut() {
             partition.log.allow_extra_small_segments(self.small_segments.limit());
@@ -272,18 +273,18 @@ impl Storage {
         self.writer.appending(machine, append)
     }
 
-    /// The log has work to do that is not a new batch.
+    /// Schedules a log that has work other than new batches.
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.writer.scheduler.wake(group);
     }
 
-    /// The log now starts where those of other replicas do. They may have compacted what lies before.
+    /// Handles a log that was reset to another replica's first segment. Earlier records may need a compacted copy.
     pub(crate) fn restarted(&mut self, group: GroupId) {
         self.compacted_copies.want(group);
         self.wake(group);
     }
 
-    /// Writes the log ahead of others. To be called in every turn while something waits for it.
+    /// Flushes the log ahead of others. Call it in every turn while waiting for the flush.
     pub(crate) fn flush(&mut self, group: GroupId) {
         self.writer.scheduler.want(group);
     }
@@ -306,7 +307,7 @@ impl Storage {
         self.removals.contains(group) || self.reads.reads_entries_of(group)
     }
 
-    /// Removed replicas whose files are not gone yet.
+    /// The number of removed replicas whose files are not deleted yet.
     pub(crate) fn pending_removals(&self) -> usize {
         self.removals.len()
     }
@@ -325,7 +326,7 @@ impl Storage {
         self.reads.issue(operation);
     }
 
-    /// Batches may be slices of this frame from now on.
+    /// Tracks the memory of a frame that batches may keep alive.
     pub(crate) fn watch_frame(&mut self, frame: &Bytes) {
         self.frames.watch(frame);
     }
@@ -338,8 +339,8 @@ impl Storage {
         self.tails_full
     }
 
-    /// Whether partitions apply nothing until segments were written. On a full disk they continue: only deletions make
-    /// room there, and those are behind the batches that leaders have accepted already.
+    /// Whether apply is paused until segments are flushed. Never on a full disk: only deletions free space, and they
+    /// follow the accepted batches in the Raft log.
     pub(crate) fn pauses_apply(&self) -> bool {
         self.tails_full && !self.segments_full
     }
@@ -378,7 +379,7 @@ impl Storage {
         self.disk = Some(space);
     }
 
-    /// This node has applied an entry that a client waits for, here or on the leader.
+    /// Notes that this node applied a client's write, so that the move budgets protect client latency.
     pub(crate) fn note_client_write(&mut self) {
         self.moves.fetching.note_client_write();
         self.moves.serving.note_client_write();

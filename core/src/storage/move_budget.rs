@@ -1,8 +1,8 @@
-//! How fast this node fetches the replicas of all moves together, or serves them. A new node has no producers that a move could
-//! slow down, so the nodes that serve it have budgets too.
+//! Limits the total rate at which this node fetches, or serves, data for moves. Serving is limited too, because a new
+//! node has no producers whose latency would slow it down.
 //!
-//! The rate grows while it delays moves, and halves when WAL writes that clients wait for slow down. Invariant: it never falls
-//! below a floor, so a removal ends; only an operator's limit can be lower.
+//! The rate grows while it delays moves, and halves when WAL writes that clients wait for slow down. Invariant: it
+//! never falls below a floor, so that a node removal always finishes; only an operator's limit can be lower.
 
 use std::time::Duration;
 
@@ -20,12 +20,13 @@ const WINDOW: Duration = Duration::from_secs(5);
 const RATE_STEP: u64 = 8 << 20;
 /// Unused budget accumulates for this long, so that the round trip of a request does not lower the rate.
 const CREDIT: Duration = Duration::from_millis(100);
-/// The rate grows if it has delayed moves for this long in a window. A node may serve moves for only a part of the time.
+/// The rate grows if it has delayed moves for this long in a window. A node may serve moves for only a part of the
+/// time.
 const DELAY_TO_GROW: Duration = Duration::from_millis(500);
-/// WAL writes count as slow from one and a half times their usual time plus this.
+/// WAL writes count as slow above 1.5 times their usual duration plus this margin.
 const WRITE_SLACK: Duration = Duration::from_millis(5);
 
-/// Segments and compacted files count alike.
+/// The rate limits for fetching and for serving moves. Both cover segments and compacted files.
 #[derive(Debug, Default)]
 pub(crate) struct MoveBudgets {
     pub(crate) fetching: MoveBudget,
@@ -41,11 +42,11 @@ impl MoveBudgets {
 
 #[derive(Debug)]
 pub(crate) struct MoveBudget {
-    /// Bytes per second.
+    /// The adaptive rate, in bytes per second.
     rate: u64,
-    /// The operator's, in bytes per second.
+    /// The operator's limit, in bytes per second.
     limit: Option<u64>,
-    /// What was moved so far is paid for from here on.
+    /// When the rate limit will have covered all bytes moved so far.
     paid_at: Monotonic,
     window_start: Monotonic,
     window_bytes: u64,
@@ -82,18 +83,18 @@ impl MoveBudget {
         self.paid_at
     }
 
-    /// Whether a request is refused as busy. Its sender pauses then, so the budget may be ahead by more than that pause.
+    /// Whether to refuse a request as busy. A refused peer pauses, so a debt of up to two pauses is tolerated.
     pub(crate) fn refuses(&self, now: Monotonic) -> bool {
         self.paid_at > now + 2 * TRANSFER_PAUSE
     }
 
-    /// Bytes per second.
+    /// The effective rate, in bytes per second.
     pub(crate) fn rate(&self) -> u64 {
         self.limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
     }
 
-    /// The size of a response for each of so many moves. Together they take at most a second of the budget, because a
-    /// transfer times out if it pauses for long.
+    /// The size of a response for each of `moves` concurrent moves. Together they take at most a second of the budget,
+    /// because a transfer times out if it pauses for long.
     pub(crate) fn response_bytes(&self, moves: usize) -> usize {
         let all = MOVE_RESPONSES_BYTES_MAX.min(usize::try_from(self.rate()).unwrap_or(usize::MAX));
         (all / moves.max(1)).clamp(TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_BYTES_MAX)
@@ -111,7 +112,7 @@ impl MoveBudget {
         self.total_bytes += bytes as u64;
     }
 
-    /// What was moved under another limit no longer delays anything.
+    /// Sets the operator's limit. A change clears the accumulated debt.
     fn set_limit(&mut self, limit: Option<u64>) {
         if self.limit != limit {
             (self.limit, self.paid_at) = (limit, Monotonic(0));
@@ -122,7 +123,7 @@ impl MoveBudget {
         self.has_clients = true;
     }
 
-    /// Called periodically with the times of all WAL writes.
+    /// Adapts the rate to the latency of WAL writes. Called periodically.
     pub(super) fn adapt(&mut self, now: Monotonic, writes: &Histogram) {
         if now.since(self.window_start) < WINDOW {
             return;
@@ -148,7 +149,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Fetches as much as is allowed while a WAL write takes `write`; the MiB fetched.
+    /// Fetches at the allowed rate while each WAL write takes `write`. Returns the MiB fetched.
     fn fetch(
         budget: &mut MoveBudget,
         writes: &mut Histogram,

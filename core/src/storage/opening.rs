@@ -15,11 +15,11 @@ use crate::{
 
 #[derive(Default)]
 pub(crate) struct OpeningLogs {
-    /// Not begun yet.
+    /// Logs that are not being opened yet.
     waiting: BTreeMap<GroupId, LogRecovery>,
     open: BTreeMap<GroupId, LogRecovery>,
     operations: BTreeMap<OperationId, GroupId>,
-    /// Those of the open ones that can go on.
+    /// The logs in `open` that can make progress.
     due: BTreeSet<GroupId>,
 }
 
@@ -32,7 +32,7 @@ impl OpeningLogs {
         self.waiting.is_empty() && self.open.is_empty()
     }
 
-    /// What is not the operation of one of these logs is passed over.
+    /// Passes a disk completion to its log. Ignores other operations.
     pub(crate) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         let Some(group) = self.operations.remove(&operation) else { return Ok(()) };
         let log = self.open.get_mut(&group).expect("a log stays open while an operation of it is under way");
@@ -42,7 +42,7 @@ impl OpeningLogs {
         Ok(())
     }
 
-    /// Begins and goes on; hands out the logs that are open now.
+    /// Advances the recovery of the logs, and returns those that have finished opening.
     pub(crate) fn poll(
         &mut self,
         at: Monotonic,
@@ -107,7 +107,7 @@ mod tests {
                 under_way.push(operation.id);
             }
             assert!(under_way.len() <= STARTUP_LOGS_MAX);
-            // The last one that was begun is over first.
+            // Complete the operations in reverse order.
             if let Some(operation) = under_way.pop() {
                 opening.handle(operation, Ok(DiskOutput::List(Vec::new()))).unwrap();
             }

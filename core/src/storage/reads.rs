@@ -1,7 +1,8 @@
 //! Disk reads on behalf of requests and groups.
 //!
-//! Invariant: every read plan is given back to its log, whether anybody still wants the bytes or not, because a file is
-//! not removed before. The number of reads under way for clients is bounded by the requests that wait for them.
+//! Invariant: every read plan is given back to its log, even if the bytes are no longer needed, because an open plan
+//! keeps its file from being deleted. The number of reads under way for clients is bounded by the requests that wait
+//! for them.
 
 use std::collections::BTreeMap;
 
@@ -30,11 +31,11 @@ use crate::{
     waits::{Found, ReadOutcome},
 };
 
-/// What a fetch finds.
+/// The result of starting a read for a fetch.
 #[derive(Debug)]
 pub(crate) enum ReadStart {
     Ready(Batches),
-    /// An [`Event::Read`] will follow: about so many bytes, in a buffer of so many.
+    /// A disk read has started. It will return about `bytes` of records, in a buffer of `read_bytes`.
     Waiting {
         bytes: usize,
         read_bytes: usize,
@@ -44,12 +45,12 @@ pub(crate) enum ReadStart {
     Failed(ErrorCode),
 }
 
-/// Which record is looked for.
+/// A search for a record by its timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TimeQuery {
-    /// The first with this timestamp or a later one.
+    /// The first record with this timestamp or a later one.
     AtLeast(Wall),
-    /// The first with the largest timestamp that the index knows. Finds nothing if that record is deleted.
+    /// The first record with the largest timestamp that the index knows. Finds nothing if that record is deleted.
     Max,
 }
 
@@ -94,12 +95,12 @@ pub(super) enum Purpose {
         plan: ReadPlan,
         pending: Box<PendingResponse>,
     },
-    /// For a replica of another node that lost it.
+    /// An entry that another replica has lost.
     Repair {
         read: EntryRead,
         asked: Box<AskedFor>,
     },
-    /// A second look at what was damaged.
+    /// A second read of a damaged chunk.
     Look {
         group: GroupId,
         plan: ChunkPlan,
@@ -109,28 +110,28 @@ pub(super) enum Purpose {
         group: GroupId,
         plan: ReadPlan,
     },
-    /// Bytes from which lost entries of a side file are found out.
+    /// Segment bytes from which lost side file entries are rebuilt.
     Rebuild {
         group: GroupId,
         plan: ChunkPlan,
     },
-    /// Of a pass that compacts a log.
+    /// Input for a compaction pass.
     Compact {
         group: GroupId,
         plan: ReadPlan,
     },
-    /// Of a compacted file, for another replica that lacks it.
+    /// A part of a compacted file, for a replica that lacks it.
     Part {
         plan: PartPlan,
         node: NodeId,
         question: compacted::PeerRequest,
     },
-    /// Of the walk that looks for damage.
+    /// A read by the scrubber.
     Scrub {
         group: GroupId,
         plan: ScrubPlan,
     },
-    /// Of a replica that a move relies on.
+    /// The verification of a replica that a move relies on.
     Verify {
         group: GroupId,
         plan: ScrubPlan,
@@ -143,10 +144,10 @@ pub(super) enum Purpose {
     },
 }
 
-/// Entries of a group that are wanted together.
+/// Raft entries of one group that were requested together.
 #[derive(Debug)]
 struct EntryBatch {
-    /// None where it was not read yet, or is not what was written.
+    /// `None` for entries that are not read yet or are damaged.
     payloads: Vec<Option<Payload>>,
     missing: usize,
 }
@@ -175,7 +176,7 @@ impl Reads {
         self.open.contains_key(&operation)
     }
 
-    /// Reads under way.
+    /// The number of pending reads.
     pub(super) fn len(&self) -> usize {
         self.open.len() + self.entries.len()
     }
@@ -189,7 +190,7 @@ impl Reads {
         self.fetch_bytes
     }
 
-    /// Bytes of the reads of side files since the last call.
+    /// Bytes read from side files since the last call.
     pub(super) fn take_side_file_bytes(&mut self) -> usize {
         std::mem::take(&mut self.side_file_bytes)
     }
@@ -199,7 +200,7 @@ impl Reads {
         self.entries.range((group, LogIndex(0))..=(group, LogIndex(u64::MAX))).next().is_some()
     }
 
-    /// For whoever takes the result itself.
+    /// Issues an untracked operation, whose result the caller handles.
     pub(super) fn issue(&mut self, operation: DiskOperation) {
         self.start.push(operation);
     }
@@ -217,7 +218,7 @@ impl Reads {
 }
 
 impl Storage {
-    /// Batches of a partition that this node serves. `read.upper` is at most its high watermark.
+    /// Reads batches of a partition that this node serves. `read.upper` is at most its high watermark.
     pub(crate) fn read(&mut self, host: &mut Host<'_>, group: GroupId, read: Read, waiter: Waiter) -> ReadStart {
         let Some(machine) = host.replicas.machine_mut(group) else {
             return ReadStart::Failed(ErrorCode::NotLeaderOrFollower);
@@ -245,7 +246,7 @@ impl Storage {
         }
     }
 
-    /// Looks for a record by its time, within what is committed.
+    /// Searches the committed records by timestamp.
     pub(crate) fn search(
         &mut self,
         host: &mut Host<'_>,
@@ -275,7 +276,7 @@ impl Storage {
         }
     }
 
-    /// Goes on with a search from an offset; `None` if it waits for the disk.
+    /// Continues a search from an offset. Returns `None` if it waits for the disk.
     fn look(
         &mut self,
         host: &mut Host<'_>,
@@ -306,7 +307,7 @@ impl Storage {
         }
     }
 
-    /// Entries that a follower, or apply, needs and that are no longer in memory.
+    /// Reads entries that a follower, or apply, needs and that are no longer in memory.
     pub(crate) fn read_entries(&mut self, host: &mut Host<'_>, group: GroupId, fetch: Fetch) {
         if !host.replicas.contains_key(&group) {
             return;
@@ -351,7 +352,7 @@ impl Storage {
                 let bytes = match result {
                     Ok(DiskOutput::Read(bytes)) => bytes,
                     Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
-                    // Of several entries, one may be the reason: each is read by itself.
+                    // Retry each entry separately, since only one may be unreadable.
                     Err(DiskError::Io { .. }) if run.entries.len() > 1 => {
                         for (place, read) in run.entries {
                             let run = Run::of(place, read);
@@ -400,7 +401,7 @@ impl Storage {
                 };
                 let completed = partition.log.complete_read(plan, result);
                 if partition.log.is_damaged() {
-                    // Of a side file, perhaps, so that this read goes on all the same.
+                    // The damage may be in a side file, in which case this read still succeeds.
                     self.segment_repairs.damage_met(group);
                 }
                 match completed {
@@ -460,7 +461,7 @@ impl Storage {
                     Some(partition) => {
                         let learnt = partition.log.complete_read(plan, result);
                         self.learnt(group);
-                        // A version that is not known is nothing that a repair gets over.
+                        // An unknown format version cannot be repaired, so exit.
                         learnt.map(drop).map_err(|error| match error {
                             ReadError::Damaged(damage) => Exit::from(damage),
                             ReadError::Disk { file, error } => {
@@ -549,13 +550,12 @@ impl Storage {
         self.events.push(StorageEvent::Read(waiter, outcome));
     }
 
-    /// A read of a pass that compacts a log.
     pub(super) fn start_pass_read(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Compact { group, plan });
     }
 
-    /// A read of a compacted file for another replica.
+    /// Starts reading a part of a compacted file for another replica.
     pub(super) fn start_part_read(
         &mut self,
         host: &mut Host<'_>,
@@ -567,31 +567,30 @@ impl Storage {
         self.reads.start(id, plan.action(), Purpose::Part { plan, node, question });
     }
 
-    /// A second look at what was damaged.
+    /// Starts a second read of a damaged chunk.
     pub(super) fn start_look(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Look { group, plan });
     }
 
-    /// A read of a side file that may be damaged.
+    /// Starts reading a side file that may be damaged.
     pub(super) fn start_learn(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Learn { group, plan });
     }
 
-    /// A read from which lost entries of a side file are found out.
+    /// Starts reading the segment bytes from which lost side file entries are rebuilt.
     pub(super) fn start_rebuild(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Rebuild { group, plan });
     }
 
-    /// A read of the walk that looks for damage.
     pub(super) fn start_scrub(&mut self, host: &mut Host<'_>, group: GroupId, plan: ScrubPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Scrub { group, plan });
     }
 
-    /// A read for another replica's repair.
+    /// Starts a read for another replica's repair.
     pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, plan: ServePlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Serve { plan, node, question });
@@ -606,14 +605,14 @@ impl Storage {
         self.removals.read_ended(group, |removal| removal.serve_ended(plan));
     }
 
-    /// The partition was deleted while its log was read.
+    /// Completes a read whose partition was deleted meanwhile.
     fn read_of_removed(&mut self, group: GroupId, plan: ReadPlan) {
         self.removals.read_ended(group, |removal| removal.read_ended(plan));
     }
 }
 
-/// The first record of a batch that is young enough and not deleted; or the offset behind the batch, if against its header
-/// there is none.
+/// Finds the first undeleted record with a timestamp of at least `goal`. If there is none, despite the batch header,
+/// returns the offset at which to continue.
 fn resolve(batches: &Batches, log_start: Offset, goal: i64) -> Result<Result<Found, Offset>, ErrorCode> {
     let bytes = match batches.slices.as_slice() {
         [one] => one.clone(),
@@ -623,8 +622,8 @@ fn resolve(batches: &Batches, log_start: Offset, goal: i64) -> Result<Result<Fou
     for batch in RecordBatches::new(bytes) {
         let batch: BatchView = batch.map_err(|_| ErrorCode::CorruptMessage)?;
         let leader_epoch = LeaderEpoch(batch.header().partition_leader_epoch);
-        // Of records that cannot be looked into, because they are too many or because their producer wrote nonsense, the
-        // first is named: who starts there reads more than asked for, and misses nothing.
+        // If the records are too large or malformed, return the batch's first offset: the client reads extra, but
+        // misses nothing.
         let first_of_batch = Found {
             offset: Offset(batch.header().base_offset).max(log_start),
             timestamp: Wall(batch.header().max_timestamp),

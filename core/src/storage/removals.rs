@@ -1,8 +1,7 @@
-//! The files of groups that were removed from this node.
+//! Deletes the files of removed replicas.
 //!
-//! Invariant: nothing of a group is removed before the record of its end is durable: until then a start takes the group
-//! up again, and would find its files damaged. Few groups are worked on at the same time, however many go at once, and a
-//! completion goes to the one removal that asked for it.
+//! Invariant: no file is deleted before the replica's removal record is durable, or a restart would find the replica
+//! damaged. A bounded number of removals run at once, and each completion goes directly to its removal.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,23 +15,23 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     all: BTreeMap<GroupId, Removal>,
-    /// Those that were not begun, with the write that holds the record, in order.
+    /// Removals not yet started, ordered by the WAL write that holds their record.
     waiting: VecDeque<(WriteNumber, GroupId)>,
     begun: BTreeSet<GroupId>,
-    /// Those of the begun ones that can go on.
+    /// Started removals that can make progress.
     due: BTreeSet<GroupId>,
     operations: BTreeMap<OperationId, GroupId>,
 }
 
 impl Removals {
-    /// After a start, which knows the records of these: a crash may have interrupted their removal.
+    /// Resumes the removals found at start-up, which a crash may have interrupted.
     pub(super) fn new(groups: impl Iterator<Item = GroupId>) -> Self {
         let mut removals = Self::default();
         groups.for_each(|group| removals.add(WriteNumber(0), Removal::new(group)));
         removals
     }
 
-    /// `write` holds the record of the group's end; no earlier call named a later one.
+    /// Queues a removal whose record is in WAL write `write`. Calls must come in write order.
     pub(super) fn add(&mut self, write: WriteNumber, removal: Removal) {
         assert!(self.waiting.back().is_none_or(|(last, _)| *last <= write), "records come in the order of writes");
         let group = removal.group();
@@ -50,7 +49,7 @@ impl Removals {
         self.all.len()
     }
 
-    /// Every write up to `durable` is on disk.
+    /// Advances the removals whose record is in a write up to `durable`.
     pub(super) fn poll(&mut self, durable: WriteNumber, effects: &mut Effects, ids: &mut OperationIds) {
         loop {
             while self.begun.len() < REMOVALS_MAX
@@ -73,7 +72,7 @@ impl Removals {
         }
     }
 
-    /// An operation that a removal began; others are passed over.
+    /// Passes a disk completion to its removal. Ignores other operations.
     pub(super) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         match self.operations.remove(&operation) {
             Some(group) => self.handle_of(group, operation, result),
@@ -81,7 +80,7 @@ impl Removals {
         }
     }
 
-    /// An operation that the log of a removed group began.
+    /// Completes a disk operation that the log started before its replica was removed.
     pub(super) fn handle_of(
         &mut self,
         group: GroupId,
@@ -95,7 +94,7 @@ impl Removals {
         Ok(())
     }
 
-    /// A read that the log of a removed group had planned is over: `give_back` tells the removal.
+    /// Completes a read of a removed replica. `give_back` returns the read's plan to the removal.
     pub(super) fn read_ended(&mut self, group: GroupId, give_back: impl FnOnce(&mut Removal)) {
         if let Some(removal) = self.all.get_mut(&group) {
             give_back(removal);
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn files_go_only_when_the_record_of_the_end_is_durable() {
+    fn files_are_deleted_only_after_the_removal_record_is_durable() {
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
         let mut removals = Removals::default();
         removals.add(WriteNumber(4), Removal::new(GroupId(7)));
@@ -143,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn few_groups_are_removed_at_a_time_and_all_in_the_end() {
+    fn concurrent_removals_are_bounded_and_all_finish() {
         let (mut effects, mut ids) = (Effects::default(), OperationIds::default());
         let mut removals = Removals::new((0..1000).map(GroupId));
         let mut syncs = 0;

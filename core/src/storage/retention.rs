@@ -1,8 +1,8 @@
 //! When retention runs: the leader of a partition checks it periodically. The rule is in [`crate::log::segment`].
 //!
-//! Invariant: only a replicated command deletes records. It names an offset, so all replicas delete the same, and a majority of
-//! the clocks must agree that the records are old. Each replica records its new log start before it removes files, so retention
-//! frees space even on a disk that is too full for a checkpoint.
+//! Invariant: only a replicated command deletes records. It names an offset, so all replicas delete the same, and a
+//! majority of the clocks must agree that the records are old. Each replica records its new log start before it removes
+//! files, so retention frees space even on a disk that is too full for a checkpoint.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-/// When partitions are looked at next.
+/// The time of the next retention check.
 #[derive(Debug)]
 pub(super) struct RetentionClock {
     at: Monotonic,
@@ -38,23 +38,23 @@ impl RetentionClock {
     }
 }
 
-/// Where logs begin by now: files before that go when it is durable.
+/// New log starts. Earlier segments are deleted once the trim record is durable.
 #[derive(Debug, Default)]
 pub(super) struct Trims {
     due: Vec<(GroupId, (Offset, u64))>,
-    /// In the order of their writes.
+    /// Trim records appended to the WAL, in write order.
     written: VecDeque<(WriteNumber, GroupId, ReplicaId, Offset)>,
 }
 
 impl Trims {
-    /// Lets a log go what it can.
+    /// Releases the segments before a log's start offset.
     pub(super) fn trim(&mut self, log: &mut PartitionLog) {
         self.due.extend(log.trim().map(|begin| (log.group(), begin)));
     }
 }
 
 impl Storage {
-    /// Proposes what is due for the partitions that this node leads.
+    /// Proposes a new log start offset for the partitions led here that exceed their retention.
     pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic < self.retention.at {
             return;
@@ -66,7 +66,7 @@ impl Storage {
         for (id, replica) in host.replicas.iter() {
             let Machine::Partition(partition) = &replica.machine else { continue };
             if partition.log.holds_old_segments() {
-                // Somebody read them when they were to go.
+                // Retry the trim: a read was using these segments when they were due for deletion.
                 self.writer.scheduler.touch(*id);
             }
             let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
@@ -82,8 +82,8 @@ impl Storage {
         }
     }
 
-    /// Appends where logs begin that let go of something. What was committed goes along: a start would otherwise miss the
-    /// records and not know that they were deleted, and whoever needs its state could not have it.
+    /// Appends the pending trim records, each with the group's commit index. Without it, a restart would find records
+    /// missing before it knew of their deletion, and could not serve a snapshot.
     pub(crate) fn record_trims(&mut self, host: &mut Host<'_>) {
         for (group, (before, position)) in std::mem::take(&mut self.trims.due) {
             let Some((replica, write)) = host.replicas.record_trim(group, before, position) else { continue };
@@ -91,7 +91,7 @@ impl Storage {
         }
     }
 
-    /// Has the files removed that no start will look for.
+    /// Lets logs delete the segments whose trim record is durable.
     pub(crate) fn finish_trims(&mut self, host: &mut Host<'_>, durable: WriteNumber) {
         while let Some(&(write, group, of, begin)) = self.trims.written.front()
             && write <= durable
@@ -106,7 +106,7 @@ impl Storage {
     }
 }
 
-/// What a topic keeps at this time. Without a time that nodes agree on, nothing is too old.
+/// A topic's retention limits at `now`. Without an agreed time, no record expires by age.
 fn retention(configs: &TopicConfigs, now: Option<Wall>) -> Retention {
     if !configs.deletes_old_records() {
         return Retention::default();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_keeps_what_it_is_told_to() {
+    fn retention_follows_the_topic_config() {
         const WEEK: i64 = 7 * 86_400_000;
         assert_eq!(keeps(&[], Some(WEEK + 5)), Retention { before: Some(5), bytes: None });
         assert_eq!(keeps(&[("retention.ms", "-1")], Some(1)), Retention::default());

@@ -1,10 +1,9 @@
-//! Looking for damage before anybody meets it: a slow walk over the segments of all partitions, and the newest
-//! checkpoint with its images.
+//! The scrubber: slowly reads all segments and the newest checkpoint with its images, to find damage early.
 //!
-//! One read at a time, at a rate that is configured, and slower while the node is busy. Checkpoints keep the position. What is
-//! damaged is marked and repaired ([`super::segment_repair`]); of a damaged checkpoint a new one is taken at once. A closed
-//! segment that is whole has a digest, which the other members of its group are asked to confirm. Invariant: replicas
-//! that differ although each is whole are reported, and nothing is written because of it.
+//! It issues one read at a time, at a configured rate, and slows down while the node is busy. Checkpoints store its
+//! position. Damaged segments are marked for repair; a damaged checkpoint is replaced at once. The digest of each
+//! intact closed segment is compared with the other replicas. Invariant: intact replicas that differ are only reported,
+//! never overwritten.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,41 +31,42 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// What was read may be paid for so much later: small reads then follow each other at once.
+/// How far reads may run ahead of the rate limit, so that small reads need no pause between them.
 const DEBT_MAX: Duration = Duration::from_millis(10);
-/// A node without writes takes a checkpoint for the position once the reads of so many seconds are not recorded.
+/// An idle node takes a checkpoint to save the position after this many seconds' worth of reads.
 const UNRECORDED_SECONDS_MAX: u64 = 10;
 
-/// What was looked at since the start.
+/// The scrubber's counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubCounts {
     pub bytes: u64,
-    /// Walks over everything.
+    /// Completed passes over all files.
     pub rounds: u64,
-    /// Segments that another replica has, too, and in the same state.
+    /// Segments whose digest another replica has confirmed.
     pub confirmed: u64,
-    /// Segments of which whole replicas differ.
+    /// Segments that differ between intact replicas.
     pub differences: u64,
     pub damaged_checkpoints: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Scrub {
-    /// Bytes per second; zero: nobody looks.
+    /// Bytes per second; zero disables the scrubber.
     rate: u64,
     interval: Duration,
     stage: Stage,
-    /// What was read is paid for by then.
+    /// When the rate limit will have covered all reads so far.
     paid_at: Monotonic,
     /// The next read begins at this time.
     begin_at: Monotonic,
     /// The round began where an earlier process stopped, so a whole one follows at once.
     is_resumed: bool,
-    /// The partition that is walked, and where it ended when its walk began. It may grow faster than it is read.
+    /// The partition being scrubbed, and its end offset at the start. The bound is needed because it may grow faster
+    /// than it is read.
     end: Option<(GroupId, Offset)>,
     /// Whether the next scrub read was already postponed once in favour of clients and peers.
     has_yielded: bool,
-    /// The bytes that were read when a checkpoint was last asked for.
+    /// The value of `counts.bytes` when a checkpoint was last requested.
     recorded_bytes: u64,
     /// A read of a segment is under way.
     reading: bool,
@@ -76,25 +76,25 @@ pub(super) struct Scrub {
 
 #[derive(Debug)]
 enum Stage {
-    /// Until the next round begins.
+    /// Waits for the next round.
     Resting,
     Segments(GroupId, ScrubCursor),
     Checkpoint(CheckpointWalk),
 }
 
-/// A checkpoint that is read once more.
+/// The progress of scrubbing a checkpoint.
 #[derive(Debug)]
 struct CheckpointWalk {
     number: CheckpointNumber,
-    /// What of it was not read to its end.
+    /// The files that are not fully read yet.
     files: VecDeque<WrittenFile>,
-    /// In the first of them.
+    /// The byte position in the first file.
     at: u64,
     crc: u32,
     operation: Option<OperationId>,
 }
 
-/// A digest that others are asked to confirm.
+/// A pending comparison of a segment's digest with the other replicas.
 #[derive(Debug)]
 struct Comparison {
     group: GroupId,
@@ -134,7 +134,7 @@ impl Scrub {
         crate::time::earliest(read, comparison)
     }
 
-    /// So many bytes were read.
+    /// Charges a read to the rate limit.
     fn pay(&mut self, now: Monotonic, bytes: usize) {
         self.counts.bytes += bytes as u64;
         let nanos = bytes as u128 * 1_000_000_000 / u128::from(self.rate.max(1));
@@ -150,7 +150,7 @@ impl Scrub {
 }
 
 impl Storage {
-    /// Called every turn.
+    /// Starts the scrubber's next read if it is due. Called in every turn.
     pub(super) fn advance_scrub(&mut self, host: &mut Host<'_>, now: Now) {
         self.judge_comparison(host, now);
         let scrub = &self.scrub;
@@ -178,7 +178,7 @@ impl Storage {
         }
     }
 
-    /// Goes on with the partition, or the next one that there is.
+    /// Continues scrubbing this partition, or the next existing one.
     fn walk(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, mut cursor: ScrubCursor) {
         let mut from = group;
         loop {
@@ -210,7 +210,7 @@ impl Storage {
         }
     }
 
-    /// A read of the walk is over.
+    /// Completes a segment read of the scrubber.
     pub(super) fn scrubbed(
         &mut self,
         host: &mut Host<'_>,
@@ -233,7 +233,7 @@ impl Storage {
         }
     }
 
-    /// The partition is gone from this node: the walk goes on with the next one.
+    /// Completes a read whose partition was removed. Scrubbing continues with the next partition.
     pub(super) fn scrub_of_removed(&mut self) {
         self.scrub.reading = false;
         if let Stage::Segments(_, cursor) = &mut self.scrub.stage {
@@ -241,7 +241,7 @@ impl Storage {
         }
     }
 
-    /// Asks the other members of a group whether they have the same.
+    /// Requests the segment's digest from the other members of the group.
     fn compare(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, digest: SegmentDigest) {
         if self.scrub.comparison.is_some() {
             return;
@@ -267,7 +267,7 @@ impl Storage {
         }
     }
 
-    /// A member says what it has, or that it does not know.
+    /// Handles a member's response to a digest request.
     pub(super) fn heard_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
         let comparison = self.scrub.comparison.as_mut();
         let Some(comparison) = comparison.filter(|open| (open.group, open.number) == (group, number)) else { return };
@@ -321,7 +321,7 @@ impl Storage {
             self.scrub.stage = Stage::Checkpoint(walk);
             return;
         }
-        // Once a newer one is done, this one's files may be gone.
+        // Stop if a newer checkpoint is done: this one's files may have been deleted.
         let is_newest = self.checkpoints.newest() == Some(walk.number);
         let Some(written) = walk.files.front().filter(|_| is_newest) else {
             debug!(host.logger, "everything was looked at"; "bytes" => self.scrub.counts.bytes);
@@ -338,7 +338,7 @@ impl Storage {
         self.scrub.stage = Stage::Checkpoint(CheckpointWalk { operation: Some(operation), ..walk });
     }
 
-    /// False if the operation is no read of a checkpoint.
+    /// Completes a checkpoint read. Returns false for any other operation.
     pub(super) fn finish_checkpoint_read(
         &mut self,
         host: &mut Host<'_>,
@@ -366,7 +366,7 @@ impl Storage {
             walk.files.pop_front();
             (walk.at, walk.crc) = (0, 0);
             if !is_whole && self.checkpoints.newest() == Some(number) {
-                // Another one is newer by the next read, and this walk is over.
+                // Scrubbing of this checkpoint ends once its replacement is done.
                 error!(host.logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
                     "file" => written.file.path());
                 sometimes!(CheckpointDamaged);

@@ -35,31 +35,31 @@ const RESCUED_BYTES_MAX: usize = 64 << 20;
 /// How often one repair asks busy members again for their damaged copies.
 const BUSY_REPEATS_MAX: usize = 8;
 
-/// What was found and repaired since the start.
+/// Repair counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RepairCounts {
-    /// Times that damage was met.
+    /// How often damage was found.
     pub found: u64,
     /// Chunks that were fetched from other replicas and written again.
     pub repaired: u64,
-    /// Entries of side files that were found out from the bytes that they are for.
+    /// Side file entries that were rebuilt from the segment's bytes.
     pub rebuilt: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentRepairs {
-    /// Groups with damage that is not repaired yet, and the position at which each goes on. What cannot be repaired does not
-    /// hold up what lies behind it.
+    /// Groups with unrepaired damage, and the position at which each resumes, so that one failure does not block later
+    /// chunks.
     damaged: BTreeMap<GroupId, u64>,
-    /// The same groups.
+    /// The order in which the damaged groups are repaired.
     queue: WorkQueue,
     job: Option<Job>,
-    /// Nothing is begun before.
+    /// The earliest time for the next repair.
     begin_at: Monotonic,
     last_number: u64,
-    /// Answers to be sent.
+    /// Responses to send.
     answers: Vec<(NodeId, PeerResponse)>,
-    /// Reads from the disk for answers.
+    /// The number of pending disk reads for responses.
     reads: usize,
     /// Bytes that rescued batches may still take.
     rescue_budget: usize,
@@ -74,14 +74,14 @@ struct Job {
 
 #[derive(Debug)]
 enum Stage {
-    /// At the disk, once more.
+    /// Reads the local file again.
     Looking,
     Fetching(Fetching),
-    /// Nobody has it as it was, and what can be read of it here is read piece by piece.
+    /// No replica has an intact copy, so the local chunk is read piece by piece.
     Salvaging(Fetching),
     /// The repair failed. The batches around the chunk are read, to keep the intact ones.
     Rescuing(Want),
-    /// On its way to the disk; so many chunks.
+    /// Writes this many repaired chunks.
     Mending(u64),
 }
 
@@ -90,15 +90,15 @@ struct Fetching {
     want: Want,
     got: Vec<Bytes>,
     got_bytes: usize,
-    /// Nobody has it as it was.
+    /// No replica has an intact copy, so unverified copies are requested.
     as_it_is: bool,
     /// Members that were asked and did not help.
     tried: BTreeSet<ReplicaId>,
-    /// Those of them that said that they have no such bytes.
+    /// The tried members that reported not having the bytes.
     lacking: BTreeSet<ReplicaId>,
-    /// Where the log of one of those begins that let go of them.
+    /// The first offset and byte position of a member that has already deleted the bytes.
     begin: Option<(Offset, u64)>,
-    /// Copies of other members among the witnesses.
+    /// The number of copies in `want.witnesses` that other members sent.
     sent: usize,
     /// Times that a busy member was asked again.
     repeats: usize,
@@ -110,7 +110,7 @@ struct Asked {
     replica: ReplicaId,
     number: u64,
     until: Monotonic,
-    /// It was busy, and is asked again at `until`.
+    /// The member was busy, and is retried at `until`.
     is_busy: bool,
 }
 
@@ -120,7 +120,7 @@ impl Fetching {
         self.got_bytes = self.want.skipped;
     }
 
-    /// The member that was asked does not help.
+    /// Gives up on the current member, so that the next one is tried.
     fn pass_on(&mut self) {
         if self.as_it_is {
             self.drop_received();
@@ -132,7 +132,7 @@ impl Fetching {
 }
 
 impl SegmentRepairs {
-    /// What a start found to be damaged.
+    /// Queues repairs for the groups that start-up found damaged.
     pub(super) fn new(damaged: BTreeSet<GroupId>) -> Self {
         let found = damaged.len() as u64;
         let mut repairs = Self {
@@ -154,51 +154,51 @@ impl SegmentRepairs {
         }
     }
 
-    /// Somebody wanted what is known to be damaged, or may have found it so.
+    /// Queues a repair for a group whose read hit, or may have hit, damage.
     pub(super) fn damage_met(&mut self, group: GroupId) {
         self.damaged.entry(group).or_default();
         self.queue.push(group);
     }
 
-    /// The group is gone from this node.
+    /// Drops all repair state of a group.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.damaged.remove(&group);
         self.queue.remove(group);
         self.job.take_if(|job| job.group == group);
     }
 
-    /// A number for the next question.
+    /// Allocates a request number.
     pub(super) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 
-    /// Groups with damage that is not repaired yet.
+    /// The number of groups with unrepaired damage.
     pub(super) fn damaged(&self) -> usize {
         self.damaged.len()
     }
 
-    /// Nobody could help: the group pauses, and others go on.
+    /// Ends a failed repair. The group backs off while others proceed.
     fn give_up(&mut self, now: Monotonic, group: GroupId) {
         self.job = None;
         self.queue.push_failed(group, now, SEGMENT_REPAIR_PAUSE_MIN..=SEGMENT_REPAIR_PAUSE_MAX);
     }
 }
 
-/// The time that so many bytes may take.
+/// The time that `bytes` take at the background I/O rate.
 fn cost(config: &NodeConfig, bytes: usize) -> Duration {
     Duration::from_nanos(bytes as u64 * 1_000_000_000 / config.resources.background_bytes_per_second)
 }
 
 impl Storage {
-    /// A read of a partition's files failed. What it was to read is marked.
+    /// Logs and counts a failed read, and queues a repair. The log has already marked the range as damaged.
     pub(super) fn damage_found(&mut self, host: &mut Host<'_>, group: GroupId, what: &ReadError) {
         error!(host.logger, "a segment is damaged"; "group" => group.0, "what" => %what);
         self.segment_repairs.counts.found += 1;
         self.damage_met(group);
     }
 
-    /// Somebody wanted what is known to be damaged.
+    /// Queues a repair after a read hit known damage.
     pub(super) fn damage_met(&mut self, group: GroupId) {
         self.segment_repairs.damage_met(group);
     }
@@ -208,7 +208,7 @@ impl Storage {
         self.segment_repairs.damaged.contains_key(&group)
     }
 
-    /// Replicas with damage that is not repaired yet, or without what others compacted.
+    /// The number of replicas with unrepaired damage or a missing compacted file.
     pub(crate) fn damaged_replicas(&self, replicas: &BTreeMap<GroupId, Replica>) -> usize {
         let lacks =
             |replica: &Replica| replica.partition().is_some_and(|partition| partition.log.lacks_before().is_some());
@@ -254,7 +254,7 @@ impl Storage {
         }
     }
 
-    /// Looks at the next damage.
+    /// Starts repairing the next damaged group.
     fn begin_repair(&mut self, host: &mut Host<'_>, now: Monotonic) {
         let Some(group) = self.segment_repairs.queue.pop(now) else { return };
         self.segment_repairs.queue.push(group);
@@ -280,14 +280,14 @@ impl Storage {
                 self.start_rebuild(host, group, plan);
             }
             Look::Nothing => {
-                // What is known and was lost of side files is written with the next look at the logs.
+                // Side file entries that are known in memory are rewritten when the log is next polled.
                 self.writer.scheduler.wake(group);
                 self.segment_repairs.queue.push_at(group, now + SEGMENT_REPAIR_PAUSE_MIN);
             }
         }
     }
 
-    /// The second look is over, or what can be read was.
+    /// Handles the result of rereading, salvaging or rescuing a chunk.
     pub(super) fn looked_again(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
         let is_rescue = |job: &mut Job| job.group == group && matches!(job.stage, Stage::Rescuing(_));
         if let Some(Job { stage: Stage::Rescuing(want), .. }) = self.segment_repairs.job.take_if(is_rescue) {
@@ -319,17 +319,17 @@ impl Storage {
                 fetching.drop_received();
                 job.stage = Stage::Fetching(fetching);
             }
-            // The read had gone wrong, not the bytes.
+            // The read error was transient; the bytes are intact.
             None => self.segment_repairs.job = None,
         }
     }
 
-    /// A side file was read because it is damaged, or may be.
+    /// Ends the job that reread a possibly damaged side file.
     pub(super) fn learnt(&mut self, group: GroupId) {
         self.segment_repairs.job.take_if(|job| job.group == group);
     }
 
-    /// Some of the bytes were read from which entries of a side file are found out; their number, if that is over.
+    /// Handles one step of rebuilding a side file. `entries` is the number of rebuilt entries after the last step.
     pub(super) fn rebuilt(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, entries: Option<usize>) {
         if self.segment_repairs.job.take_if(|job| job.group == group).is_none() {
             return;
@@ -347,7 +347,7 @@ impl Storage {
         }
     }
 
-    /// Asks the next member for what is still missing.
+    /// Requests the missing bytes from the next member.
     fn ask_next(&mut self, host: &mut Host<'_>, now: Now) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
         let group = *group;
@@ -367,7 +367,7 @@ impl Storage {
         let replica = &host.replicas[&group];
         let own = replica.group.replica();
         let members = replica.group.membership().members();
-        // The one that leads has everything, so it is asked last: it is busy already.
+        // Try the leader last: it has all the data, but is the busiest.
         let leader = replica.group.leader();
         let mut candidates: Vec<ReplicaId> =
             members.into_iter().filter(|member| *member != own && !fetching.tried.contains(member)).collect();
@@ -416,7 +416,7 @@ impl Storage {
             fetching.drop_received();
             return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.ask_next(host, now) };
         }
-        // One sent a copy that it verified, and nobody has another one: a member that is being filled may wait for this very
+        // Accept a single verified copy if no other member has one: a member that is catching up may depend on this
         // repair.
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
@@ -438,7 +438,7 @@ impl Storage {
 
     fn start_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: Want) {
         let replica = host.replicas.get(&group).expect("its repair just failed");
-        // One copy is enough only if there is no other.
+        // Rescue needs two damaged copies, unless the group has only one member.
         if want.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
             && let Some(plan) =
                 host.replicas.partition_mut(group).and_then(|partition| partition.log.plan_rescue(&want))
@@ -459,7 +459,7 @@ impl Storage {
         }
     }
 
-    /// What was wanted is on its way to the disk.
+    /// Moves the job on to writing the accepted bytes.
     fn mending(&mut self, group: GroupId) {
         let job = self.segment_repairs.job.as_mut().expect("it is what this is for");
         let Stage::Fetching(fetching) = &job.stage else { unreachable!("the bytes were just fetched") };
@@ -469,13 +469,13 @@ impl Storage {
         self.writer.scheduler.wake(group);
     }
 
-    /// Reads what can be read here of what nobody has.
+    /// Reads the readable parts of a local chunk that no replica has intact.
     fn salvage(&mut self, host: &mut Host<'_>) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = self.segment_repairs.job.take() else {
             unreachable!("the caller looked")
         };
         let partition = host.replicas.partition_mut(group);
-        // What was wanted may have changed meanwhile.
+        // There is no plan if the segment has changed meanwhile.
         if let Some(plan) = partition.and_then(|partition| partition.log.plan_salvage(&fetching.want)) {
             self.segment_repairs.job = Some(Job { group, stage: Stage::Salvaging(fetching) });
             self.start_look(host, group, plan);
@@ -514,9 +514,9 @@ impl Storage {
         }
         let slices = match answer.reply {
             Reply::Bytes(slices) => slices,
-            // Its log ends before.
+            // The member's log ends within the chunk; keep the partial copy.
             Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > fetching.want.skipped => Vec::new(),
-            // Replicas with the same damage repair in step, and one of them would find the others busy every time.
+            // Retry: replicas with the same damage repair in lockstep, so one could always find the others busy.
             Reply::Busy if fetching.as_it_is && fetching.repeats < BUSY_REPEATS_MAX => {
                 fetching.repeats += 1;
                 let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
@@ -545,7 +545,7 @@ impl Storage {
         fetching.got_bytes += bytes;
         self.segment_repairs.begin_at = self.segment_repairs.begin_at.max(now.monotonic) + cost(host.config, bytes);
         if fetching.got_bytes < fetching.want.bytes && bytes > 0 {
-            // The rest is asked of the same one, who has it in its next segment.
+            // Request the rest from the same member, which has it in its next segment.
             fetching.asked = None;
             return Ok(());
         }
@@ -591,12 +591,12 @@ impl Storage {
         if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
             return Ok(());
         }
-        // Whatever can be read may take long, and must not keep others from what is sound.
+        // Reads of damaged data can be slow, and must not use up the slots for intact data.
         let reads_max = if question.ask.kind == Ask::BytesAsTheyAre { 1 } else { SEGMENT_REPAIR_READS_MAX };
         let is_busy = self.segment_repairs.reads >= reads_max;
         let membership = replica.group.membership();
         if membership.members().is_empty() {
-            // It is being filled and knows nobody yet, and has nothing that could contradict another copy.
+            // This replica awaits its first snapshot, so it has no copy that could contradict another.
             self.answer_segment_question(from, &question, Reply::Unavailable);
             return Ok(());
         }
@@ -637,14 +637,14 @@ impl Storage {
         Ok(())
     }
 
-    /// A read for another replica's repair is over.
+    /// Completes a disk read for another replica's repair.
     pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, serving: Serving) {
         let reply = match serving {
             Serving::NeedsDisk(plan) => return self.start_serve(host, node, question, plan),
             Serving::Ready(slices) => Reply::Bytes(slices),
             Serving::Unavailable => Reply::Unavailable,
         };
-        // It may be this read that found the damage, also if what could be read was wanted as it is.
+        // This read may have discovered local damage, even if unverified bytes were requested.
         let partition = host.replicas.get(&question.group).and_then(|replica| replica.partition());
         let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
         let is_damaged = is_damaged && !planted!(HelperHidesDamage);
@@ -665,7 +665,7 @@ impl Storage {
 
     fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {
         for (node, answer) in std::mem::take(&mut self.segment_repairs.answers) {
-            // If it gets lost, another replica is asked.
+            // If the response is lost, the requester tries another replica.
             host.network.try_send_parts(now, node, PeerMessage::SegmentResponse, answer.encode());
         }
     }

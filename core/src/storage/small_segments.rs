@@ -1,7 +1,7 @@
 //! Limits the small segments of a node, so that `segment.ms` and the timestamps of producers cannot use up its inodes.
 //!
-//! Invariant: while the node has fewer than [`SEGMENTS_SMALL_SHARED`], every log ends its segments as it is configured. Beyond
-//! that, each log that has some gets an equal part of that number, and ends further segments only for their size.
+//! Invariant: while the node has fewer than [`SEGMENTS_SMALL_SHARED`], every log rolls its segments as configured.
+//! Beyond that, each log that has some gets an equal part of that number, and rolls further segments only by size.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(super) struct SmallSegments {
     count_at: Monotonic,
-    /// What each log may have, if there are too many.
+    /// The limit per log, while the node has too many small segments.
     limit: Option<usize>,
 }
 
 impl SmallSegments {
-    /// Called periodically with [`extra_small_segments`](crate::log::segment::PartitionLog::extra_small_segments) of all logs.
+    /// Called periodically with [`extra_small_segments`](crate::log::segment::PartitionLog::extra_small_segments) of
+    /// all logs.
     pub(super) fn count(&mut self, now: Monotonic, of_logs: impl Iterator<Item = usize>, logger: &Logger) {
         if now < self.count_at {
             return;

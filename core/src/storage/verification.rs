@@ -1,11 +1,11 @@
-//! Reads the replicas that stay in a partition before a move drops one.
+//! Verifies the remaining replicas of a partition before a move drops one.
 //!
-//! The replica that leaves may have the last intact copy of a batch. So the leader requests a verification, and repeats the
-//! request until it has dropped the replica. Each staying replica reads all its segments. If it finds damage, it waits for
-//! the repair, which the leaving replica can still serve, and reads them again.
+//! The replica that leaves may have the last intact copy of a batch. So the leader requests a verification, and repeats
+//! the request until it has dropped the replica. Each staying replica reads all its segments. If it finds damage, it
+//! waits for the repair, which the leaving replica can still serve, and reads them again.
 //!
-//! Invariant: a replica responds only after a complete pass without damage that began during this move, and only while it
-//! knows of no damage. Nothing is persisted: a replica that restarts reads again.
+//! Invariant: a replica responds only after a complete pass without damage that began during this move, and only while
+//! it knows of no damage. Nothing is persisted: a replica that restarts reads again.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,17 +25,18 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Between two requests of a leader.
+/// The interval at which a leader repeats its requests.
 const REPEAT: Duration = Duration::from_millis(500);
-/// A leader relies on a response for so long.
+/// A leader relies on a response for this long.
 const RESPONSE_VALID: Duration = Duration::from_secs(2);
-/// Both sides forget a verification that was not needed for so long. A pass survives an election.
+/// Both sides forget a verification that was not needed for this long. A pass survives an election.
 const EXPIRY: Duration = Duration::from_secs(20);
-/// The disk rests as long as reads have taken, so that clients keep half of its time. Timers are too coarse for less.
+/// Reads pause for as long as they took, leaving half of the disk's time to clients. Timers are too coarse for shorter
+/// pauses.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_millis(100);
 
-/// Its `number` is the assignment that the move follows.
+/// A verification request or response. Its `number` is the move's assignment number.
 type Message = rpc::Request<Kind>;
 
 record! {
@@ -46,7 +47,7 @@ record! {
     }
 }
 
-/// See the module head.
+/// The verifications that this node awaits as a leader or runs as a replica.
 #[derive(Debug, Default)]
 pub(super) struct Verifications {
     awaited: BTreeMap<GroupId, Awaited>,
@@ -55,7 +56,7 @@ pub(super) struct Verifications {
     queue: VecDeque<GroupId>,
     /// The one open read, and when it began.
     reading: Option<(GroupId, Monotonic)>,
-    /// The time of the reads since the last rest.
+    /// The time spent reading since the last pause.
     busy: Duration,
     read_at: Monotonic,
     repeat_at: Monotonic,
@@ -63,7 +64,7 @@ pub(super) struct Verifications {
     bytes: u64,
 }
 
-/// The leader's side.
+/// The verifications that a leader awaits for one move.
 #[derive(Debug, Default)]
 struct Awaited {
     number: u64,
@@ -72,7 +73,7 @@ struct Awaited {
     responses: BTreeMap<ReplicaId, Option<Monotonic>>,
 }
 
-/// A staying replica's side.
+/// A remaining replica's pass over its segments.
 #[derive(Debug)]
 struct Pass {
     request: Message,
@@ -80,7 +81,7 @@ struct Pass {
     cursor: ScrubCursor,
     /// Later segments are not read, so that a pass ends however fast producers write.
     end: Offset,
-    /// It has met damage, or has begun for an earlier target.
+    /// The pass found damage, or began for an earlier assignment.
     must_repeat: bool,
     is_over: bool,
 }
@@ -156,8 +157,8 @@ impl Verifications {
 }
 
 impl Storage {
-    /// Whether these replicas of a group that `leader` leads here are intact. If that is not known, they are requested to
-    /// verify themselves, and each response causes a [`StorageEvent::Verified`].
+    /// Whether these replicas of a group that `leader` leads here are intact. If that is not known, they are requested
+    /// to verify themselves, and each response causes a [`StorageEvent::Verified`].
     pub(crate) fn are_verified(
         &mut self,
         now: Monotonic,
@@ -202,7 +203,7 @@ impl Storage {
         }
     }
 
-    /// Called in every turn. Ticks make turns frequent enough for the repeated requests.
+    /// Advances verifications in every turn. Repeated requests need no deadline, because ticks are frequent enough.
     pub(super) fn advance_verifications(&mut self, host: &mut Host<'_>, now: Now) {
         if now.monotonic >= self.verifications.repeat_at {
             self.verifications.repeat_requests(host, now.monotonic);
@@ -232,7 +233,7 @@ impl Storage {
             let pass = state.passes.get_mut(&group).expect("a queued group has a pass");
             let partition = host.replicas.partition_mut(group);
             let log = &mut partition.expect("a pass ends with its replica").log;
-            // The walk skips segments that are being repaired.
+            // The pass skips segments that are being repaired.
             pass.must_repeat |= has_damage(log);
             if !pass.cursor.has_passed(pass.end)
                 && let Some(plan) = log.scrub(&mut pass.cursor)

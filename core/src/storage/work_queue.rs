@@ -1,6 +1,7 @@
 //! The order in which partitions get their turn at one kind of background work.
 //!
-//! Invariant: first come, first served. A partition whose work failed pauses alone, twice as long after each failure.
+//! Invariant: first come, first served. A partition whose work failed backs off exponentially, without delaying the
+//! others.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -21,14 +22,14 @@ pub(super) struct WorkQueue {
 }
 
 impl WorkQueue {
-    /// A partition that waits already keeps its place.
+    /// Queues a partition. One that is already queued keeps its position.
     pub(super) fn push(&mut self, group: GroupId) {
         if !self.places.contains_key(&group) {
             self.push_at(group, self.now);
         }
     }
 
-    /// The partition starts at this time at the earliest.
+    /// Queues a partition to start no earlier than `at`.
     pub(super) fn push_at(&mut self, group: GroupId, at: Monotonic) {
         self.arrivals += 1;
         self.order.insert((at, self.arrivals), group);
@@ -62,7 +63,7 @@ impl WorkQueue {
         }
     }
 
-    /// From when on [`WorkQueue::pop`] returns a partition.
+    /// The earliest time at which [`WorkQueue::pop`] returns a partition.
     pub(super) fn next_at(&self) -> Option<Monotonic> {
         self.order.first_key_value().map(|((at, _), _)| *at)
     }

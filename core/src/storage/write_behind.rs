@@ -14,7 +14,7 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// A partition without new batches for so long keeps nothing in memory for readers.
+/// A partition without new batches for this long keeps nothing in memory for readers.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 impl Storage {
@@ -32,7 +32,7 @@ impl Storage {
             self.look_at_logs(host, now, effects);
         }
         self.begin_writes(host, now, effects);
-        // Batches wait in the Raft log, whose own budget then holds producers back, until there is room for them here.
+        // While memory is full, batches stay unapplied in the Raft log, whose budget then slows producers.
         let were_full = std::mem::replace(&mut self.tails_full, self.writer.scheduler.is_full());
         if were_full && !self.tails_full {
             self.events.push(StorageEvent::MemoryFreed);
@@ -46,7 +46,7 @@ impl Storage {
         }
     }
 
-    /// Goes on with what changed in this turn.
+    /// Advances the logs that changed in this turn, and records their sizes.
     pub(crate) fn settle_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let Host { replicas, ids, .. } = host;
         let Self { writer, frames_held, trims, .. } = self;
@@ -64,7 +64,7 @@ impl Storage {
         }
     }
 
-    /// Looks at all logs that have something, and chooses what is written next.
+    /// Scans all tracked logs and chooses the next ones to flush.
     fn look_at_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let frames = self.frames.bytes();
         let budget = self.writer.scheduler.budget();
@@ -92,8 +92,8 @@ impl Storage {
         earliest(look, waits_for_pace.then_some(self.writer.pace.allowed_at()))
     }
 
-    /// Begins to write what was chosen, and first what a checkpoint waits for, which shall not carry it, and what a state
-    /// transfer does.
+    /// Starts flushes: first those that a checkpoint or snapshot transfer waits for, then those chosen by the last
+    /// scan.
     fn begin_writes(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         if self.writer.scheduler.waits_for_room(now.monotonic) {
             return;
@@ -126,7 +126,7 @@ impl Storage {
             return self.removals.handle(operation, result);
         };
         let Some(partition) = host.replicas.partition_mut(group) else {
-            // The log of a partition that is gone.
+            // The operation belongs to a removed partition.
             return self.removals.handle_of(group, operation, result);
         };
         self.writer.complete(&mut partition.log, operation, result)?;

@@ -35,7 +35,7 @@ impl HasLog for Machine {
     }
 }
 
-/// See the module head.
+/// The flush schedule, sync rate limit and pending disk operations of all logs.
 pub(crate) struct LogWriter {
     pub(super) scheduler: FlushScheduler,
     pub(super) pace: SyncPace,
@@ -60,13 +60,13 @@ impl LogWriter {
         Self { scheduler: FlushScheduler::new(now, self.scheduler.budget(), groups), pace: SyncPace::default(), ..self }
     }
 
-    /// The log got batches or has other work.
+    /// Schedules a log that has new batches or other work.
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.scheduler.wake(group);
     }
 
-    /// Runs `append`, which may add batches to the log. All logs together then have a bounded number of segments that
-    /// began for their age and are not on disk.
+    /// Runs `append`, which may add batches to the log. Bounds the number of unsynced segments, over all logs, that
+    /// were rolled by age.
     pub(crate) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
         self.scheduler.appending(holder, append)
     }
@@ -159,7 +159,7 @@ impl LogWriter {
     }
 }
 
-/// A sync of anything but a segment's data.
+/// Whether the action syncs anything other than a segment's data file.
 fn is_other_sync(action: &DiskAction) -> bool {
     match action {
         DiskAction::Sync { file } => !matches!(file, FileName::Segment { kind: SegmentFile::Log, .. }),

@@ -1,4 +1,4 @@
-//! Until when each waiting request may wait.
+//! The deadlines of waiting requests.
 //!
 //! Invariant: a request has at most one deadline; finishing it removes the deadline.
 
@@ -33,7 +33,7 @@ impl Deadlines {
         self.by_time.first().map(|&(at, _)| at)
     }
 
-    /// Takes out one request whose time is over.
+    /// Removes and returns one request whose deadline has passed.
     pub(super) fn pop_due(&mut self, now: Monotonic) -> Option<RequestId> {
         let &(at, request) = self.by_time.first().filter(|(at, _)| *at <= now)?;
         self.by_time.remove(&(at, request));

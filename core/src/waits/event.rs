@@ -1,4 +1,4 @@
-//! What the broker tells a request that waits.
+//! The events that resume a waiting request.
 
 use kauri_protocol::ErrorCode;
 
@@ -12,36 +12,36 @@ use crate::{
     time::Wall,
 };
 
-/// Something a pending request waited for.
+/// An event that a pending request waits for.
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A proposed batch was applied, or will not be as far as this node knows.
     Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
     /// The partition's high watermark, read after a majority confirmed the leader (ReadIndex).
     Confirmed { part: u32, result: Result<Offset, ErrorCode> },
-    /// Bytes came from the disk.
+    /// A disk read has completed.
     Read { part: u32, outcome: ReadOutcome },
-    /// The metadata group's leader answered, and this node's image shows what it answered.
+    /// A controller call has ended. If the command was applied, this node's image includes it.
     Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
-    /// This node's image holds everything that was decided before it was asked for.
+    /// This node's image includes everything committed before the read was requested.
     MetadataConfirmed,
-    /// Every other node serves the image that this one had, except those that cannot be reached.
+    /// All reachable nodes have caught up with this node's image.
     AppliedEverywhere { unreachable: Vec<NodeId> },
     /// The driver has verified a password or a token.
     Verified { result: Verified },
     /// Producer ids arrived.
     ProducerIds,
-    /// A coordinator's reply to a command, or why this node cannot tell.
+    /// A coordinator's reply to a command, or an error.
     Coordinator { part: u32, outcome: Result<AnyReply, ErrorCode> },
     /// The coordinator has decided a transaction that a client wanted aborted.
     Aborted { part: u32, result: Result<(), ErrorCode> },
-    /// The high watermark of a partition it waits for has moved, or the partition is led elsewhere now.
+    /// A watched partition's high watermark or leader has changed.
     Woken,
-    /// The time the client gave is over.
+    /// The request's deadline has passed.
     Deadline,
 }
 
-/// What came from the disk.
+/// The result of a disk read.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
     Records(Batches),
@@ -69,7 +69,7 @@ impl ControllerError {
         Self { code, message: message.into() }
     }
 
-    /// Whether this node's metadata are as new as the request could not be found out in time.
+    /// The error for a linearizable metadata read that timed out.
     pub(crate) fn not_confirmed() -> Self {
         Self::new(ErrorCode::RequestTimedOut, "the controller did not respond; nothing was done")
     }

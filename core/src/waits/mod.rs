@@ -1,9 +1,9 @@
 //! Requests that wait in the broker, and the events that resume them.
 //!
-//! Owns their deadlines, the partitions that they watch, and the queue of events that [`crate::shard`] hands back to them.
-//! Does not know what a request does with an event: [`crate::api::wait`] does.
+//! Owns their deadlines, the partitions that they watch, and the queue of events that [`crate::shard`] hands back to
+//! them. Does not know what a request does with an event: [`crate::api::wait`] does.
 //!
-//! Invariant: events leave in the order in which they came, and a request that is forgotten has no deadline and watches nothing.
+//! Invariant: events are delivered in order, and a request that is forgotten has no deadline and watches nothing.
 
 mod deadlines;
 mod event;
@@ -39,7 +39,8 @@ impl Waits {
         self.watch.add(group, request);
     }
 
-    /// The group's high watermark or leader has changed. Its watchers get one [`Event::Woken`] at the next [`Self::poll`].
+    /// The group's high watermark or leader has changed. Its watchers get one [`Event::Woken`] at the next
+    /// [`Self::poll`].
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.watch.wake(group);
     }
@@ -62,7 +63,7 @@ impl Waits {
         self.events.pop_front()
     }
 
-    /// In the past if events are queued.
+    /// The earliest deadline, or a time in the past if events are queued.
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         if self.events.is_empty() { self.deadlines.next() } else { Some(Monotonic(0)) }
     }

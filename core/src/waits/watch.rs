@@ -1,7 +1,7 @@
-//! Fetches that wait for records: which requests to wake when a partition moves.
+//! Tracks which requests to wake when a partition's high watermark or leader changes.
 //!
 //! Invariant: a request is registered at most once per group and woken at most once per turn, however many of its
-//! partitions moved.
+//! partitions changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ impl Watch {
         self.by_request.entry(request).or_default().insert(group);
     }
 
-    /// The request is answered.
+    /// Removes all watches of a finished request.
     pub(super) fn remove(&mut self, request: RequestId) {
         self.woken.remove(&request);
         for group in self.by_request.remove(&request).unwrap_or_default() {
@@ -33,7 +33,7 @@ impl Watch {
         }
     }
 
-    /// The group's high watermark moved, or it is led elsewhere.
+    /// Wakes the watchers of a group whose high watermark or leader has changed.
     pub(super) fn wake(&mut self, group: GroupId) {
         if let Some(requests) = self.by_group.get(&group) {
             self.woken.extend(requests);
@@ -44,7 +44,7 @@ impl Watch {
         self.woken.extend(self.by_request.keys());
     }
 
-    /// Requests that wait.
+    /// The number of watching requests.
     pub(super) fn len(&self) -> usize {
         self.by_request.len()
     }
@@ -60,7 +60,7 @@ mod tests {
     use crate::ids::ConnectionId;
 
     #[test]
-    fn a_request_is_woken_once_and_not_after_it_was_answered() {
+    fn a_request_is_woken_once_and_not_after_its_removal() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
         let mut watch = Watch::default();
         watch.add(GroupId(1), request(1));

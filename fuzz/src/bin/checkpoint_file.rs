@@ -1,4 +1,4 @@
-//! A checkpoint, as `kauri log verify` reads it. Checksums are made right, so that mutations reach what is behind them.
+//! Fuzzes the checkpoint reader of `kauri log verify`. Checksums are recomputed, so that mutations reach the decoder.
 #![no_main]
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use kauri_core::{
 use kauri_fuzz::{peak_of, seal_around};
 use libfuzzer_sys::fuzz_target;
 
-/// Places in the header and in front of each frame: docs/reference/checkpoint-format.md.
+/// Byte offsets in the header and in front of each frame: docs/reference/checkpoint-format.md.
 const HEADER: usize = 64;
 const CHECKSUM_AT: usize = 12;
 const FRAME_HEADER: usize = 9;

@@ -18,11 +18,11 @@ fuzz_target!(|input: &[u8]| {
     header.encode(&mut writer).expect("its version is supported");
     match request.encode(&mut writer, header.api_version) {
         Ok(()) => match decode(&writer.into_bytes()) {
-            // Unknown tags and bytes behind the end pay for memory, and they are gone.
+            // The memory budget grows with the input, and re-encoding has dropped unknown tags and trailing bytes.
             Err(DecodeError::OverBudget { .. }) => {}
             again => assert_same(&again, &Ok((header, request))),
         },
-        // Kafka refuses long strings where the wire has room for them.
+        // Like Kafka, the encoder refuses long strings even where the wire format could hold them.
         Err(EncodeError::TooLong { .. }) => {}
         Err(error) => panic!("{error}: {request:?}"),
     }

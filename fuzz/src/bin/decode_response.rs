@@ -1,4 +1,4 @@
-//! Responses as a client receives them. The input begins with the API key and version that the client asked with.
+//! Responses as a client receives them. The input begins with the API key and version of the request.
 #![no_main]
 
 use bytes::Bytes;
@@ -25,12 +25,12 @@ fuzz_target!(|input: &[u8]| {
     match response.encode(&mut writer, version) {
         Ok(()) => {
             match Response::decode(api_key, &mut Reader::new(writer.into_bytes()), version) {
-                // Unknown tags and bytes behind the end pay for memory, and they are gone.
+                // The memory budget grows with the input, and re-encoding has dropped unknown tags and trailing bytes.
                 Err(DecodeError::OverBudget { .. }) => {}
                 again => assert_same(&again, &Ok(response)),
             }
         }
-        // Kafka refuses long strings where the wire has room for them.
+        // Like Kafka, the encoder refuses long strings even where the wire format could hold them.
         Err(EncodeError::TooLong { .. }) => {}
         Err(error) => panic!("{error}: {response:?}"),
     }

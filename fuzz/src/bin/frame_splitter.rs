@@ -1,5 +1,5 @@
-//! The bytes of a connection. Cut anywhere, they must give the frames that a plain reading of the whole gives. The
-//! first byte of the input chooses the limits, the second the cuts.
+//! Fuzzes the frame splitter. However the stream is chunked, it must yield the frames of a simple reference parser. The
+//! first byte of the input selects the limits, and the second the chunks.
 #![no_main]
 
 use bytes::Bytes;
@@ -26,7 +26,7 @@ fuzz_target!(|input: &[u8]| {
         let turn = (stream.len() - rest.len()) as u32 % 8;
         let (chunk, tail) = rest.split_at(rest.len().min(1 + usize::from(cuts.rotate_left(turn)) % 100));
         let (result, peak) = peak_of(|| splitter.push(chunk, &mut frames));
-        // The list of frames counts too: an empty one takes four bytes in and thirty-two out.
+        // The list of frames counts too: an empty frame is 4 bytes of input and 32 bytes of memory.
         assert!(peak <= (2 << 20) + (128 << 10) + 32 * stream.len(), "{peak} bytes for {}", stream.len());
         failed = result.is_err();
         rest = tail;
@@ -35,7 +35,7 @@ fuzz_target!(|input: &[u8]| {
     assert_eq!(failed, fails);
 });
 
-/// What the frames are, said as simply as possible, and whether the stream ends in an error.
+/// The reference parser. Returns the frames, and whether the stream ends in an error.
 fn plainly(mut stream: &[u8], limits: FrameLimits) -> (Vec<&[u8]>, bool) {
     let mut frames = Vec::new();
     while let Some((length, rest)) = stream.split_first_chunk::<4>() {
@@ -46,7 +46,7 @@ fn plainly(mut stream: &[u8], limits: FrameLimits) -> (Vec<&[u8]>, bool) {
                 [0, 0, ..] => produce_bytes_max,
                 [_, _, ..] => other_bytes_max,
                 _ if length <= other_bytes_max as i32 => other_bytes_max,
-                // The key of the API is not there: only what no API may send is an error already.
+                // The API key has not arrived yet, so only a length above the limit of every API is an error.
                 _ => produce_bytes_max,
             },
         };
@@ -62,7 +62,7 @@ fn plainly(mut stream: &[u8], limits: FrameLimits) -> (Vec<&[u8]>, bool) {
     (frames, false)
 }
 
-/// A length that is allowed whatever the API.
+/// A frame length that every API allows.
 fn fits_anyway(limits: FrameLimits) -> usize {
     match limits {
         FrameLimits::Fixed { bytes_max } => bytes_max,

@@ -1,4 +1,4 @@
-//! Frames that nodes send each other. Checksums are made right, so that mutations reach what is behind them.
+//! Fuzzes the decoder of peer frames. Checksums are recomputed, so that mutations reach the sections.
 #![no_main]
 
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use kauri_core::replication::peer::{
 use kauri_fuzz::{peak_of, seal_around};
 use libfuzzer_sys::fuzz_target;
 
-/// Behind magic, version, lane and flags.
+/// The checksum follows magic, version, lane and flags.
 const CHECKSUM_AT: usize = 8;
 
 fuzz_target!(|input: &[u8]| {
@@ -30,13 +30,13 @@ fuzz_target!(|input: &[u8]| {
                 let Some(section) = RaftSection::new(*envelope, message.clone()) else { continue };
                 section.encode(&mut builder);
             }
-            // Their kinds are written by those who own them.
+            // Other modules encode the control messages.
             Section::Control(..) => continue,
         }
         expected.push(section);
     }
     let bytes = builder.finish(&frame.header).concat();
-    // Without the length in front.
+    // Skip the length prefix.
     let (again, sections) = decode(&Bytes::from(bytes).slice(4..)).expect("it was built");
     assert_eq!((again.header, sections), (frame.header, expected));
 });

@@ -7,8 +7,7 @@ use kauri_protocol::records::{BatchView, Batches, Compression, HEADER_BYTES};
 use libfuzzer_sys::fuzz_target;
 
 const LIMIT: usize = 64 * 1024;
-/// What decompressors of Rust code hold beside their output: the largest blocks of LZ4 have 4 MiB, and if they refer to
-/// each other, two unpacked ones are held beside a packed one.
+/// Working memory of the LZ4 decoder: with linked blocks it holds one compressed and two uncompressed blocks of 4 MiB.
 const LZ4_BYTES: usize = 13 * 1024 * 1024;
 const DECODER_BYTES: usize = 512 * 1024;
 
@@ -16,7 +15,7 @@ fuzz_target!(|input: &[u8]| {
     for batch in Batches::new(Bytes::copy_from_slice(input)).flatten() {
         check(&batch);
     }
-    // Once more with a length and a checksum that fit, so that mutations are not all found by these.
+    // Repeat with a correct length and checksum, which would otherwise reject most mutations.
     if input.len() >= HEADER_BYTES {
         let mut repaired = input.to_vec();
         let length = (input.len() - 12) as u32;

@@ -1,4 +1,4 @@
-//! The messages of a login, which strangers send. The byte 255 separates the first message from the second.
+//! Fuzzes the SASL messages of unauthenticated clients. The byte 255 separates the first message from the second.
 #![no_main]
 
 use kauri_fuzz::peak_of;

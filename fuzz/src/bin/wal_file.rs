@@ -1,6 +1,5 @@
-//! A file of the write-ahead log, as `kauri log verify` reads it. The input is the writes without the zeros that fill
-//! their blocks, each behind a byte that says how long it is. Checksums are made right, and places, so that mutations
-//! reach what is behind them.
+//! Fuzzes the WAL reader of `kauri log verify`. The input is a list of writes without padding, each after a length
+//! byte. Checksums and offsets are recomputed, so that mutations reach the decoder.
 #![no_main]
 
 use bytes::Bytes;
@@ -13,13 +12,13 @@ use libfuzzer_sys::fuzz_target;
 
 const BLOCK: usize = 4096;
 const HEADER: usize = 128;
-/// Places in a header: docs/reference/wal-format.md.
+/// Byte offsets in a header: docs/reference/wal-format.md.
 const CHECKSUM_AT: usize = 12;
 const KEY_AT: usize = 16;
 const SEQUENCE_AT: usize = 24;
 const OFFSET_AT: usize = 32;
 const PREVIOUS_AT: usize = 56;
-/// In the byte before a write: what it says of the one before stays as it is.
+/// Flag in the length byte: do not correct this write's link to the previous write.
 const STRANGE: u8 = 16;
 const DIRECTORIES: [(usize, usize); 2] = [(80, 84), (88, 92)];
 
@@ -49,8 +48,7 @@ fuzz_target!(|input: &[u8]| {
     assert!(peak <= 64 * file.len() + 4096, "{peak} bytes for {}", file.len());
 });
 
-/// Makes place and checksums of a write right, and what it says of the one before, given its end and checksum. Returns
-/// its own.
+/// Corrects a write's offset, checksums and link to the previous write. Returns the write's checksum.
 fn seal(write: &mut [u8], offset: u64, previous: Option<(u64, u32)>) -> Option<u32> {
     if write.len() < HEADER {
         return None;

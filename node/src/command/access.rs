@@ -1,6 +1,7 @@
-//! How client commands prove who they are: TLS, logins, and the cluster key of the node that they run on.
+//! How client commands authenticate: TLS, logins, or the cluster key of the local node.
 //!
-//! Invariant: secrets come from files, never from flag values. A command that is given or finds any credential uses TLS.
+//! Invariant: secrets come from files, never from flag values. A command that is given or finds any credential uses
+//! TLS.
 
 use std::{
     env,
@@ -86,8 +87,8 @@ pub(super) struct Access {
     /// Log in with this OAuth token; the file is read again for every login
     #[arg(long, value_name = "FILE", conflicts_with_all = ["user", "password_file"], help_heading = HEADING)]
     token_file: Option<PathBuf>,
-    /// Act as kauri-admin. Without any flag of this section the key is looked for in $KAURI_CLUSTER_KEY, in cluster_key of
-    /// /etc/kauri.toml and at /etc/kauri/cluster.key
+    /// Act as kauri-admin. Without any flag of this section the key is looked for in $KAURI_CLUSTER_KEY, in cluster_key
+    /// of /etc/kauri.toml and at /etc/kauri/cluster.key
     #[arg(long, value_name = "FILE", help_heading = HEADING,
           conflicts_with_all = ["ca", "certificate", "user", "password_file", "token_file"])]
     cluster_key: Option<PathBuf>,
@@ -97,12 +98,12 @@ pub(super) struct Access {
     plaintext: bool,
 }
 
-/// What the flags and their files come to.
+/// The credentials loaded from the flags and their files.
 #[derive(Debug, Default)]
 pub(super) struct Credentials {
     pub(super) tls: Option<Tls>,
     pub(super) login: Option<Login>,
-    /// Where the node listens whose key was found.
+    /// The client address of the local node, if its cluster key is used.
     pub(super) node: Option<Endpoint>,
 }
 
@@ -176,7 +177,8 @@ impl Access {
     }
 }
 
-/// A key that the user names must be readable. The node's own is passed over otherwise: the user is not its operator.
+/// Finds the cluster key. The local node's key is skipped if it is unreadable, because the user is then not its
+/// operator.
 pub(super) fn find_cluster_key() -> Option<PathBuf> {
     env::var_os(KEY_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from).or_else(|| {
         let path = PathBuf::from(node_setting(Key::ClusterKey).unwrap_or_else(|| NODE_KEY.to_owned()));
@@ -215,7 +217,7 @@ fn client_error(failure: &Failure) -> Option<Error> {
     })
 }
 
-/// What helps, to be appended to the failure; empty unless the cluster has refused the command's login or its request.
+/// Advice to append to the error message. Empty unless authentication or authorization failed.
 pub(super) fn hint(failure: &Failure) -> &'static str {
     let Some(error) = &client_error(failure) else { return "" };
     if error.kind() == ErrorKind::AccessDenied && error.code().is_some() {

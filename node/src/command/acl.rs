@@ -1,7 +1,7 @@
 //! `kauri acl`: rules that say who may do what.
 //!
-//! Invariant: `remove` with the flags of an `allow` or a `deny` removes the rules that this wrote. The broker validates
-//! rules; this only builds them.
+//! Invariant: `remove` with the flags of an `allow` or a `deny` removes exactly the rules that command added. The
+//! broker validates the rules.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ enum Action {
                             kauri acl allow alice --consume team- --group team- --prefixed\n  \
                             kauri acl allow '*' --operation describe --cluster")]
     Allow(Rules),
-    /// Adds rules that deny something, whatever others allow
+    /// Adds rules that deny access; they override rules that allow it
     #[command(after_help = "--produce denies only Write, and --consume only Read.\n\n\
                             Examples:\n  \
                             kauri acl deny bob --consume salaries\n  \
@@ -61,8 +61,8 @@ struct Rules {
     /// Read and Describe on this topic, and Read on each --group
     #[arg(long, value_name = "TOPIC")]
     consume: Vec<String>,
-    /// These operations on each --topic, --group, --transactional-id and --cluster: all, read, write, create, delete, alter,
-    /// describe, describe-configs, alter-configs, cluster-action, idempotent-write
+    /// These operations on each --topic, --group, --transactional-id and --cluster: all, read, write, create, delete,
+    /// alter, describe, describe-configs, alter-configs, cluster-action, idempotent-write
     #[arg(long, value_name = "OPERATION,...", value_delimiter = ',', value_parser = operation,
           conflicts_with_all = ["produce", "consume"])]
     operation: Vec<Operation>,
@@ -110,10 +110,10 @@ struct Remove {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri acl list\n  kauri acl list bob\n  kauri acl list --topic orders --json")]
 struct List {
-    /// Only rules that apply to this user, those for all users too
+    /// Only rules that apply to this user, including rules for all users
     #[arg(value_name = "USER", value_parser = principal)]
     principal: Option<String>,
-    /// Only rules that apply to this topic, by a prefix or `*` too
+    /// Only rules that apply to this topic, including prefixed rules and `*`
     #[arg(long)]
     topic: Option<String>,
     /// Print a JSON array
@@ -160,7 +160,7 @@ impl Rules {
     fn build(&self, permission: Permission) -> Result<Vec<Acl>, RulesError> {
         use Operation::{All, Create, Describe, Read, Write};
         let cluster = Vec::from_iter(self.on_cluster.then(|| CLUSTER_NAME.to_owned()));
-        // Denying Describe would keep a user who must not write from reading too, and the reverse.
+        // Denying Describe along with Write would also block reading, and the reverse.
         let with_helpers = |all: &'static [Operation]| if permission == Permission::Allow { all } else { &all[..1] };
         let parts: [(Resource, &[String], &[Operation]); 4] = if self.operation.is_empty() {
             if self.consume.is_empty() && !self.group.is_empty() {

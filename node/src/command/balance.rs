@@ -56,7 +56,7 @@ impl BalanceCommand {
             if self.watch {
                 let mut progress = Progress::new();
                 while is_busy(&balance) {
-                    // Without `auto`, other moves never start.
+                    // Without `auto`, only running moves and removals make progress.
                     let is_auto = balance.mode == BalanceMode::Auto.name();
                     balance.moves.retain(|it| is_auto || it.running_for.is_some() || it.cause == "removal");
                     progress.show(&balance.moves, "waiting for nodes to leave");
@@ -89,7 +89,7 @@ impl BalanceCommand {
     }
 }
 
-/// Whether the cluster has something to do without a further command.
+/// Whether moves or removals will continue without a further command.
 fn is_busy(balance: &Balance) -> bool {
     let is_auto = balance.mode == BalanceMode::Auto.name();
     balance.moves.iter().any(|it| is_auto || it.running_for.is_some() || it.cause == MoveCause::Restore.name())

@@ -21,16 +21,16 @@ use super::{
     failure::Failure,
 };
 
-/// A node that does not answer holds a list up for so long.
+/// How long a list waits for one node.
 const NODE_PATIENCE: Duration = Duration::from_secs(3);
-/// A cluster that closes every connection for so long expects other flags. One that starts or stops does so for less.
+/// If every connection is closed for this long, the TLS or login flags are wrong. A restart takes less time.
 const HANG_UP_PATIENCE: Duration = Duration::from_secs(3);
 const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
 
 /// The flags that all client commands have.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Cluster {
-    /// Where to reach the cluster; one node that answers is enough [default: 127.0.0.1:9092, or where the node listens whose
+    /// Addresses of the cluster; one reachable node is enough [default: 127.0.0.1:9092, or the local node if its
     /// cluster key is found]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     bootstrap: Vec<Endpoint>,
@@ -69,7 +69,7 @@ impl Cluster {
         Self { timeout: self.timeout.min(timeout.as_secs().try_into().unwrap_or(u32::MAX)), ..self.clone() }
     }
 
-    /// Commands connect lazily, so that they wait for a cluster that starts and fail with the name of what they wanted.
+    /// Commands connect lazily, so they wait for a starting cluster, and an error names the operation that failed.
     pub(super) fn builder(&self) -> Result<kauri_client::Builder, Failure> {
         Ok(kauri_client::Builder::from(self.config()?).timeout(self.timeout()))
     }
@@ -79,13 +79,13 @@ impl Cluster {
         self.admin_within(self.timeout())
     }
 
-    /// The same, for calls that may take so long each.
+    /// Like [`Self::admin`], with this timeout for each call.
     pub(super) fn admin_within(&self, timeout: Duration) -> Result<Admin, Failure> {
         Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin())
     }
 
-    /// What all nodes list, sorted, and the nodes that may know more and do not answer. Whoever leads a partition of the
-    /// coordinators' topic knows what is there; where nobody does, its replicas would.
+    /// Merges and sorts the lists of all nodes. Also returns the unresponsive nodes whose entries may be missing:
+    /// leaders of `topic`, and replicas of its leaderless partitions.
     pub(super) async fn list_from_coordinators<T, F>(
         &self,
         topic: &str,
@@ -135,7 +135,7 @@ impl Cluster {
         Ok(known.into_keys().filter(|partition| named.is_empty() || named.contains(partition)).collect())
     }
 
-    /// A topic that must exist.
+    /// Describes a topic, and fails if it does not exist.
     pub(super) async fn topic(&self, name: &str) -> Result<TopicDescription, Failure> {
         self.admin()?.describe_topic(name).await.map_err(|error| match error {
             Error::NoTopic(_) => Failure::NoTopic(name.to_owned()),
@@ -144,12 +144,12 @@ impl Cluster {
     }
 }
 
-/// Makes a failure of an operation's error; `what` says what could not be done.
+/// Wraps an operation's error in a [`Failure`]. `what` describes the operation that failed.
 pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(Error) -> Failure {
     |error| Failure::Administration { what: what.into(), error }
 }
 
-/// Tells on standard error of a change, and what the broker says about it.
+/// Reports a change on standard error, with the broker's note about it.
 pub(super) fn tell(what: &str, changed: &Changed) {
     let note = changed.note.as_ref().map_or_else(String::new, |note| format!("; {note}"));
     super::moves::note(&format!("{what}{note}"));
@@ -159,7 +159,7 @@ pub(super) fn tell(what: &str, changed: &Changed) {
 pub(super) fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().map_err(Failure::System)?;
     let result = runtime.block_on(command);
-    // Whatever still waits, for example for standard input, is not waited for.
+    // Do not wait for remaining tasks, which may be blocked on standard input.
     runtime.shutdown_background();
     result
 }

@@ -1,4 +1,4 @@
-//! `kauri completions` and `kauri man`: what shells and `man` want to know of the command line.
+//! `kauri completions` and `kauri man`: generate shell completions and manual pages.
 
 use std::{fs, path::PathBuf};
 
@@ -7,7 +7,7 @@ use clap_complete::Shell;
 
 use super::{failure::Failure, say_bytes};
 
-/// Prints what a shell needs to complete commands and flags
+/// Prints a completion script for a shell
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri completions bash > /etc/bash_completion.d/kauri\n  \
@@ -21,7 +21,7 @@ pub(super) struct Completions {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri man /usr/local/share/man/man1\n  man kauri-topic-create")]
 pub(super) struct Man {
-    /// Where to write them; created if it does not exist
+    /// The output directory; created if it does not exist
     directory: PathBuf,
 }
 
@@ -49,7 +49,7 @@ mod tests {
     use crate::command::CommandLine;
 
     #[test]
-    fn every_shell_and_every_command_is_served() {
+    fn completions_and_manual_pages_are_generated() {
         for shell in Shell::value_variants() {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut CommandLine::command(), "kauri", &mut script);

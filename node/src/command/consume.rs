@@ -17,9 +17,9 @@ use super::{
     say_bytes,
 };
 
-/// How often a consumer that shall stop at the end looks whether it is there: empty partitions bring no records.
+/// How often `--exit` checks for the end. It must poll, because empty partitions deliver no records.
 const END_CHECK: Duration = Duration::from_millis(20);
-/// How often one that follows a topic looks whether there is still hope.
+/// How often a consumer without `--exit` checks whether all its partitions are failing.
 const HOPE_CHECK: Duration = Duration::from_millis(250);
 
 /// Records that are taken and printed at a time.
@@ -101,7 +101,7 @@ impl Consume {
         Ok(())
     }
 
-    /// Who asked for an offset that is not there wants to know which are.
+    /// Adds the valid range of offsets to an out-of-range error.
     async fn explain(&self, error: PartitionError) -> Failure {
         let ConsumeError::OutOfRange { offset } = error.error else { return Failure::NotRead(error) };
         let Ok(admin) = self.cluster.admin() else { return Failure::NotRead(error) };
@@ -122,7 +122,7 @@ impl Consume {
         let line = Line {
             key: record.key,
             value: record.value,
-            // Header names are texts by custom; those that are not are shown as well as can be.
+            // Header names are UTF-8 by convention. Others are converted lossily.
             headers: headers.map(|header| (String::from_utf8_lossy(&header.key).into_owned(), header.value)).collect(),
             partition: None,
             timestamp: None,
@@ -145,11 +145,11 @@ fn not_read(error: Error) -> Failure {
     }
 }
 
-/// Where a consumer stops.
+/// The end offset of each partition, at which the consumer stops.
 pub(super) struct Ends(BTreeMap<i32, i64>);
 
 impl Ends {
-    /// The present ends of partitions.
+    /// The current end offsets of the partitions.
     pub(super) async fn find(cluster: &Cluster, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
         let wanted = partitions.iter().map(|partition| (topic, *partition, OffsetAt::Latest));
         let found = cluster.admin()?.list_offsets(wanted).await.map_err(Failure::Cluster)?;
@@ -161,7 +161,7 @@ impl Ends {
         Ok(Self(ends))
     }
 
-    /// Their last stable offsets, which a read_committed consumer finds as the latest ones.
+    /// The last stable offsets of the partitions, which are the end offsets for a read_committed consumer.
     async fn stable(records: &Subscription, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
         let mut ends = BTreeMap::new();
         for &partition in partitions {
@@ -179,19 +179,19 @@ impl Ends {
     }
 }
 
-/// Partitions of a topic as they are read, perhaps up to where they end.
+/// Reads partitions of a topic, optionally up to fixed end offsets.
 pub(super) struct Reading<'a> {
     pub(super) records: Subscription,
     pub(super) topic: &'a str,
     pub(super) partitions: &'a [i32],
     pub(super) ends: Option<Ends>,
-    /// How long errors are borne that may pass.
+    /// How long retriable errors are tolerated.
     pub(super) timeout: Duration,
 }
 
 impl Reading<'_> {
-    /// The next batch, or nothing once all partitions are read to their ends. Waiting for records has no limit, but
-    /// there must be one partition at least that answers.
+    /// The next batch, or `None` once all partitions are read to their ends. Waits indefinitely while at least one
+    /// partition responds.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
         let check = if self.ends.is_some() { END_CHECK } else { HOPE_CHECK };
         loop {
@@ -212,18 +212,18 @@ impl Reading<'_> {
         }
     }
 
-    /// Partitions from which something is still to come.
+    /// The partitions that have not reached their end offset.
     fn unfinished(&self) -> impl Iterator<Item = i32> {
         self.partitions.iter().copied().filter(|partition| {
             let Some(ends) = &self.ends else { return true };
             let end = ends.of(*partition).unwrap_or(0);
-            // A partition without records has nothing that could be waited for.
+            // An empty partition is finished.
             end > 0 && self.records.position(self.topic, *partition).is_none_or(|position| position < end)
         })
     }
 }
 
-/// The first of the partitions and what happened to it last, if for `timeout` there were only errors, in all of them.
+/// If all partitions have been failing for `timeout`, returns the first one and its last error.
 fn without_hope(
     partitions: impl IntoIterator<Item = (i32, Option<(Duration, String)>)>,
     timeout: Duration,
@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_is_given_up_when_there_were_only_errors_everywhere_for_long() {
+    fn reading_fails_once_all_partitions_have_failed_for_the_timeout() {
         let timeout = Duration::from_secs(20);
         let failing = |seconds, last: &str| Some((Duration::from_secs(seconds), last.to_owned()));
         let without_hope = |states: &[Option<(Duration, String)>]| without_hope((0..).zip(states.to_vec()), timeout);

@@ -45,10 +45,11 @@ const NODES_DEFAULT: u16 = 3;
                         kauri dev --ephemeral                    forget everything at the end\n  \
                         kauri dev --secure                       with TLS, logins and access rules")]
 pub(super) struct Dev {
-    /// How many nodes; more than at the last start grow the cluster [default: 3, or as many as the data directory holds]
+    /// The number of nodes; a higher number than before grows the cluster [default: 3, or as many as the data directory
+    /// holds]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     nodes: Option<u16>,
-    /// The first node listens on this port of 127.0.0.1, the others on those that follow; 0 takes any free ones
+    /// The first node's port on 127.0.0.1; the other nodes use the following ports, and 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = 9092)]
     port: u16,
     /// Where to keep the data of all nodes [default: kauri/dev in the user's state directory]
@@ -77,7 +78,7 @@ impl Dev {
         refuse_server_directory(directory.path())?;
         let ids = self.ids(directory.path())?;
         let nodes = u16::try_from(ids.len()).unwrap_or(u16::MAX);
-        // All ports are bound before the first node starts: a cluster that lacks a node helps nobody.
+        // Bind all ports first, so that a taken port does not leave a partial cluster.
         let client_listeners = self.client_listeners(nodes)?;
         let peer_listeners = peer_listeners(nodes)?;
         let is_formed = ids.iter().any(|node| has_cluster(&node_directory(directory.path(), *node)));
@@ -112,7 +113,7 @@ impl Dev {
             running.start(config, setup, new_core.clone())?;
         }
         let result = running.run(
-            // A node that was stopped before it heard of its removal starts once more, and ends.
+            // A removed node that was stopped before it learned of its removal starts once more and exits.
             |nodes| match nodes.iter().map(|node| addresses[node].clone()).collect::<Vec<_>>().as_slice() {
                 [] => Ok(()),
                 bootstrap => say(&directory.greeting(bootstrap, key.as_ref())),
@@ -123,7 +124,7 @@ impl Dev {
             },
         );
         log.flush();
-        // The cluster refuses their directories, which hold no records any more.
+        // The directories of removed nodes hold no records, and the cluster would refuse them.
         for node in removed.try_iter().collect::<BTreeSet<_>>() {
             let path = node_directory(directory.path(), node);
             fs::remove_dir_all(&path).map_err(|error| Failure::Write { path, error })?;
@@ -131,7 +132,7 @@ impl Dev {
         result
     }
 
-    /// The nodes to start: those that the directory holds, and new ones behind them.
+    /// The nodes to start: the existing ones, and new ones with higher ids.
     fn ids(&self, directory: &Path) -> Result<Vec<NodeId>, Failure> {
         let entries = fs::read_dir(directory).into_iter().flatten().flatten().filter(|entry| entry.path().is_dir());
         let id = |entry: fs::DirEntry| entry.file_name().to_str()?.strip_prefix("node-")?.parse::<u16>().ok();
@@ -171,12 +172,12 @@ fn node_directory(directory: &Path, node: NodeId) -> PathBuf {
     directory.join(format!("node-{node}"))
 }
 
-/// Whether the data directory of a node belongs to a cluster. The node reports what is wrong with the file.
+/// Whether the data directory of a node belongs to a cluster. The node itself reports a damaged identity file.
 fn has_cluster(directory: &Path) -> bool {
     crate::identity_file::read(directory).is_ok_and(|identity| identity.cluster.is_some())
 }
 
-/// The key in the directory, which is new unless the cluster has run with one before. Its CA is written beside it.
+/// Reads or creates the cluster key in the directory, and writes its CA next to it.
 fn cluster_key(directory: &Path) -> Result<ClusterKey, Failure> {
     let (path, ca) = (directory.join(KEY_FILE), directory.join(CA_FILE));
     fs::create_dir_all(directory).map_err(|error| Failure::Write { path: directory.to_owned(), error })?;
@@ -188,8 +189,7 @@ fn cluster_key(directory: &Path) -> Result<ClusterKey, Failure> {
     Ok(key)
 }
 
-/// A server keeps its data where a cluster has only the directories of its nodes. It refuses a directory with others
-/// in it, so that it would never start again.
+/// Refuses the data directory of a `kauri server`. With `node-N` directories in it, that server would not start again.
 fn refuse_server_directory(directory: &Path) -> Result<(), Failure> {
     match ["identity", "wal"].iter().any(|name| directory.join(name).exists()) {
         true => Err(Failure::ServerDirectory { directory: directory.to_owned() }),
@@ -257,7 +257,7 @@ impl Directory {
             Some(path) => path,
             None => default_directory(|name| std::env::var_os(name).map(PathBuf::from)).ok_or(Failure::NoHome)?,
         };
-        // Where it is should be said in full, whatever directory the process was started in.
+        // The greeting prints an absolute path.
         Ok(Self::Kept(std::path::absolute(&path).map_err(|error| DataDirectoryError::Unusable { path, error })?))
     }
 
@@ -326,7 +326,7 @@ with Java (client.properties):
     )
 }
 
-/// A state directory per user, as the XDG base directory specification has it.
+/// The user's state directory, according to the XDG base directory specification.
 fn default_directory(variable: impl Fn(&str) -> Option<PathBuf>) -> Option<PathBuf> {
     let absolute = |name| variable(name).filter(|path| path.is_absolute());
     let state = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")))?;
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_directory_is_the_users() {
+    fn the_default_directory_follows_xdg() {
         let directory = |variables: &[(&str, &str)]| {
             default_directory(|name| {
                 variables.iter().find(|(known, _)| *known == name).map(|(_, value)| PathBuf::from(value))

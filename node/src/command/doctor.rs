@@ -1,7 +1,7 @@
 //! `kauri doctor`: why partitions cannot be written, what holds their consumers back, and what to do.
 //!
-//! Combines what the replicas on all nodes report: [`Seen::findings`]. Invariant: a partition counts as writable only if its
-//! leader says so itself, has a majority of working voters, and applies what it has appended. Changes nothing.
+//! Combines what the replicas on all nodes report: [`Seen::findings`]. Invariant: a partition counts as writable only
+//! if its leader says so itself, has a majority of working voters, and applies what it has appended. Changes nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,19 +25,19 @@ use super::{
     say, transaction,
 };
 
-/// Partitions that are named one by one.
+/// How many partitions a finding lists by name.
 const NAMED_MAX: usize = 20;
-/// So long a node may take to describe its replicas.
+/// How long a node may take to describe its replicas.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
-/// An election or a write is over by then. The command looks again for so long while a partition seems stopped.
+/// How long the command rechecks a partition that seems unavailable. An election or a write takes less.
 const ELECTION: Duration = Duration::from_secs(4);
 
 /// A node that is down for less is probably restarting.
 const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
-/// An upgrade that is not finalized for less is probably still on trial.
+/// An upgrade that has not been finalized is reported after this time.
 const LONG_UNFINALIZED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
-/// A transaction that is younger is not worth a finding.
+/// Only older transactions are reported.
 const OLD_TRANSACTION_SECONDS: i64 = 10;
 
 /// Says why partitions cannot be written, and what to do
@@ -67,14 +67,14 @@ impl Doctor {
         let mut seen = self.look(&admin, &nodes).await?;
         let until = Instant::now() + ELECTION;
         if seen.nodes.values().any(|node| matches!(node, NodeSeen::OutOfReach { .. })) {
-            // The others responded before that timeout, and may not have noticed the failure yet.
+            // The other nodes responded before the unreachable one timed out, and may not have noticed its failure.
             seen = self.look(&admin, &nodes).await?.after(&seen);
         }
         while seen.findings().iter().any(|finding| finding.cause.stops()) && Instant::now() < until {
             sleep(LOOK_PAUSE).await;
             seen = self.look(&admin, &nodes).await?.after(&seen);
         }
-        // Without a controller there are worse findings.
+        // A missing controller is reported by other findings.
         let balance = nodes.describe_balance(&[]).await.ok();
         let mut findings = seen.findings();
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
@@ -109,7 +109,7 @@ impl Doctor {
         }
     }
 
-    /// Coordinators that do not answer show in the other findings.
+    /// Finds long-running transactions. Other findings cover coordinators that do not respond.
     async fn old_transactions(&self, seen: &Seen) -> Vec<Finding> {
         let cluster = self.cluster.within(NODE_TIMEOUT);
         let old = transaction::older_than(&cluster, OLD_TRANSACTION_SECONDS).await.unwrap_or_default();
@@ -185,9 +185,9 @@ type Place = (String, i32);
 #[derive(Debug, Default)]
 struct Seen {
     nodes: BTreeMap<i32, NodeSeen>,
-    /// The metadata group is one of them.
+    /// Includes the metadata group.
     partitions: BTreeMap<Place, PartitionSeen>,
-    /// By node.
+    /// The diverged replicas that each node has given up.
     given_up: BTreeMap<i32, Vec<GivenUpReport>>,
 }
 
@@ -202,12 +202,12 @@ struct PartitionSeen {
     /// The nodes of its replicas, whether they vote or not.
     nodes: Vec<i32>,
     reports: BTreeMap<i32, ReplicaReport>,
-    /// Since the first look, it has applied an entry or has had none to apply.
+    /// Since the first check, the partition has applied an entry or has had none to apply.
     has_advanced: bool,
 }
 
 impl PartitionSeen {
-    /// A leader that is cut off does not know of its successor yet.
+    /// The leader with the highest epoch. A deposed leader that is cut off may still claim to lead.
     fn leader_report(&self) -> Option<(i32, &ReplicaReport)> {
         let leaders = self.reports.iter().filter(|(_, report)| report.is_leader);
         leaders.max_by_key(|(_, report)| report.leader_epoch).map(|(node, report)| (*node, report))
@@ -242,9 +242,9 @@ fn sorted(nodes: impl Iterator<Item = i32>) -> Vec<i32> {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NodeSeen {
-    /// The others do not list it.
+    /// The cluster metadata does not list the node.
     Down,
-    /// The others reach it, and this machine does not.
+    /// The cluster lists the node, but this machine cannot reach it.
     OutOfReach {
         address: String,
         error: String,
@@ -259,41 +259,41 @@ enum NodeSeen {
 enum Cause {
     /// Every replica is empty, and waits to be filled by another one.
     AllCopiesLost,
-    /// So many voters have lost their disks that the others are no majority.
+    /// The voters that still have their disks are not a majority.
     MajorityLost,
     /// No replica has an intact copy of an entry.
     EntryLost,
     /// No majority of its running replicas shares a history.
     HistoriesDiffer { down: Vec<i32> },
-    /// So many of the nodes that hold it are down that the others are no majority.
+    /// The nodes of the partition that are up are not a majority.
     NoMajority { down: Vec<i32>, of: usize },
     /// Too many of its replicas cannot apply an entry.
     Held { nodes: Vec<i32> },
-    /// A majority is up and elects nobody.
+    /// A majority is up but elects no leader.
     NoLeader { nodes: Vec<i32> },
-    /// Who leads it cannot be reached from here.
+    /// The leader cannot be reached from this machine.
     LeaderOutOfReach { node: i32, address: String, error: String },
-    /// The leader's disk has no room, or no majority has.
+    /// The leader's disk is full, or no majority has free space.
     DisksFull { nodes: Vec<i32> },
-    /// Its leader has a majority, and its entries are not committed and applied.
+    /// The leader has a majority, but its entries are not committed and applied.
     Stalled { nodes: Vec<i32> },
     /// A node has given up replicas whose history differed, and still has their files.
     GivenUp { node: i32, ranges: Vec<String> },
-    /// It can be written, and lacks a replica.
+    /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
-    /// It can be written, and a transaction holds its last stable offset back.
+    /// The partition is writable, but an open transaction holds its last stable offset back.
     OpenTransaction { id: String, seconds: i64, timeout: u64 },
-    /// The same, and the transaction is decided.
+    /// The partition is writable, but a decided transaction still lacks markers.
     MarkersMissing { id: String, seconds: i64 },
-    /// It can be written, and its move does not advance.
+    /// The partition is writable, but its move does not advance.
     MoveBlocked { obstacle: String },
-    /// Of no partition: a node is down for long.
+    /// A node has been down for a long time.
     NodeDown { node: i32, time: Duration },
-    /// Of no partition: a node is down, and another one has its peer address.
+    /// A node is down, and another node has its peer address.
     AddressTaken { node: i32, by: i32, address: String },
-    /// Of no partition: a node is in maintenance.
+    /// A node is in maintenance.
     InMaintenance { node: i32 },
-    /// Of no partition: every node has had a newer build for long.
+    /// Every node has run a newer build for a long time, but the upgrade is not finalized.
     NotFinalized { level: i16, time: Duration },
 }
 
@@ -451,7 +451,7 @@ struct Finding {
 }
 
 impl Seen {
-    /// What is wrong, the worst first. Each partition has one cause at most, apart from what was given up of it.
+    /// The findings, worst first. Each partition has at most one cause, apart from [`Cause::GivenUp`].
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
         let mut of_metadata = None;
@@ -474,7 +474,7 @@ impl Seen {
         findings.into_iter().chain(of_metadata).map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
 
-    /// Notes which partitions have advanced since an earlier look.
+    /// Notes which partitions have advanced since an earlier check.
     fn after(mut self, earlier: &Self) -> Self {
         let applied = |partition: &PartitionSeen| partition.newest_report().map(|report| report.applied_index);
         for (place, partition) in &mut self.partitions {
@@ -486,7 +486,7 @@ impl Seen {
         self
     }
 
-    /// What the controller knows: blocked moves, and nodes that need an operator.
+    /// Findings from the controller: blocked moves, and nodes that need an operator.
     fn findings_of(&self, balance: &Balance) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
         for it in &balance.moves {
@@ -520,7 +520,7 @@ impl Seen {
         let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeSeen::Up { disk_is_full: true });
         let works = |voter: &VoterReport| voter.is_up && !is_held(voter);
         if !has_majority(report, works) {
-            // It is about to step down.
+            // The leader is about to step down.
             return Some(self.without_leader(partition));
         }
         // A full disk has a reserve for the metadata.
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_that_is_well_has_no_cause() {
+    fn a_healthy_partition_has_no_finding() {
         assert_eq!(cause([UP, UP, UP], Some(1), &[1, 2, 3]), None);
     }
 
@@ -748,9 +748,9 @@ mod tests {
         assert!(finding.cause.stops());
     }
 
-    /// The last of them cannot know that the others will not be back in a moment.
+    /// Without a majority, the last node cannot remove the others from the metadata.
     #[test]
-    fn nodes_that_are_listed_and_do_not_answer_are_named_as_well() {
+    fn listed_but_unreachable_nodes_count_as_down() {
         let gone = || NodeSeen::OutOfReach { address: "n:9092".to_owned(), error: "refused".to_owned() };
         assert_eq!(cause([gone(), UP, gone()], None, &[1, 2, 3]), Some(Cause::NoMajority { down: vec![1, 3], of: 3 }));
     }
@@ -762,7 +762,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_only_others_reach_is_one_of_the_configuration() {
+    fn a_leader_that_only_other_nodes_reach_is_out_of_reach() {
         let far = NodeSeen::OutOfReach { address: "inside:9092".to_owned(), error: "refused".to_owned() };
         let found = cause([far.clone(), UP, UP], Some(1), &[1, 2, 3]);
         let expected =

@@ -289,7 +289,7 @@ impl From<IdentityError> for Failure {
 }
 
 impl Failure {
-    /// Of the record with this number, counted from 1.
+    /// The failure of the record with this number, counted from 1.
     pub(super) fn of_record(number: u64, error: Error) -> Self {
         match error {
             Error::Send(error) => Self::NotSent { number, error },

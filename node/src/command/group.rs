@@ -51,7 +51,7 @@ struct List {
     cluster: Cluster,
 }
 
-/// Shows the members of groups, and how many records each partition is behind
+/// Shows the members of groups and the lag of each partition
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri group describe billing\n  kauri group describe billing shipping --json")]
 struct Describe {
@@ -64,7 +64,7 @@ struct Describe {
     cluster: Cluster,
 }
 
-/// Has a group go on somewhere else
+/// Sets the committed offsets of a group
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("where").required(true),
@@ -91,10 +91,10 @@ struct ResetOffsets {
     /// The first record at or after this time, in milliseconds since 1970
     #[arg(long, value_name = "MILLISECONDS", group = "where", value_parser = clap::value_parser!(i64).range(0..))]
     to_time: Option<i64>,
-    /// This offset; where a partition does not hold it, the nearest that it does
+    /// This offset, clamped to the offsets that each partition has
     #[arg(long, value_name = "OFFSET", group = "where", value_parser = clap::value_parser!(i64).range(0..))]
     to_offset: Option<i64>,
-    /// Do it
+    /// Apply the change
     #[arg(long)]
     yes: bool,
     /// Only say what would be done
@@ -113,7 +113,7 @@ enum Place {
     Latest,
 }
 
-/// Deletes groups and what they have committed
+/// Deletes groups and their committed offsets
 #[derive(Debug, Args)]
 #[command(after_help = "A group that has members is not deleted: stop its consumers first.\n\n\
                         Examples:\n  kauri group delete billing\n  kauri group delete billing shipping")]
@@ -152,7 +152,7 @@ impl List {
     }
 }
 
-/// A partition that a group has committed something of, or that a member reads.
+/// A partition that has a committed offset or is assigned to a member.
 #[derive(Debug, Default)]
 struct Progress {
     committed: Option<i64>,
@@ -162,7 +162,7 @@ struct Progress {
 }
 
 impl Progress {
-    /// Records that are still to be read; all of them if nothing is committed is for the consumer to say.
+    /// Records that remain to be read. `None` without a committed offset, because the consumer then chooses its start.
     fn lag(&self) -> Option<i64> {
         Some((self.end? - self.committed?).max(0))
     }
@@ -272,7 +272,7 @@ impl ResetOffsets {
             places.extend(partitions.into_iter().map(|index| (name.clone(), index)));
         }
         let before = match admin.group_offsets(&self.name).await {
-            // Offsets may be set before a group ever begins.
+            // Offsets may be set before the group exists.
             Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => GroupOffsets::new(),
             result => result.map_err(failure)?,
         };
@@ -340,7 +340,7 @@ impl Delete {
 fn group_failure(action: &'static str, group: &str, error: Error) -> Failure {
     match error.code() {
         Some(ErrorCode::GroupIdNotFound) => Failure::NoGroup(group.to_owned()),
-        // A client that is no member is not let in among members.
+        // A group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
         Some(ErrorCode::NonEmptyGroup | ErrorCode::UnknownMemberId) => {
             Failure::GroupHasMembers { action, group: group.to_owned() }
         }

@@ -1,4 +1,4 @@
-//! `kauri key` and `kauri ca`: makes a cluster key, and prints what clients and Prometheus need of it.
+//! `kauri key` and `kauri ca`: create a cluster key, and print its metrics token and its CA.
 
 use std::{
     fs::File,

@@ -1,13 +1,13 @@
 //! Records as lines of text: what `kauri produce` reads and `kauri consume` prints.
 //!
-//! Invariant: what `consume --json` prints, `produce --json` reads back as the same key, value and headers, whatever
-//! bytes they hold.
+//! Invariant: `produce --json` reads the output of `consume --json` back as the same key, value and headers, for any
+//! bytes.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 
-/// A record as one line says it, before it has a place in a log.
+/// The record that one line represents. It has no offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) key: Option<Bytes>,
@@ -40,7 +40,7 @@ pub(crate) enum LineError {
 }
 
 impl Line {
-    /// A line as it is: all of it is the value, or what stands before the first separator is the key.
+    /// Parses a plain line. With a separator, the text before its first occurrence is the key.
     pub(crate) fn from_text(line: &[u8], key_separator: Option<&str>) -> Result<Self, LineError> {
         let Some(separator) = key_separator else {
             return Ok(Self { value: Some(Bytes::copy_from_slice(line)), ..Self::default() });
@@ -56,9 +56,10 @@ impl Line {
         })
     }
 
-    /// `{"key": BYTES, "value": BYTES, "headers": {NAME: BYTES, ...}, "partition": N, "timestamp": MILLISECONDS}`,
-    /// all optional. BYTES are a text, `{"base64": TEXT}`, or null. Headers that repeat a name are written
-    /// `[[NAME, BYTES], ...]`. `offset` and `topic`, which `consume` prints, are passed over.
+    /// `{"key": BYTES, "value": BYTES, "headers": {NAME: BYTES, ...}, "partition": N, "timestamp":
+    /// MILLISECONDS}`, all optional. BYTES are a text, `{"base64":
+    /// TEXT}`, or null. Headers that repeat a name are written `[[NAME, BYTES],
+    /// ...]`. `offset` and `topic`, which `consume` prints, are ignored.
     pub(crate) fn from_json(line: &[u8]) -> Result<Self, LineError> {
         let object: Map<String, Value> =
             serde_json::from_slice(line).map_err(|error| LineError::Syntax(error.to_string()))?;
@@ -86,8 +87,8 @@ impl Line {
         Ok(record)
     }
 
-    /// The key, a tab, the value, a tab and the headers; what is absent is left out with its tab. A tombstone's value
-    /// is nothing. The bytes are written as they are.
+    /// Writes key, value and headers unescaped, separated by tabs. An absent key or header list is omitted with its
+    /// tab, and a tombstone has an empty value.
     pub(crate) fn print(&self, out: &mut Vec<u8>) {
         if let Some(key) = &self.key {
             out.extend_from_slice(key);
@@ -121,7 +122,7 @@ impl Line {
     }
 }
 
-/// `NAME=VALUE`, as a flag has it.
+/// Parses the `NAME=VALUE` of a flag.
 pub(crate) fn name_and_value(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("\"{text}\" is not NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_as_json_is_read_back() {
+    fn json_lines_round_trip() {
         let place = Place { partition: 3, offset: 42, timestamp: 7 };
         let header = |name: &str, value| (name.to_owned(), value);
         let lines = [
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_for_people() {
+    fn plain_output_is_separated_by_tabs() {
         let check = |line: Line, expected: &[u8]| {
             let mut printed = Vec::new();
             line.print(&mut printed);

@@ -1,7 +1,8 @@
 //! `kauri node maintenance`: prepares nodes for a stop.
 //!
-//! Invariant: it exits with 0 only if every group keeps a majority without these nodes and without the others in maintenance,
-//! unless the operator has accepted the opposite. Does not stop anything, and does not decide: it sends CheckStop.
+//! Invariant: it exits with 0 only if every group keeps a majority without these nodes and without the others in
+//! maintenance, unless the operator passes `--allow-unavailable`. Does not stop anything, and does not decide: it sends
+//! CheckStop.
 
 use clap::Args;
 use kauri_client::{
@@ -17,7 +18,7 @@ use super::{
     node::{Nodes, describe, named},
 };
 
-/// Partitions that a message names one by one.
+/// How many partitions a message lists by name.
 const NAMED_MAX: usize = 5;
 
 /// Moves all leaderships off nodes, and waits until they can be stopped
@@ -75,7 +76,7 @@ impl Maintenance {
         }
     }
 
-    /// Waits while other nodes can still prevent it: in a rolling restart, the last node is catching up.
+    /// The outage that a stop would cause. Waits while other nodes may still catch up, as in a rolling restart.
     async fn outage(&self, admin: &Admin) -> Result<Outage, Failure> {
         let (started, mut has_told) = (Instant::now(), false);
         loop {
@@ -98,7 +99,7 @@ impl Maintenance {
     }
 }
 
-/// What these nodes lead and other nodes can lead, the metadata group included.
+/// Counts the leaderships on these nodes that could move elsewhere, including the metadata group's.
 fn leaders_left(balance: &Balance, nodes: &[i32]) -> u64 {
     let meant = nodes.iter().filter_map(|node| balance.nodes.get(node));
     let has_successor =

@@ -91,7 +91,7 @@ enum Command {
     Man(completions::Man),
 }
 
-/// Runs the command that the process was started with, and says how it ended.
+/// Runs the command in the process's arguments and returns its exit code.
 pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static) -> ExitCode {
     let line = CommandLine::parse();
     let result = match line.command {
@@ -120,7 +120,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // Whoever read the output has seen enough.
+        // The reader closed the pipe, as `head` does.
         Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => {
             // If standard error is closed, the exit code still reports the failure.
@@ -130,7 +130,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
     }
 }
 
-/// The control characters of our own texts.
+/// The control characters that our own output uses.
 const LAYOUT: &[char] = &['\n', '\t'];
 
 fn version() -> String {
@@ -140,18 +140,18 @@ fn version() -> String {
     format!("{} (commit {commit}, {profile}, {system} {processor})", env!("CARGO_PKG_VERSION"))
 }
 
-/// Writes to standard output. Of control characters, only line breaks and tabs reach the terminal.
+/// Writes to standard output, escaping control characters other than line breaks and tabs.
 fn say(text: &str) -> Result<(), Failure> {
     say_bytes(escaped(text, LAYOUT).as_bytes())
 }
 
-/// A name that some client chose. It cannot begin a line of its own.
+/// Escapes a name that a client chose, including line breaks, so that it cannot forge a line of output.
 fn one_line(name: &str) -> String {
     escaped(name, &[])
 }
 
-/// Writes control characters as JSON does, so a JSON text keeps its meaning. Clients and brokers choose names and messages,
-/// and a terminal would obey the escape sequences in them.
+/// Writes control characters as JSON does, so a JSON text keeps its meaning. Clients and brokers choose names and
+/// messages, and a terminal would obey the escape sequences in them.
 fn escaped(text: &str, kept: &[char]) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {

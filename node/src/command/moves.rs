@@ -1,6 +1,6 @@
 //! How commands show nodes and moves: tables, JSON, and the progress line.
 //!
-//! Owns the text. Tables and JSON go to standard output, and progress to standard error.
+//! Tables and JSON go to standard output, and progress to standard error.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,13 +14,13 @@ use tokio::time::Instant;
 
 use super::table::table;
 
-/// Between two requests of a command that watches.
+/// The polling interval of commands that watch progress.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// Moves that a table names one by one, unless all are asked for.
+/// The default number of moves in a table.
 pub(super) const ROWS_MAX: usize = 20;
 /// The rate is the mean over this time.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
-/// Between two lines of progress where standard error is no terminal.
+/// The interval between progress lines if standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn nodes_table(balance: &Balance) -> String {
@@ -64,7 +64,7 @@ pub(super) fn nodes_table(balance: &Balance) -> String {
     table(head, balance.nodes.iter().map(row))
 }
 
-/// At most `rows` moves, and then what blocks any of them.
+/// A table of at most `rows` moves, followed by the obstacles of all moves.
 pub(super) fn moves_table(moves: &[Move], rows: usize) -> String {
     let row = |it: &Move| {
         let (partition, bytes) = (format!("{}-{}", it.topic, it.partition), size(it.bytes_left));
@@ -188,7 +188,7 @@ pub(super) fn balance_json(balance: &Balance) -> Value {
 pub(super) struct Progress {
     started: Instant,
     is_terminal: bool,
-    /// When, and the bytes that were left then.
+    /// Elapsed times, each with the bytes left to copy.
     samples: VecDeque<(Duration, u64)>,
     obstacles: BTreeMap<String, String>,
     last_line: Option<Duration>,
@@ -239,7 +239,6 @@ impl Progress {
 
     fn write(&self, text: &str) {
         let erase = if self.is_terminal { "\r\x1b[K" } else { "" };
-        // The moves go on, whether anybody sees them or not.
         drop(write!(io::stderr(), "{erase}{text}"));
     }
 }

@@ -1,7 +1,7 @@
 //! `kauri node`: lists nodes, and cordons, activates, removes and replaces them. [`super::maintenance`] drains them.
 //!
-//! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes on
-//! when the command ends.
+//! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes
+//! on when the command ends.
 
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ pub(super) struct NodeCommand {
 #[derive(Debug, Subcommand)]
 enum Action {
     List(List),
-    /// Keeps new replicas off nodes; those that they have stay
+    /// Keeps new replicas off nodes; their existing replicas stay
     #[command(after_help = "Examples:\n  kauri node cordon 4\n  kauri node activate 4      undoes it")]
     Cordon(Nodes),
     Maintenance(Maintenance),
@@ -104,7 +104,7 @@ struct Remove {
     cluster: Cluster,
 }
 
-/// Moves everything of a node to one other node, and removes it from the cluster
+/// Moves all replicas of a node to one other node, and removes the old node
 #[derive(Debug, Args)]
 #[command(
     after_help = "Run it before you start the new node with `kauri server --join`: then only the old node's replicas move.\n\
@@ -120,7 +120,7 @@ struct Replace {
     /// The new node
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(i32).range(0..))]
     with: i32,
-    /// Record it, and do not watch it
+    /// Begin the replacement without watching it
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]

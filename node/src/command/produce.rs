@@ -23,7 +23,7 @@ use super::{
 
 /// Records that wait for their results.
 const WAITING_MAX: usize = 50_000;
-/// What is read from standard input ahead of sending: groups of lines.
+/// How many groups of lines are read ahead from standard input.
 const GROUPS_MAX: usize = 16;
 const GROUP_LINES_MAX: usize = 512;
 const GROUP_BYTES_MAX: usize = 256 << 10;
@@ -45,7 +45,7 @@ pub(super) struct Produce {
     /// Write to this partition instead of the one that the key chooses
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
-    /// What separates the key from the value in each line
+    /// The separator between key and value in each line
     #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
     /// A header for every record; may be repeated
@@ -63,7 +63,7 @@ pub(super) struct Produce {
 /// How records are sent; `kauri bench produce` has the same flags.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Sending {
-    /// When a record counts as written: all, 1 or 0. All, and to Kauri 1 as well, mean on the disks of a majority
+    /// all, 1 or 0; with all and with 1, Kauri acknowledges a record once a majority has it on disk
     #[arg(long, value_name = "ACKS", default_value = "all", value_parser = acks)]
     acks: Acks,
     /// none, gzip, snappy, lz4 or zstd
@@ -127,7 +127,7 @@ impl Produce {
         Ok(())
     }
 
-    /// `partitions` is how many the topic is known to have.
+    /// `partitions` caches the topic's number of partitions.
     async fn send(
         &self,
         producer: &Client,
@@ -163,7 +163,7 @@ impl Produce {
         }
         *partitions = match self.cluster.topic(&self.topic).await {
             Ok(topic) => topic.partitions.len(),
-            // Writing creates it, with as many as the broker is configured for. The producer says if those are too few.
+            // The write creates the topic, and the producer reports if it has too few partitions.
             Err(Failure::NoTopic(_)) => return Ok(()),
             Err(failure) => return Err(failure),
         };
@@ -180,7 +180,7 @@ async fn confirm(waiting: &mut VecDeque<(u64, Delivery)>) -> Result<(), Failure>
     delivery.await.map(drop).map_err(|error| Failure::of_record(number, error))
 }
 
-/// The lines of standard input, without their ends, read ahead by a thread of their own.
+/// The lines of standard input, without their newlines, read ahead by a thread of their own.
 fn standard_input() -> Result<mpsc::Receiver<io::Result<Vec<Vec<u8>>>>, Failure> {
     let (sender, receiver) = mpsc::channel(GROUPS_MAX);
     let read = move || {
@@ -188,7 +188,6 @@ fn standard_input() -> Result<mpsc::Receiver<io::Result<Vec<Vec<u8>>>>, Failure>
         loop {
             let group = read_group(&mut input);
             let (at_end, failed) = (matches!(&group, Ok(lines) if lines.is_empty()), group.is_err());
-            // Whoever received has heard enough, or there is nothing more to say.
             if at_end || sender.blocking_send(group).is_err() || failed {
                 return;
             }
@@ -198,7 +197,7 @@ fn standard_input() -> Result<mpsc::Receiver<io::Result<Vec<Vec<u8>>>>, Failure>
     Ok(receiver)
 }
 
-/// At least one line, and whatever else can be had without waiting, within limits. Nothing at the end.
+/// Reads one line, plus a bounded number of lines that are already buffered. Empty at the end of the input.
 fn read_group(input: &mut io::BufReader<impl io::Read>) -> io::Result<Vec<Vec<u8>>> {
     let mut lines = Vec::new();
     let mut bytes = 0;
@@ -238,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_found_however_long_and_whether_or_not_the_last_one_ends() {
+    fn long_lines_and_a_last_line_without_newline_are_read() {
         let read = |text: &[u8]| {
             let mut input = io::BufReader::with_capacity(8, text);
             let mut lines = Vec::new();

@@ -14,7 +14,7 @@ use super::{
     table::columns,
 };
 
-/// In the order of the flags.
+/// Kafka's quota keys, in the order of the flags.
 const KEYS: [&str; 3] = ["producer_byte_rate", "consumer_byte_rate", "controller_mutation_rate"];
 
 /// Limits how fast users and clients may write, read and create partitions
@@ -52,7 +52,7 @@ struct Target {
     default_client: bool,
 }
 
-/// Sets limits; the others stay as they are
+/// Sets limits, and leaves other limits unchanged
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri quota set bob --produce-bytes 1000000 --consume-bytes 5000000\n  \

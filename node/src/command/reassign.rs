@@ -72,7 +72,7 @@ impl Reassign {
             admin.unpin_partitions(Some(&[&self.name])).await.map_err(failure)?;
         }
         if let Some(error) = results.into_values().find_map(Result::err) {
-            // The broker's error does not say which node it lacks.
+            // The broker's error does not name the unknown node.
             let members = admin.describe_balance(&[]).await.map(|balance| balance.nodes);
             let unknown =
                 members.ok().and_then(|members| self.to.iter().flatten().find(|id| !members.contains_key(id)));
@@ -84,7 +84,7 @@ impl Reassign {
     }
 }
 
-/// The nodes of each partition with this number of replicas.
+/// Computes the target nodes of each partition for this replication factor.
 fn with_factor(
     topic: &TopicDescription,
     moving: &Reassignments,
@@ -96,13 +96,14 @@ fn with_factor(
         let leaving = moving.get(&(topic.name.clone(), *index)).map_or(&[][..], |it| &it.removing);
         let mut target: Vec<i32> = partition.replicas.iter().copied().filter(|node| !leaving.contains(node)).collect();
         if target.len() == factor {
-            // This ends the wait for replicas that a removal took. A move under way keeps its cause.
+            // Reassigning to the same nodes stops the partition from regaining replicas that a removal took. A running
+            // move is left alone.
             if !moving.contains_key(&(topic.name.clone(), *index)) {
                 targets.push((*index, target));
             }
             continue;
         }
-        // Replicas that are behind go first, and then those at the end.
+        // Drop out-of-sync replicas first, then the last ones.
         target.sort_by_key(|node| !partition.in_sync.contains(node));
         target.truncate(factor);
         while target.len() < factor {

@@ -1,7 +1,7 @@
 //! Nodes that run in this process until they are asked to stop.
 //!
-//! Invariant: however it goes, the process ends: a node that does not stop is given up after a bounded time, and
-//! another signal shortens even that. What signals a process and its group signals it twice; that is one request.
+//! Invariant: the process always exits. A node that does not stop in time is abandoned, and a second signal ends the
+//! wait. Two signals in quick succession count as one, because some supervisors signal both a process and its group.
 
 use std::{io, net::TcpListener, os::unix::process::CommandExt, sync::mpsc, thread::Builder, time::Duration};
 
@@ -22,17 +22,17 @@ use tokio::{
 use super::failure::Failure;
 use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
 
-/// How long nodes get for a clean end.
+/// How long a graceful shutdown may take.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 /// A signal that follows another within this time is the same request.
 const SAME_REQUEST: Duration = Duration::from_secs(1);
-/// How long their threads get to end after that. One may hang in the disk.
+/// How long to wait for the threads of stopped nodes. A thread may hang in disk I/O.
 const JOIN_PATIENCE: Duration = Duration::from_secs(5);
 
 pub(crate) struct Running {
     nodes: Vec<(NodeId, Node)>,
     logger: Logger,
-    /// Gets the nodes that the cluster has removed. Without it, such a node ends the process.
+    /// Receives the nodes that the cluster removes. If `None`, a removal ends the process.
     removed: Option<mpsc::Sender<NodeId>>,
 }
 
@@ -47,14 +47,13 @@ impl Running {
         Self { nodes: Vec::new(), logger, removed: None }
     }
 
-    /// The other nodes go on when the cluster removes one. Returns the nodes that it removes.
+    /// Keeps the process running when the cluster removes a node. The receiver yields the removed nodes.
     pub(crate) fn outlive_removals(&mut self) -> mpsc::Receiver<NodeId> {
         let (sender, receiver) = mpsc::channel();
         self.removed = Some(sender);
         receiver
     }
 
-    /// Starts a node.
     pub(crate) fn start<C: Core>(
         &mut self,
         config: NodeConfig,
@@ -82,10 +81,10 @@ impl Running {
             let stopped = self.stop(&mut signals).await;
             watched.and(stopped)
         });
-        // The runtime only watched; nothing of it is waited for.
+        // The runtime has only watcher tasks, so there is nothing to wait for.
         runtime.shutdown_background();
         match &result {
-            // Whoever asks twice wants no more waiting, and the end of the process ends the threads.
+            // After a second signal, exit without waiting for the threads.
             Err(Failure::Hurried) => {}
             Ok(()) | Err(_) => self.join(),
         }
@@ -139,7 +138,7 @@ impl Running {
         }
     }
 
-    /// The nodes in such a state that have not ended.
+    /// The running nodes whose state matches.
     fn alive(&self, is_wanted: impl Fn(&NodeState) -> bool) -> Vec<NodeId> {
         let states = self.nodes.iter().map(|(id, node)| (*id, node.state().borrow().clone()));
         states.filter(|(_, state)| state.end.is_none() && is_wanted(state)).map(|(id, _)| id).collect()
@@ -179,7 +178,7 @@ impl Running {
         Failure::NodeEnded { node: (self.nodes.len() > 1).then_some(node.0), end }
     }
 
-    /// Waits for what the nodes' threads still do, within reason.
+    /// Waits a bounded time for the threads of the nodes.
     fn join(self) {
         let (done, is_done) = mpsc::channel();
         let join = move || {
@@ -203,7 +202,6 @@ async fn end_of(
     };
     match (end, removed) {
         (Some(NodeEnd::Exit(exit)), Some(removed)) if exit.is_removal() => {
-            // Whoever dropped the receiver does not want to know.
             let _ = removed.send(node);
             (node, NodeEnd::Exit(Exit::Stopped))
         }
@@ -211,7 +209,7 @@ async fn end_of(
     }
 }
 
-/// Waits for a signal that is not the same request as the one before the call.
+/// Waits for a signal that arrives at least [`SAME_REQUEST`] after the call.
 async fn another_request(mut next: impl AsyncFnMut()) {
     let before = Instant::now();
     loop {
@@ -256,14 +254,14 @@ impl Signals {
     }
 }
 
-/// Replaces this process by a new one with the same arguments and process id, if that is why a node ended. Otherwise, or if
+/// If a node requested a restart, executes this program again with the same arguments and process id. Otherwise, or if
 /// that fails, returns the failure.
 pub(super) fn restart_if_asked(failure: Failure) -> Failure {
     let mut arguments = std::env::args_os();
     if let Failure::NodeEnded { end: NodeEnd::Exit(Exit::Restart(_)), .. } = failure
         && let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next())
     {
-        // The failure says that the node has to be started again.
+        // If exec fails, the returned error tells the operator to restart the node.
         drop(std::process::Command::new(program).arg0(name).args(arguments).exec());
     }
     failure
@@ -289,7 +287,7 @@ mod tests {
     use std::{future::pending, task::Poll};
 
     #[tokio::test(start_paused = true)]
-    async fn a_signal_right_behind_another_is_the_same_request_and_a_later_one_is_not() {
+    async fn signals_in_quick_succession_count_as_one() {
         let (sender, mut signals) = tokio::sync::mpsc::unbounded_channel();
         let next = async || match signals.recv().await {
             Some(()) => {}
@@ -307,7 +305,7 @@ mod tests {
         assert_eq!(look(another.as_mut()).await, Poll::Ready(()));
     }
 
-    /// One look at a future.
+    /// Polls a future once.
     async fn look<T>(mut future: std::pin::Pin<&mut impl Future<Output = T>>) -> Poll<T> {
         std::future::poll_fn(|context| Poll::Ready(future.as_mut().poll(context))).await
     }

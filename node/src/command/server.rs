@@ -163,7 +163,7 @@ impl Server {
             Some(path) => Layer::from_file(path)?,
             None => Layer::default(),
         };
-        // Variables that are no text cannot be ours.
+        // Ignore variables that are not UTF-8.
         let variables = std::env::vars_os();
         let variables =
             variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
@@ -172,8 +172,8 @@ impl Server {
     }
 }
 
-/// Without a cluster key, whoever reaches the peer port can replace a node, and whoever reaches the client port can delete
-/// every topic.
+/// Without a cluster key, whoever reaches the peer port can replace a node, and whoever reaches the client port can
+/// delete every topic.
 fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     if settings.security.is_some() || settings.insecure {
         return Ok(());
@@ -186,7 +186,8 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     }
 }
 
-/// Only a node that other machines can reach may have formed a cluster that has grown since.
+/// A single node that other machines can reach may have lost its disk after its cluster grew, so it waits to be
+/// dialled.
 fn delay_formation_if_alone(config: &mut NodeConfig) {
     if let [own] = &config.peers[..]
         && is_beyond_loopback(&own.address.parse().expect("addresses of nodes were parsed"))
@@ -195,7 +196,7 @@ fn delay_formation_if_alone(config: &mut NodeConfig) {
     }
 }
 
-/// The cluster would get a member that no other node reaches.
+/// Refuses to join a remote cluster with a loopback peer address, which no other node could reach.
 fn refuse_joining_from_loopback(config: &NodeConfig) -> Result<(), SettingsError> {
     let own =
         &config.peers.iter().find(|peer| peer.node == config.node).expect("the configuration was checked").address;
@@ -211,7 +212,7 @@ fn join_addresses(config: &NodeConfig) -> impl Iterator<Item = Endpoint> {
     config.join.iter().map(|address| address.parse().expect("addresses to join were parsed"))
 }
 
-/// A name without an address is not: it fails when the node listens or dials.
+/// False for a name that does not resolve. Listening or dialling reports that later.
 fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
     let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
     addresses.any(|address| !address.ip().is_loopback())

@@ -1,8 +1,7 @@
-//! `kauri cluster status`: which nodes and partitions are well, as any node sees it.
+//! `kauri cluster status`: the health of nodes and partitions, as one node reports it.
 //!
-//! Owns the judgement, which is a function of what the cluster says of itself: [`Status::of`]. A node that some partition
-//! names and that the cluster does not list is down. Without a majority nobody can decide that; so each node is asked as well,
-//! and one that keeps silent is shown as such.
+//! [`Status::of`] derives the status from the metadata. A node is down if a partition lists it and the cluster does
+//! not. Without a majority the metadata is stale, so the command also probes each node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,14 +24,14 @@ use super::{
     say, say_bytes,
 };
 
-/// Partitions with something wrong that are named one by one.
+/// How many unhealthy partitions are listed by name.
 const NAMED_MAX: usize = 20;
-/// So long a node may take to answer.
+/// How long a node may take to respond.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Clears the screen, and goes to its beginning.
+/// Clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
-/// Looks at a cluster as a whole, or gives a copy of one a new id
+/// Shows the status of a cluster, or gives a copy of a cluster a new id
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  kauri cluster status\n  kauri cluster status --watch")]
 pub(super) struct ClusterCommand {
@@ -46,7 +45,7 @@ enum Action {
     NewId(super::recover::NewId),
 }
 
-/// Shows nodes, what they lead, and partitions that lack something
+/// Shows the nodes, and the partitions that are leaderless or under-replicated
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri cluster status --bootstrap one.example.com:9092\n  \
@@ -84,7 +83,7 @@ impl Show {
                 (Ok(status), true, None) => format!("{:#}\n", status.json()),
                 (Ok(status), false, _) => status.text(),
                 (Err(error), _, None) => return Err(Failure::Cluster(error)),
-                // Whoever watches wants to see it come back.
+                // With --watch, keep polling until the cluster is back.
                 (Err(error), true, Some(_)) => format!("{}\n", json!({ "error": reason(&error) })),
                 (Err(error), false, Some(_)) => format!("could not get the cluster status: {}\n", reason(&error)),
             };
@@ -109,7 +108,7 @@ async fn look(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
     }
     let mut silent = BTreeSet::new();
     while let Some(answer) = answers.join_next().await {
-        // Whoever refuses to answer is there.
+        // A node that responds with an error is up.
         if let (node, Err(Error::Admin(AdminError::TimedOut { .. }))) = answer.expect("asking a node does not panic") {
             silent.insert(node);
         }
@@ -123,17 +122,17 @@ struct Status {
     nodes: BTreeMap<i32, NodeStatus>,
     topics: usize,
     partitions: usize,
-    /// Nobody can write to or read from these.
+    /// Partitions that can be neither written nor read.
     leaderless: Vec<Troubled>,
-    /// One more failure may make these leaderless.
+    /// Partitions that one more failure may leave without a leader.
     under_replicated: Vec<Troubled>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct NodeStatus {
-    /// `None`: it is down.
+    /// `None` if the node is down.
     address: Option<String>,
-    /// The cluster lists it, and it does not answer: it is down, or cannot be reached from here.
+    /// The cluster lists the node, but it does not respond to this machine.
     is_silent: bool,
     rack: Option<String>,
     leads: usize,
@@ -175,7 +174,7 @@ impl Status {
             self.nodes.entry(*node).or_default().replicas += 1;
         }
         for node in &partition.offline {
-            // Clients are told of it for a while after it went down.
+            // Metadata still lists a node for a while after it went down.
             let node = self.nodes.entry(*node).or_default();
             (node.address, node.is_silent) = (None, false);
         }
@@ -280,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_is_well_says_so() {
+    fn a_healthy_cluster_is_reported_as_healthy() {
         let status =
             Status::of(&cluster(&[1, 2, 3]), &[topic(&[(Some(1), &[1, 2, 3]), (Some(2), &[3, 2, 1])])], &[].into());
         let expected = "cluster c  topics 1  partitions 2\n  \
@@ -291,9 +290,9 @@ mod tests {
         assert_eq!(status.text(), expected);
     }
 
-    /// Without a majority the last that was known is told for ever.
+    /// Without a majority, the metadata stays stale indefinitely.
     #[test]
-    fn nodes_that_are_listed_and_do_not_answer_are_not_called_well() {
+    fn listed_nodes_that_do_not_respond_are_flagged() {
         let status = Status::of(&cluster(&[1, 2, 3]), &[topic(&[(Some(1), &[1, 2, 3])])], &[2, 3].into());
         let text = status.text();
         assert!(text.contains("  node 1  n1:9092  leads 1  replicas 1\n"), "{text}");
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn down_nodes_and_unhealthy_partitions_are_listed() {
         let status = Status::of(&cluster(&[1, 2]), &[topic(&[(Some(1), &[1, 2]), (None, &[2])])], &[].into());
         let text = status.text();
         assert!(text.contains("node 3  DOWN  leads 0  replicas 2"), "{text}");

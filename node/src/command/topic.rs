@@ -20,7 +20,7 @@ use super::{
 };
 use crate::settings::nearest;
 
-/// A description waits this long for the moves under way.
+/// How long `describe` waits for the list of reassignments.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates, lists, describes, configures, enlarges, moves, empties and deletes topics
@@ -142,10 +142,10 @@ struct DeleteRecords {
     /// Records before this offset
     #[arg(long, value_name = "OFFSET", group = "which", value_parser = clap::value_parser!(i64).range(0..))]
     before: Option<i64>,
-    /// All records that are there now
+    /// All records up to the current end offset
     #[arg(long, group = "which")]
     all: bool,
-    /// Do it
+    /// Apply the change
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -244,7 +244,7 @@ impl Configure {
         let admin = self.cluster.admin()?;
         let resource = ConfigResource::Topic(self.name.clone());
         if !self.reset.is_empty() {
-            // To a broker, what it does not know has its default already.
+            // A broker silently accepts the reset of an unknown configuration, so check the names here.
             let failure = |error| Failure::Topic { action: "configured", topic: self.name.clone(), error };
             let known = admin.describe_configs(resource.clone()).await.map_err(failure)?;
             if let Some(name) = self.reset.iter().find(|name| !known.contains_key(name.as_str())) {
@@ -306,7 +306,7 @@ impl Delete {
         let (admin, names) = (self.cluster.admin()?, self.names.iter().map(String::as_str));
         if !self.yes {
             let topics = admin.describe_topics(names.clone()).await.map_err(Failure::Cluster)?;
-            // What cannot be described is for the deletion to say.
+            // The deletion reports the errors of topics that cannot be described.
             if let Some(topic) = topics.into_values().filter_map(Result::ok).find(|topic| topic.is_internal) {
                 return Err(Failure::NoConsentToDeleteInternal { topic: topic.name.to_string() });
             }

@@ -44,7 +44,7 @@ enum Action {
 #[command(after_help = "Examples:\n  kauri transaction list\n  kauri transaction list --open --json\n\n\
                         Exits with 1 if ids may be missing, because nodes that know them do not answer.")]
 struct List {
-    /// Only those whose transaction is not complete
+    /// Only ids with an incomplete transaction
     #[arg(long)]
     open: bool,
     /// Print a JSON array
@@ -77,7 +77,7 @@ struct Describe {
 struct Abort {
     /// The transactional id
     id: String,
-    /// Do it
+    /// Apply the change
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -140,7 +140,7 @@ impl Abort {
     }
 }
 
-/// The transactional ids in these states, and the nodes that may know more and do not answer.
+/// The transactional ids in these states, and the coordinators that did not respond.
 async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<TransactionListing>, BTreeSet<i32>), Failure> {
     let list = |admin: Admin, node| async move { admin.list_transactions_on(node, states).await };
     let (mut all, silent) = cluster.list_from_coordinators(TRANSACTIONS_TOPIC, list).await?;
@@ -148,7 +148,8 @@ async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<Transac
     Ok((all, silent))
 }
 
-/// The transactions that have been running for at least `seconds`, oldest first, as far as their coordinators answer.
+/// The transactions that have been running for at least `seconds`, oldest first. Skips coordinators that do not
+/// respond.
 pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<TransactionDescription>, Failure> {
     let (admin, mut old) = (cluster.admin()?, Vec::new());
     for listed in list(cluster, &RUNNING).await?.0 {
@@ -159,7 +160,7 @@ pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<Tr
     Ok(old)
 }
 
-/// Of a transaction that is not complete.
+/// The age of a transaction, or `None` if it is complete.
 pub(super) fn age_seconds(found: &TransactionDescription) -> Option<i64> {
     let started = found.started.filter(|_| RUNNING.contains(&found.state.as_str()))?;
     let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().ok()?.as_millis()).ok()?;

@@ -19,7 +19,7 @@ use super::{
     table::table,
 };
 
-/// Shows how far an upgrade is, and finalizes it
+/// Shows the progress of an upgrade, and finalizes it
 #[derive(Debug, Args)]
 #[command(
     after_help = "Replace the binary of one node after the other. Until you finalize, each node can go back to the old one.\n\n\
@@ -44,7 +44,7 @@ enum Action {
                             kauri upgrade finalize --level 2\n\n\
                             Exits with 0 when the cluster has the level; with 1 if it failed; with 3 if a node does not know it.")]
     Finalize {
-        /// [default: the newest that any node knows]
+        /// The feature level [default: the newest that any node supports]
         #[arg(long, value_parser = clap::value_parser!(i16).range(1..))]
         level: Option<i16>,
         #[command(flatten)]

@@ -85,7 +85,7 @@ struct Password {
     cluster: Cluster,
 }
 
-/// Removes a user's password, which closes the user's connections, and the rules that allow the user something
+/// Removes a user's password and allow rules, and closes the user's connections
 #[derive(Debug, Args)]
 #[command(
     after_help = "Rules that deny stay. So do rules for all users, which still hold for a certificate or a token.\n\n\
@@ -160,7 +160,7 @@ impl Remove {
         let hashes: Vec<Hash> = users(&admin).await?.remove(name).unwrap_or_default().into_keys().collect();
         if !hashes.is_empty() {
             let changed = match admin.delete_user(name, &hashes).await {
-                // An attempt without a response has done it.
+                // An earlier attempt succeeded, but its response was lost.
                 Err(error) if error.code() == Some(ErrorCode::ResourceNotFound) => Changed::default(),
                 deleted => deleted.map_err(failed(format!("user {name} could not be removed")))?,
             };

@@ -1,9 +1,9 @@
-//! Client connections: accepts them, cuts their bytes into frames, writes what the core answers.
+//! Client connections: accepts them, splits their bytes into frames, and writes the core's responses.
 //!
-//! Invariant: a socket is read only as far as the core has given credit. A connection that the core closes ends after everything
-//! sent before was written, and one that it aborts at once.
+//! Invariant: a socket is read only as far as the core has given credit. A connection that the core closes ends after
+//! everything sent before was written, and one that it aborts at once.
 //!
-//! Does not look into frames, except that the splitter allows large ones to those that carry records.
+//! Does not parse frames, except that the splitter allows larger frames for Produce requests.
 
 use std::{
     io,
@@ -44,27 +44,26 @@ use super::{
 };
 use crate::security::{Accepted, Socket};
 
-/// A connection on which nothing arrives for this long, and nothing is answered, is closed (Kafka's
-/// connections.max.idle.ms).
+/// A connection that is idle for this long is closed (Kafka's connections.max.idle.ms).
 const IDLE: Duration = Duration::from_secs(600);
-/// A frame that has begun must go on within this time.
+/// The longest pause within a partly received frame.
 const FRAME_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a connection keeps its read buffer between frames.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
 /// How long an ended connection is still read, so that the client sees our last bytes and not a reset.
 const LINGER: Duration = Duration::from_secs(1);
-/// What is read meanwhile at most.
+/// Bytes that are read and discarded while a connection lingers.
 const LINGER_BYTES_MAX: usize = 1 << 20;
-/// Handshakes at a time. The clients of a node that has died come at once, and often from one address.
+/// Concurrent handshakes. The clients of a failed node arrive all at once, often from one address.
 const HANDSHAKES_MAX: usize = 1024;
 
-/// What the core's thread holds of a connection. Dropping it ends the connection once everything sent was written.
+/// The core thread's handle to a connection. Dropping it ends the connection once everything sent was written.
 pub(crate) struct Client {
-    /// Gone when the core wants the end.
+    /// `None` once the core has closed the connection.
     sends: Option<mpsc::UnboundedSender<Vec<Bytes>>>,
     grants: Arc<Grants>,
     aborted: Arc<Notify>,
-    /// It has logged in, or need not.
+    /// Whether the client has logged in or needs no login.
     is_known: Arc<AtomicBool>,
 }
 
@@ -80,7 +79,7 @@ struct Grants {
 impl Client {
     pub(crate) fn send(&self, slices: Vec<Bytes>) {
         if let Some(sends) = &self.sends {
-            // The other end is gone when the connection is; its farewell is under way.
+            // This fails only for a closed connection, which its task reports to the core.
             drop(sends.send(slices));
         }
     }
@@ -104,13 +103,13 @@ impl Client {
         self.sends = None;
     }
 
-    /// Ends the connection at once. What was sent and not written is dropped.
+    /// Ends the connection at once, dropping unwritten bytes.
     pub(crate) fn abort(&self) {
         self.aborted.notify_one();
     }
 }
 
-/// Why a connection ended. Said at debug level: clients come and go.
+/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 enum End {
     #[error("the client closed the connection")]
@@ -133,7 +132,7 @@ enum End {
     Socket(#[from] io::Error),
 }
 
-/// What all connections of a listener share.
+/// State that all connections of a listener share.
 struct Listener {
     events: Events,
     connections: AtomicU64,
@@ -160,7 +159,7 @@ pub(crate) async fn accept(
             shared.adopt(Accepted::plaintext(stream), address, places.take().await);
             continue;
         };
-        // The core cannot close what it has not heard of, so a handshake must not hold one of its places.
+        // A handshake takes no connection slot, because the core cannot yet close it to make room.
         let (shared, places) = (Arc::clone(&shared), places.clone());
         let adopt = move |accepted| {
             if let Some(place) = places.try_take() {
@@ -210,7 +209,7 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     };
     drop((reader, writer));
     match end {
-        // The core has said why.
+        // These are routine, or the core has logged the reason.
         End::Closed | End::Answered | End::Aborted | End::Idle | End::Socket(_) => {
             debug!(logger, "closed"; "reason" => %end);
         }
@@ -221,19 +220,19 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     match end {
         End::Answered => {
             if !is_known.load(SeqCst) {
-                // kafka-python drops a response that arrives together with the end of the stream, and with it the reason why
-                // its login failed. So the client may close first.
+                // kafka-python drops a response that arrives together with the end of the stream, and with it the
+                // reason why its login failed. So the client may close first.
                 drop(timeout(LINGER, socket.tcp().peek(&mut [0])).await);
             }
             linger(&mut socket).await;
         }
-        // What the system holds for a client that does not read is dropped as well.
+        // Also discard the kernel's send buffer.
         End::Aborted => drop(socket.tcp().set_zero_linger()),
         End::Closed | End::Idle | End::Stalled | End::Stranger | End::Expired | End::Frame(_) | End::Socket(_) => {}
     }
 }
 
-/// Reads frames until the client closes the connection, or there is a reason not to.
+/// Reads frames until the client closes the connection or an error occurs.
 async fn read_frames(
     socket: &mut Reader<'_>,
     connection: ConnectionId,
@@ -248,7 +247,7 @@ async fn read_frames(
     };
     let (mut frames, mut stranger_bytes) = (FrameSplitter::new(STRANGER), limits::LOGIN_BYTES_MAX);
     let mut credit = ReadCredit::default();
-    // When bytes last arrived, or credit that the connection waited for.
+    // When the connection last received bytes, or credit that it was waiting for.
     let mut progressed = Instant::now();
     loop {
         frames.set_limits(if is_known.load(SeqCst) { KNOWN } else { STRANGER });
@@ -295,7 +294,7 @@ async fn read(socket: &mut Reader<'_>, frames: &mut FrameSplitter, room: usize, 
     if !is_idle {
         return Err(End::Stalled);
     }
-    // Between frames a connection may be idle for long, and many are: they keep no buffer.
+    // Many connections are idle for long, so they release their buffers.
     frames.release_if_idle();
     let read = async {
         socket.readable().await?;
@@ -304,8 +303,8 @@ async fn read(socket: &mut Reader<'_>, frames: &mut FrameSplitter, room: usize, 
     Ok(timeout_at(since + IDLE, read).await.map_err(|_elapsed| End::Idle)??)
 }
 
-/// Closes our side and, if the client is still sending, reads on for a while: closing a socket with unread bytes
-/// resets the connection, and a reset overtakes the answer that says what was wrong.
+/// Closes our side and briefly drains the client's input. Closing a socket with unread bytes sends a reset, which could
+/// discard our last error response.
 async fn linger(socket: &mut Socket) {
     let mut sink = [0; 1024];
     let drain = async {
@@ -326,6 +325,5 @@ async fn linger(socket: &mut Socket) {
         }
         io::Result::Ok(())
     };
-    // Whether it worked or not, the connection is over.
     drop(timeout(LINGER, drain).await);
 }

@@ -30,7 +30,7 @@ impl Clock {
     }
 }
 
-/// By the wall clock, as the expiry of a certificate is given. Zero if it has passed.
+/// The wall-clock time until `at`, or zero if it has passed.
 #[expect(clippy::disallowed_methods, reason = "certificates are judged by this machine's clock")]
 pub(super) fn time_until(at: SystemTime) -> std::time::Duration {
     at.duration_since(SystemTime::now()).unwrap_or_default()

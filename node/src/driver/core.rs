@@ -1,7 +1,7 @@
-//! What the driver drives.
+//! The interface that the driver needs from a core.
 //!
-//! The product's only core is the shard of `kauri_core`; the trait exists so that the driver's own tests can script
-//! what a core asks for.
+//! The product's only core is the shard of `kauri_core`; the trait exists so that the driver's own tests can script a
+//! core's effects.
 
 use kauri_core::{
     io::{Effects, Input, Urgency},
@@ -11,24 +11,23 @@ use kauri_core::{
     time::{Monotonic, Now},
 };
 
-/// A state machine behind the surface of [`kauri_core::io`]. Lives on one thread from its first to its last moment,
-/// so it need not be `Send`.
+/// A state machine with the inputs and effects of [`kauri_core::io`]. It stays on one thread, so it need not be `Send`.
 pub trait Core {
-    /// Takes in one thing that happened, and says whether [`Core::poll`] has to follow. Called any number of times before.
+    /// Handles one input, and returns whether [`Core::poll`] must follow. May be called many times before a poll.
     fn handle(&mut self, now: Now, input: Input) -> Urgency;
 
-    /// Says what to do about everything handled so far, and about time that has passed. `effects` is empty before.
+    /// Fills the empty `effects` with the results of all handled inputs and expired timers.
     fn poll(&mut self, now: Now, effects: &mut Effects);
 
-    /// When [`Core::poll`] wants to be called again even if nothing happens. Asked after each poll.
+    /// When [`Core::poll`] must be called even without input. The driver reads it after each poll.
     fn next_deadline(&self) -> Option<Monotonic>;
 
-    /// Whether a rollout may stop the next node. May be asked at any time.
+    /// Whether a rollout may stop the next node. May be called at any time.
     fn readiness(&self) -> Result<(), NotReady> {
         Ok(())
     }
 
-    /// What it can be watched by. May be asked at any time.
+    /// The metrics of the core. May be called at any time.
     fn measure(&self, _now: Now) -> Vec<Family> {
         Vec::new()
     }

@@ -1,7 +1,7 @@
-//! The thread that owns a node's core: takes what happened out of the queue, hands it in, carries out what comes out.
+//! The thread that owns a node's core: passes events to it and carries out its effects.
 //!
-//! Invariant: nothing here blocks except waiting for the next event or deadline, and both clocks are read once after each
-//! waiting: what is handed in then, and the turn that may follow, see the same time.
+//! Invariant: it blocks only to wait for the next event or deadline. It reads the clocks once after each wait, so the
+//! inputs and the following poll see the same time.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ pub(crate) struct World {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
     pub(crate) jobs: JobThreads,
-    /// Where links with peers are served.
+    /// The runtime for peer links.
     pub(crate) links_runtime: Handle,
     /// `None` without a cluster key.
     pub(crate) crypto: Option<Arc<Crypto>>,
@@ -42,7 +42,7 @@ pub(crate) struct World {
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
     pub(crate) links: BTreeMap<LinkId, Link>,
     pub(crate) logger: Logger,
-    /// Nothing is accepted for a core that is gone.
+    /// Stops the listeners when the core ends.
     pub(crate) _listeners: Vec<AbortOnDrop>,
 }
 
@@ -54,7 +54,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Runs until the core, or whoever owns the node, wants an end.
+/// Runs until the core exits or the node is abandoned.
 pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut world: World) -> NodeEnd {
     let mut inbox = Inbox::new(queue);
     let clock = Clock::new();
@@ -73,7 +73,7 @@ pub(crate) fn run(mut core: impl Core, queue: mpsc::Receiver<Event>, mut world: 
 }
 
 impl World {
-    /// Hands in what happens until a poll has to follow, and returns when that was.
+    /// Passes events to the core until a poll is due, and returns the time for that poll.
     fn take_in(&mut self, core: &mut impl Core, inbox: &mut Inbox, clock: Clock) -> Result<Now, NodeEnd> {
         loop {
             let deadline = core.next_deadline();
@@ -105,7 +105,7 @@ impl World {
                 Input::LinkAccepted { link: id }
             }
             Event::LinkFrame(LinkFrame { link, frame, _room }) => Input::LinkFrame { link, frame },
-            // Whoever asked may have given up.
+            // The requester may have timed out.
             Event::AskReady(answer) => {
                 let _ = answer.send(core.readiness());
                 return Ok(Urgency::CanWait);
@@ -124,7 +124,7 @@ impl World {
         Ok(core.handle(now, input))
     }
 
-    /// A connection or link that reports its end is over on both sides.
+    /// Releases the driver's state for a connection, link or job that has ended.
     fn forget(&mut self, input: &Input) {
         match input {
             Input::ClientClosed { connection } => drop(self.clients.remove(connection)),
@@ -145,8 +145,8 @@ impl World {
         }
     }
 
-    /// Empties `effects`. What concerns connections and links that are gone is dropped: the core learns of their end
-    /// by an event that is already queued.
+    /// Empties `effects`. Effects on closed connections and links are dropped: the event that reports the close is
+    /// already queued.
     fn carry_out(&mut self, effects: &mut Effects, inbox: &mut Inbox) -> Option<NodeEnd> {
         if let Some(exit) = effects.exit.take() {
             return Some(NodeEnd::Exit(exit));
@@ -218,7 +218,7 @@ impl World {
         }
         for notice in effects.notices.drain(..) {
             self.state.send_modify(|state| match notice {
-                // The log has said it.
+                // The core has logged it.
                 Notice::IncarnationBegan => {}
                 Notice::Recovered => state.recovered = true,
                 Notice::Serving => state.serving = true,

@@ -1,7 +1,9 @@
-//! The thread for cryptography that strangers can cause: TLS handshakes, PBKDF2 and the signatures of tokens.
+//! The thread for cryptography that unauthenticated clients can cause: TLS handshakes, PBKDF2 and the signatures of
+//! tokens.
 //!
-//! Invariant: a flood of these takes at most this thread and its helpers, and none that serves peers or clients. A listener
-//! has a bounded number of handshakes under way, and the network that has most of them loses its oldest to a new one.
+//! Invariant: a flood of these takes at most this thread and its helpers, and none that serves peers or clients. A
+//! listener has a bounded number of handshakes under way, and the network that has most of them loses its oldest to a
+//! new one.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,7 +32,7 @@ use tokio::{
 use super::event::{Events, tell};
 use crate::security::NodeSecurity;
 
-/// Between two audit records about handshakes of one kind.
+/// The minimum interval between audit records about failed handshakes of one kind.
 const REPORT_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct Crypto {
@@ -60,7 +62,7 @@ impl Crypto {
         Arc::new(Self { security, runtime, logger, reports, failed_handshakes, plaintext_links })
     }
 
-    /// The core gets [`Input::Verified`].
+    /// Checks a credential in the background, and sends [`Input::Verified`] to the core.
     pub(crate) fn verify(self: &Arc<Self>, Verification { request, proof }: Verification, events: Events) {
         let crypto = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -157,13 +159,13 @@ impl Handshakes {
             let (network, task) = oldest.and_then(|oldest| self.pending.remove(oldest)).expect("some network has most");
             self.crypto.report(kind, &network, &io::Error::other("too many handshakes are under way"));
             task.abort();
-            // Its socket is closed then.
+            // Wait until the task has closed its socket.
             drop(task.await);
         }
     }
 }
 
-/// One host has 2^64 addresses of IPv6.
+/// Groups IPv6 addresses by their /64 prefix, because one host can use all of them.
 fn network(address: IpAddr) -> IpAddr {
     match address {
         IpAddr::V4(_) => address,

@@ -1,7 +1,6 @@
 //! One data directory, held by one process at a time.
 //!
-//! Invariant: while a value lives, no other process has the same directory, on pain of two nodes writing one WAL.
-//! Knows nothing about what the files mean.
+//! Invariant: the lock excludes other processes, so two nodes never write one WAL. Does not interpret the files.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -33,7 +32,7 @@ pub enum DataDirectoryError {
 }
 
 const LOCK: &str = "lock";
-/// What a data directory may hold at its top. `lost+found` is what an ext4 volume mounted there brings along.
+/// The names allowed at the top of a data directory. A mounted ext4 volume has `lost+found`.
 const KNOWN: [&str; 10] =
     [LOCK, "identity", "identity.new", "wal", "checkpoints", "images", "groups", "previous", "diverged", "lost+found"];
 
@@ -61,8 +60,8 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), _lock: lock, is_temporary: false })
     }
 
-    /// Opens a directory that is removed before the process ends. Its files survive the end of a node, but no power loss:
-    /// they are not synced, and new ones are sparse.
+    /// Opens a directory that is removed before the process ends. Its files survive the end of a node, but no power
+    /// loss: they are not synced, and new ones are sparse.
     pub(crate) fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {
         fs::create_dir_all(path).map_err(|error| DataDirectoryError::Unusable { path: path.to_owned(), error })?;
         Ok(Self { is_temporary: true, ..Self::open(path)? })
@@ -72,7 +71,7 @@ impl DataDirectory {
         self.is_temporary
     }
 
-    /// Whether there is such a directory. What is there and is none is an error.
+    /// Whether the directory exists. Fails if the path is not a directory.
     pub fn check(path: &Path) -> Result<bool, DataDirectoryError> {
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_dir() => Ok(true),
@@ -104,7 +103,7 @@ pub(crate) fn create_durably(path: &Path) -> io::Result<()> {
         }
     }
     for directory in missing.into_iter().rev() {
-        // It holds records and credentials.
+        // Only the owner gets access, because the directory holds records and credentials.
         match fs::DirBuilder::new().mode(0o700).create(directory) {
             Ok(()) => {}
             // Another thread was faster. It syncs the parent as well, but perhaps only after we have returned.
@@ -139,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn two_cannot_have_the_same_directory() {
+    fn a_locked_directory_cannot_be_opened_again() {
         let root = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(root.path()).unwrap();
         let error = DataDirectory::open(root.path()).unwrap_err();
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wrong_directory_is_left_alone() {
+    fn a_directory_with_foreign_files_is_refused_unchanged() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("thesis.tex"), "x").unwrap();
         let error = DataDirectory::open(root.path()).unwrap_err();

@@ -1,10 +1,10 @@
 //! Carries out single disk operations below one data directory.
 //!
-//! Invariant: whatever the operating system answers, an operation ends with a [`DiskOutput`] or a [`DiskError`], never
-//! with a panic; and a file with writes that were not synced yet stays open, because the kernel reports a failed
-//! write-back only to descriptors that were open when it failed.
+//! Invariant: an operation always ends with a [`DiskOutput`] or a [`DiskError`], never with a panic; and a file with
+//! writes that were not synced yet stays open, because the kernel reports a failed write-back only to descriptors that
+//! were open when it failed.
 //!
-//! Any number of threads may carry out operations at the same time. Which must wait for which is the core's business.
+//! Any number of threads may carry out operations concurrently. The core is responsible for their order.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,9 +33,9 @@ use super::{
     pacing::{self, Pacing},
 };
 
-/// Files kept open although nobody uses them right now.
+/// How many idle files stay open.
 const IDLE_FILES_MAX: usize = 256;
-/// What one system call writes at most, in slices (Linux: UIO_MAXIOV).
+/// The most slices in one system call (Linux: UIO_MAXIOV).
 const SLICES_MAX: usize = 1024;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -60,7 +60,7 @@ struct OpenFiles {
 struct OpenFile {
     file: Arc<File>,
     last_use: u64,
-    /// Writes begun, and how many of them had begun when the last successful sync did.
+    /// Writes begun. `synced` is this count at the start of the last successful sync.
     writes: u64,
     synced: u64,
     /// Written since the last sync began.
@@ -104,7 +104,7 @@ impl Disk {
         .map_err(|error| disk_error(&error))
     }
 
-    /// The same for an operation of the WAL's own queue, which clients wait for: a write is not cut into slices.
+    /// Like [`Self::carry_out`], for the WAL. Clients wait for these writes, so they are not paced.
     #[expect(clippy::disallowed_methods, reason = "pacing follows the real disk, and the core never sees this time")]
     pub(super) fn carry_out_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         let DiskAction::Write { file, offset, slices } = action else { return self.carry_out(action) };
@@ -127,7 +127,8 @@ impl Disk {
     fn write_in_slices(&self, file: FileName, mut offset: u64, mut rest: VecDeque<Bytes>) -> io::Result<()> {
         let write_bytes = rest.iter().map(|piece| piece.len() as u64).sum();
         loop {
-            // After a failed sync earlier writes may be lost: the core must not see a full disk and just repeat this one.
+            // After a failed sync earlier writes may be lost: the core must not see a full disk and just repeat this
+            // one.
             let slice_bytes = self.pace(file, write_bytes).map_err(|_| Errno::IO)?;
             let end = (offset + slice_bytes).next_multiple_of(lost_page::PAGE);
             self.write(file, offset, &take_front(&mut rest, end - offset))?;
@@ -304,7 +305,7 @@ impl Disk {
         Ok(files)
     }
 
-    /// The file, opened now or before.
+    /// Returns the cached handle, or opens the file.
     fn open(&self, file: FileName, missing: Missing) -> io::Result<Arc<File>> {
         let mut open = self.lock();
         if let Some(file) = open.touch(file) {
@@ -353,7 +354,7 @@ impl Disk {
     }
 }
 
-/// Gives a file a second name, or copies it on a file system without hard links. Retention may have removed it meanwhile.
+/// Hard-links a file, or copies it on a file system without hard links. Retention may have removed it meanwhile.
 fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     let unless_gone = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -426,10 +427,10 @@ fn remove_tree(path: &Path) -> io::Result<()> {
     }
 }
 
-/// After a failed write-back Linux calls pages clean that never reached the disk, and goes on showing them. The process
-/// is about to end; the next one must read what is on the disk, so the kernel is told to forget them.
+/// Drops a file's cached pages. After a failed write-back Linux marks unwritten pages clean, and the next process must
+/// read the real contents of the disk.
 fn forget_pages(file: &File) {
-    // The sync has failed already, and that is what is reported: there is nothing to be done about this one.
+    // The caller reports the failed sync, so this error adds nothing.
     fadvise(file, 0, None, Advice::DontNeed).ok();
 }
 
@@ -438,7 +439,7 @@ fn disk_error(error: &io::Error) -> DiskError {
         Some(Errno::NOENT) => DiskError::NotFound,
         Some(Errno::NOSPC | Errno::DQUOT) => DiskError::Full,
         Some(errno) => DiskError::Io { errno: errno.raw_os_error() },
-        // The few errors the standard library makes itself, such as a write that took nothing.
+        // Errors without an errno come from the standard library, such as a write of zero bytes.
         None => DiskError::Io { errno: Errno::IO.raw_os_error() },
     }
 }
@@ -529,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn a_created_file_consists_of_written_zeros_whatever_it_was_before() {
+    fn create_overwrites_a_file_with_allocated_zeros() {
         use std::os::unix::fs::MetadataExt;
         let disk = Fixture::new();
         disk.write(WAL, 0, &[b"older life"]);
@@ -565,7 +566,7 @@ mod tests {
         disk.done(DiskAction::Rename { from: FileName::IdentityNew, to: FileName::Identity });
         assert_eq!(disk.read(FileName::Identity, 0, 100).unwrap(), &b"new"[..]);
         assert_eq!(disk.read(FileName::IdentityNew, 0, 1), Err(DiskError::NotFound));
-        // The name is free for another file, not for the renamed one under its old name.
+        // A write to the old name must create a new file, and not use the cached handle.
         disk.write(FileName::IdentityNew, 0, &[b"newer"]);
         assert_eq!(disk.read(FileName::Identity, 0, 100).unwrap(), &b"new"[..]);
         disk.done(DiskAction::Remove { file: FileName::Identity });
@@ -574,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_not_found_and_other_failures_keep_their_number() {
+    fn missing_files_are_not_found_and_other_errors_keep_their_errno() {
         let disk = Fixture::new();
         let fails = |action: DiskAction, error| assert_eq!(disk.disk.carry_out(action).unwrap_err(), error);
         let missing = FileName::Wal(FileSequence(9));
@@ -616,7 +617,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_told_apart() {
+    fn a_full_disk_has_its_own_error() {
         assert_eq!(disk_error(&Errno::NOSPC.into()), DiskError::Full);
         assert_eq!(disk_error(&Errno::DQUOT.into()), DiskError::Full);
         assert_eq!(disk_error(&io::ErrorKind::WriteZero.into()), DiskError::Io { errno: 5 });

@@ -22,12 +22,12 @@ use super::{
     thread,
 };
 
-/// What was asked of the disk since the start.
+/// Counts of disk operations since the start.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) wal_writes: AtomicU64,
     pub(crate) wal_syncs: AtomicU64,
-    /// Of everything but the WAL's writes: segments, checkpoints, directories, files made ahead.
+    /// Syncs of segments, checkpoints, directories and preallocated files.
     pub(crate) other_syncs: AtomicU64,
 }
 
@@ -47,7 +47,7 @@ impl Counts {
     }
 }
 
-/// The queues into the threads; they end when this is dropped, after what is queued.
+/// The queues of the disk threads. When this is dropped, the threads finish the queued operations and exit.
 pub(crate) struct DiskQueues {
     pub(crate) wal: mpsc::Sender<DiskOperation>,
     large_writes: mpsc::Sender<DiskOperation>,
@@ -64,7 +64,7 @@ impl DiskQueues {
     }
 }
 
-/// The threads of a disk, and how they are told what to do.
+/// The disk threads and their queues.
 pub(crate) struct Started {
     pub(crate) queues: DiskQueues,
     pub(crate) threads: Vec<JoinHandle<()>>,
@@ -143,7 +143,7 @@ mod tests {
         let (events, reports) = mpsc::channel();
         let Started { queues, threads, counts } = start("node-1", 4, &disk, &events).unwrap();
 
-        // Each write overwrites what the one before it wrote, and a read sees the last.
+        // Each write overwrites the previous one, and a read sees the last.
         let file = FileName::Wal(FileSequence(1));
         for id in 0..200 {
             let slices = vec![Bytes::copy_from_slice(&u64::to_be_bytes(id))];
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn every_other_operation_is_answered_once_and_errors_are_answers() {
+    fn every_operation_completes_once_even_if_it_fails() {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();

@@ -1,7 +1,7 @@
-//! What the threads and tasks of a node tell the core's thread.
+//! Events that a node's threads and tasks send to the core's thread.
 //!
-//! Invariant: whoever opens a connection or a link announces its end exactly once, however it ends; [`Farewell`] sees
-//! to it even when a task is aborted or panics.
+//! Invariant: the end of every connection and link is reported exactly once. [`Farewell`] ensures that even if a task
+//! is aborted or panics.
 
 use std::{net::IpAddr, sync::mpsc};
 
@@ -31,13 +31,13 @@ pub(crate) enum Event {
     LinkAccepted { id: LinkId, link: Link },
     /// Becomes [`Input::LinkFrame`].
     LinkFrame(LinkFrame),
-    /// Somebody wants to know whether the node is ready.
+    /// A request for the node's readiness.
     AskReady(oneshot::Sender<Result<(), NotReady>>),
-    /// Somebody wants to know how the node is.
+    /// A request for the node's metrics.
     Measure(oneshot::Sender<Vec<Family>>),
-    /// A thread of the node is gone, so the node cannot go on.
+    /// A thread of the node has panicked, so the node must end.
     Panicked { thread: String },
-    /// Whoever asked for a clean end waits for it no longer.
+    /// End the node without a graceful shutdown.
     Abandon,
 }
 
@@ -61,7 +61,7 @@ impl Drop for Farewell {
     }
 }
 
-/// Queues an input. Once the core's thread has ended nobody is interested in it any more.
+/// Queues an input, or drops it if the core's thread has ended.
 pub(crate) fn tell(events: &Events, input: Input) {
     drop(events.send(Event::Input(input)));
 }

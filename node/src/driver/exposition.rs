@@ -1,6 +1,6 @@
 //! Metrics as Prometheus reads them: its text format, version 0.0.4.
 //!
-//! Knows no name of a metric: whatever the core measures is written.
+//! It writes all metrics of the core, and knows none by name.
 
 use std::fmt::Write;
 
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_labels_of_clients_break_no_line() {
+    fn help_texts_and_labels_are_escaped() {
         let mut members = Family::new(Kind::Gauge, "members", "Of a \\group.");
         members.add([("group", "a\"b\\c\nd".into()), ("topic", "t".into())], 2.0);
         let none = Family::new(Kind::Gauge, "none", "Nothing.");

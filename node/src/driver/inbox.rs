@@ -1,9 +1,7 @@
-//! What waits for the core's thread, in the order in which it is handed in.
+//! Orders the events that wait for the core's thread.
 //!
-//! Invariant: whatever clients send, peers and disks do not wait behind it. Heartbeats between nodes are answered by the
-//! core's thread; were they to wait until it has dealt with ten thousand clients that connect at once, other nodes would
-//! take this one for dead, elect new leaders, and send it the clients of a node that did nothing wrong. Among clients, and
-//! among all others, events keep their order.
+//! Invariant: events of peers and disks never wait behind those of clients. Otherwise a burst of clients would delay
+//! heartbeats, and peers would consider this node down. Each of the two classes keeps its order.
 
 use std::{collections::VecDeque, sync::mpsc, time::Duration};
 
@@ -11,10 +9,10 @@ use kauri_core::{io::Input, time::Monotonic};
 
 use super::{clock::Clock, event::Event};
 
-/// Events of clients in one turn at most. Peers are sent something at the end of each turn, and miss this node after half a
-/// second. An echo can wait for two turns, and each event may be a request that takes a while.
+/// Client events per turn. Each may be a slow request, an echo may wait for two turns, and peers consider this node
+/// down after half a second.
 const CLIENT_EVENTS_PER_TURN_MAX: usize = 256;
-/// Other events of one turn: what came first should not wait for its effects until the queue is empty.
+/// Other events per turn, so that the effects of early events do not wait for an empty queue.
 const EVENTS_PER_TURN_MAX: usize = 4096;
 
 pub(crate) struct Inbox {
@@ -35,7 +33,7 @@ impl Inbox {
             return true;
         }
         let event = match deadline {
-            // Senders exist as long as the world does, so this is never the end of the queue.
+            // The core's thread holds a sender, so the queue never closes.
             None => self.queue.recv().ok(),
             Some(deadline) => match deadline.since(clock.monotonic()) {
                 Duration::ZERO => None,
@@ -48,7 +46,7 @@ impl Inbox {
         came
     }
 
-    /// An input that the core's thread made itself. It goes ahead of the end of its link, which may be waiting already.
+    /// Queues an input of the core's own thread at the front, so that it precedes a queued `LinkDown` of its link.
     pub(crate) fn put_first(&mut self, input: Input) {
         self.first.push_front(Event::Input(input));
     }
@@ -60,7 +58,7 @@ impl Inbox {
         self.first.drain(..first).chain(self.clients.drain(..clients)).collect()
     }
 
-    /// Takes over what has come.
+    /// Moves arrived events into the two queues.
     fn sort(&mut self) {
         while let Ok(event) = self.queue.try_recv() {
             self.put(event);
@@ -117,7 +115,7 @@ mod tests {
         let mut seen = Vec::new();
         let mut links = 0;
         for turn in 0..4 {
-            // One after all others each time.
+            // The peer's event is sent last, and must be delivered first.
             events.send(Event::Input(Input::LinkDown { link: LinkId(turn) })).unwrap();
             assert!(inbox.wait(None, clock));
             for (place, event) in inbox.take_turn().into_iter().enumerate() {

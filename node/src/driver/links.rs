@@ -1,11 +1,10 @@
-//! Links between nodes: dials and accepts them, cuts their bytes into frames, writes what the core sends.
+//! Links between nodes: dials and accepts them, splits their bytes into frames, and writes the core's frames.
 //!
-//! Invariant: a link is always read, whatever the node is busy with; how much a peer may send is the business of the
-//! windows in the core. Only a peer that ignores those meets [`QUEUED_BYTES_MAX`], and then its socket is not read until
-//! the core has caught up.
+//! Invariant: a link is always read, and the core's windows limit how much a peer sends. Only a peer that ignores them
+//! reaches [`QUEUED_BYTES_MAX`], which pauses reading until the core catches up.
 //!
-//! Does not look into frames. With a cluster key, only those who have it get past the handshake. The core judges the
-//! first frame; before it was cut, an accepted link has no more memory than a hello takes.
+//! Does not parse frames. With a cluster key, the handshake admits only peers that have it. The first frame of a link
+//! is limited to the size of a hello, which the core validates.
 
 use std::{
     io,
@@ -38,18 +37,18 @@ use super::{
 };
 use crate::security::Socket;
 
-/// Accepted links at a time. Far more than a cluster has nodes; whoever opens so many is no peer.
+/// Concurrent accepted links, far more than the peers of a cluster need.
 const ACCEPTED_MAX: usize = 256;
-/// How long a dial may take. The core dials again when it wants to.
+/// The timeout of a dial. The core decides when to retry.
 const DIAL_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a socket may take nothing. The core closes links that do not answer much earlier.
+/// How long a write may stall. The core closes unresponsive links much earlier.
 const WRITE_PATIENCE: Duration = Duration::from_secs(60);
 /// Bytes of one link that wait for the core's thread.
 const QUEUED_BYTES_MAX: usize = 2 * limits::PEER_FRAME_BYTES_MAX;
 
 const _: () = assert!(QUEUED_BYTES_MAX > limits::PEER_FRAME_BYTES_MAX + limits::PEER_WINDOW_BYTES);
 
-/// What the core's thread holds of a link. Dropping it closes the link at once.
+/// The core thread's handle to a link. Dropping it closes the link at once.
 pub(crate) struct Link {
     sends: mpsc::UnboundedSender<Vec<Bytes>>,
     shortcut: Arc<Shortcut>,
@@ -57,11 +56,11 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Returns how many bytes the socket took at once. The link's task reports the others.
+    /// Returns how many bytes the socket took at once. The link's task reports the rest.
     pub(crate) fn send(&self, slices: Vec<Bytes>) -> usize {
         let (written, rest) = self.shortcut.write(slices);
         if !rest.is_empty() {
-            // The other end is gone when the link is; its farewell is under way.
+            // This fails only for a closed link, which its task reports to the core.
             drop(self.sends.send(rest));
         }
         written
@@ -81,7 +80,7 @@ impl Link {
         let (sends, outgoing) = mpsc::unbounded_channel();
         let shortcut = Arc::<Shortcut>::default();
         let shared = Arc::clone(&shortcut);
-        // Made outside the task: it must also be said when the task is aborted before it ran for the first time.
+        // Created outside the task, so that `LinkDown` is sent even if the task is aborted before its first poll.
         let farewell = Farewell::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
             let _farewell = farewell;
@@ -121,7 +120,7 @@ enum End {
     Socket(#[from] io::Error),
 }
 
-/// With TLS if the node has a cluster key. While the cluster migrates, the peer may have none yet.
+/// Connects with TLS if the node has a cluster key. While the cluster migrates, the peer may have none yet.
 async fn connect(dial: &PeerDial, crypto: Option<&Crypto>) -> io::Result<Socket> {
     let open = async || {
         let stream = TcpStream::connect(&dial.address).await?;
@@ -171,7 +170,7 @@ fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events
         let events = events.clone();
         async move {
             let _slot = slot;
-            // The core must hear of the link before it hears from it.
+            // The core must receive `LinkAccepted` before the first frame.
             let Ok(_farewell) = is_known.await else { return };
             serve(socket, id, outgoing, &shared, &events, &logger).await;
         }
@@ -189,7 +188,7 @@ async fn serve(
     events: &Events,
     logger: &Logger,
 ) {
-    // The shortcut writes bytes as they are, so a link with TLS has none.
+    // The shortcut bypasses TLS, so only plaintext links use it.
     let _attached = match matches!(socket, Socket::Plaintext(_)).then(|| shortcut.attach(socket.tcp())).transpose() {
         Ok(attached) => attached,
         Err(error) => {
@@ -204,7 +203,7 @@ async fn serve(
     });
     let end = tokio::select! {
         read = read_frames(&mut reader, id, events) => read.err().unwrap_or(End::Closed),
-        // The sender lives as long as the link, and ends this task when it goes.
+        // Dropping the `Link` drops the sender, which ends this branch.
         written = write => written.map_or_else(End::Socket, |()| End::Closed),
     };
     debug!(logger, "closed"; "reason" => %end);
@@ -213,7 +212,7 @@ async fn serve(
 async fn read_frames(socket: &mut Reader<'_>, link: LinkId, events: &Events) -> Result<(), End> {
     const PEER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX };
     const STRANGER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
-    // The same holds for links that we dialled: what comes there the wrong way is no frame that anybody needs.
+    // The small limit for the first frame also applies to dialled links, where no large frame is expected.
     let mut frames = FrameSplitter::new(STRANGER);
     let queue = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
     loop {

@@ -1,9 +1,8 @@
 //! Writes into pages that a device cannot read any more.
 //!
-//! Before a kernel changes a part of a page it reads the rest; if the device cannot, the write fails, and it would fail
-//! again whenever it is tried. What the page held is lost by then, so it is written anew, with zeros, and the device puts
-//! it elsewhere. Invariant: only a page that cannot be read is filled with zeros. Whoever reads it later finds that its
-//! checksums are wrong, which is for the core to deal with.
+//! The kernel reads a page before it changes a part of it, so such a write to an unreadable page always fails. This
+//! module overwrites the page with zeros, which makes the device remap it. Invariant: only unreadable pages are zeroed.
+//! The core later detects the lost bytes by their checksums.
 
 use std::{
     io,
@@ -13,10 +12,10 @@ use std::{
 
 use rustix::io::Errno;
 
-/// What file systems read and write at least.
+/// The smallest unit of file system I/O.
 pub(super) const PAGE: u64 = 4096;
 
-/// The bytes of one file, as far as they are needed here.
+/// Reads and writes pages of one file.
 pub(super) trait Bytes {
     /// Reads up to a page.
     fn read(&self, offset: u64, page: &mut [u8]) -> io::Result<usize>;
@@ -28,8 +27,8 @@ pub(super) trait Bytes {
 pub(super) struct LostPages(Mutex<()>);
 
 impl LostPages {
-    /// Runs a change of the bytes in `changed`, and runs it again if it failed because a page was lost of which it
-    /// changes a part.
+    /// Runs `change` on the range `changed`. If it fails on an unreadable page at an edge of the range, zeroes that
+    /// page and retries.
     pub(super) fn change<T>(
         &self,
         file: &impl Bytes,
@@ -42,7 +41,7 @@ impl LostPages {
         }
     }
 
-    /// Whether there was a page to be filled.
+    /// Zeroes the unreadable pages at the edges of the range. Returns whether there were any.
     fn fill(&self, file: &impl Bytes, changed: Range<u64>) -> io::Result<bool> {
         let _one_at_a_time = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut filled = false;
@@ -111,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_lost_page_stays_an_error() {
+    fn an_error_on_a_readable_page_is_not_retried() {
         let device = Device(RefCell::new(vec![Some([1; 4096])]));
         let mut tries = 0;
         let failed = LostPages::default().change(&device, 10..20, || {

@@ -7,10 +7,10 @@ use std::{fs, num::NonZero, path::Path, thread};
 use kauri_core::resources::Machine;
 use rustix::process::{Resource, getrlimit};
 
-/// Stands for a file limit that is higher, or unlimited.
+/// Caps a higher or unlimited file limit.
 const OPEN_FILES_MAX: u64 = 1 << 24;
 
-/// What each of so many nodes in this process gets by default.
+/// The default share of each of the `nodes` nodes in this process.
 pub(crate) fn share_of_machine(nodes: usize) -> Machine {
     let memory_bytes = default_memory(|path| fs::read_to_string(path).ok());
     // It respects the CPU quota of the cgroup.
@@ -24,7 +24,8 @@ pub(crate) fn share_of_machine(nodes: usize) -> Machine {
     }
 }
 
-/// A quarter of the machine's memory, and at most half of the cgroup's. The rest is for the page cache and socket buffers.
+/// A quarter of the machine's memory, and at most half of the cgroup's. The rest is for the page cache and socket
+/// buffers.
 fn default_memory(read: impl Fn(&Path) -> Option<String>) -> usize {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -58,7 +59,7 @@ fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// On a machine with 64 GiB.
+    /// The default memory in MiB, on a machine with 64 GiB.
     fn mebibytes(cgroup: &str, files: &[(&str, &str)]) -> usize {
         let system = [("/proc/meminfo", "MemTotal:       67108864 kB\nMemFree: 1 kB\n"), ("/proc/self/cgroup", cgroup)];
         let read = |path: &Path| {

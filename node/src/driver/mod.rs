@@ -1,13 +1,13 @@
-//! Carries out the effects of one node's core and feeds it with what happened.
+//! Carries out the effects of one node's core, and passes inputs to it.
 //!
 //! Threads of a node: one for the core (it owns the shard and never blocks on anything but its queue of events), one
-//! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio runtimes
-//! for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. A node with a cluster key has
-//! one more, for handshakes and logins. They talk through queues,
-//! except that the core's thread writes small messages to idle links itself.
+//! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio
+//! runtimes for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. A node with
+//! a cluster key has one more, for handshakes and logins. They talk through queues, except that the core's thread
+//! writes small messages to idle links itself.
 //!
-//! Invariant: no queue is ever waited for by the core's thread. Each is bounded by what the core hands out: credits
-//! towards clients, windows towards peers, its own count of disk operations in flight.
+//! Invariant: the core's thread never blocks on a full queue. The core itself bounds each queue, with credits for
+//! clients, windows for peers and its count of disk operations in flight.
 //!
 //! Decides nothing: there is no branch on a Kafka request, a Raft message or the content of a file below this module.
 

@@ -1,8 +1,8 @@
-//! Tells by HTTP how the node is: `/metrics` for Prometheus, `/healthz` and `/readyz` for whoever restarts or routes.
+//! The HTTP endpoints for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
-//! Invariant: the core is asked, and answers between two turns. Whoever asks cannot hold it up: it measures at most once
-//! per [`FRESH`], whoever wants to know. Nor can anybody keep others from asking: the oldest of too many connections ends.
-//! With security on, only a request with a token gets the samples that name topics or consumer groups.
+//! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per [`FRESH`].
+//! They cannot lock each other out: at the limit, the oldest connection is closed. With security on, samples that name
+//! topics or consumer groups need a token.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
@@ -31,23 +31,23 @@ use super::{
 };
 
 const CONNECTIONS_MAX: usize = 32;
-/// A connection ends after this, whatever it is doing.
+/// The maximum lifetime of a connection.
 const CONNECTION_MAX: Duration = Duration::from_secs(60);
-/// A core that does not answer within this time hangs.
+/// A core that does not respond within this time counts as stuck.
 const RESPONSE_MAX: Duration = Duration::from_secs(5);
-/// What was measured is told for so long.
+/// How long metrics are cached.
 const FRESH: Duration = Duration::from_secs(1);
-/// The same for the readiness, for which the core visits all partitions.
+/// How long the readiness is cached. The core visits all partitions to compute it.
 const READINESS_FRESH: Duration = Duration::from_millis(100);
 const HIDDEN: &str =
     "# Samples that name topics or groups need the bearer token that `kauri key metrics-token` prints.\n";
 
-/// What answers are made from.
+/// State that all HTTP connections share.
 #[derive(Clone)]
 pub(super) struct Monitor {
     events: Events,
     logger: Logger,
-    /// Who wants to know while somebody else asks gets the same answer.
+    /// Cached metrics. Concurrent requests wait on the lock and share one result.
     measured: Arc<Mutex<Option<Measured>>>,
     checked: Arc<Mutex<Option<Checked>>>,
     /// `None`: no token is needed.
@@ -68,7 +68,7 @@ struct Checked {
     readiness: Option<Result<(), NotReady>>,
 }
 
-/// Answers for ever.
+/// Serves HTTP until the task is aborted.
 pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
     let mut connections = JoinSet::new();
     let mut oldest = VecDeque::new();

@@ -1,7 +1,7 @@
-//! A running node: starts the threads, tells what became of it, and ends it.
+//! A running node: starts its threads, reports its state, and stops it.
 //!
-//! Invariant: a node ends for one reason, told once in [`NodeState::end`]; after [`Node::join`] no thread, socket or
-//! file of it is left, so that its data directory may be opened again.
+//! Invariant: a node ends for one reason, reported once in [`NodeState::end`]; after [`Node::join`] no thread, socket
+//! or file of it is left, so that its data directory may be opened again.
 
 use std::{
     collections::BTreeMap,
@@ -42,35 +42,37 @@ use super::{
 };
 use crate::security::NodeSecurity;
 
-/// Links with peers have a thread of their own. Heartbeats are a few bytes, and must not wait behind thousands of clients.
+/// Links with peers have a thread of their own. Heartbeats are a few bytes, and must not wait behind thousands of
+/// clients.
 const LINK_THREADS: usize = 1;
 /// Threads beside each worker, for work that blocks: host names and PBKDF2.
 const BLOCKING_THREADS: usize = 2;
-/// Connections that wait to be accepted: all clients of a failed node come at once. The kernel cuts it to net.core.somaxconn.
+/// Connections that wait to be accepted: all clients of a failed node come at once. The kernel cuts it to
+/// net.core.somaxconn.
 const LISTEN_BACKLOG: u32 = 65_535;
-/// How long clients of a node that ended get to receive what was answered.
+/// How long clients of a stopped node get to read their remaining responses.
 const FLUSH_PATIENCE: Duration = Duration::from_millis(1500);
 
-/// What a node needs from the world. All of it was opened before, so that whoever did can say what is wrong with it.
+/// The resources of a node. The caller opens them, so that its errors can name the responsible flag.
 pub struct NodeSetup {
     /// Names the threads.
     pub name: String,
     pub data_directory: DataDirectory,
     pub client_listener: TcpListener,
     pub peer_listener: TcpListener,
-    /// Where to tell how the node is, if anybody wants to know.
+    /// The listener for metrics and health checks.
     pub metrics_listener: Option<TcpListener>,
     /// Present if the core's configuration has security.
     pub security: Option<NodeSecurity>,
-    /// Those of the core's configuration.
+    /// The same limits as in the core's configuration.
     pub resources: Resources,
     pub logger: Logger,
 }
 
-/// What became of a node.
+/// The lifecycle state of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeState {
-    /// Peers and clients are talked to.
+    /// Recovery is complete, and the node handles peers and clients.
     pub recovered: bool,
     /// Clients are served.
     pub serving: bool,
@@ -100,7 +102,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node around the core that `new_core` makes. Errors are the system's, out of threads or descriptors.
+    /// Starts a node around the core that `new_core` makes. Fails if the system is out of threads or descriptors.
     pub fn start<C: Core>(setup: NodeSetup, new_core: impl FnOnce() -> C + Send + 'static) -> io::Result<Self> {
         let NodeSetup {
             name,
@@ -185,12 +187,12 @@ impl Node {
         })
     }
 
-    /// What became of the node so far; can be waited on.
+    /// A receiver that follows the node's state.
     pub fn state(&self) -> watch::Receiver<NodeState> {
         self.state.clone()
     }
 
-    /// Asks for a clean end. [`NodeState::end`] tells when it has come.
+    /// Requests a graceful shutdown. [`NodeState::end`] is set when it completes.
     pub fn shut_down(&self) {
         tell(&self.events, Input::Shutdown);
     }
@@ -200,8 +202,8 @@ impl Node {
         drop(self.events.send(Event::Abandon));
     }
 
-    /// Abandons the node, and waits until nothing of it is left. Clients lose the responses that were not written yet. To be
-    /// called outside asynchronous code.
+    /// Abandons the node, and waits until nothing of it is left. Clients lose the responses that were not written yet.
+    /// To be called outside asynchronous code.
     pub(crate) fn kill(self) {
         self.abandon();
         drop((self.crypto_runtime, self.clients_runtime, self.links_runtime));

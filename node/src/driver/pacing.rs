@@ -1,4 +1,4 @@
-//! How much background data may stand between the WAL and the device.
+//! Paces background writes, so that they do not delay the WAL.
 //!
 //! A sync of the WAL waits for whatever the device is writing. So while the WAL is in use, other files are written and
 //! synced in slices. A slice grows with the WAL's own writes, which grow with the load and with the cost of a sync:
@@ -13,7 +13,7 @@ use std::{
 
 /// About a millisecond of a slow SSD.
 pub(super) const SLICE_BYTES_MIN: u64 = 256 << 10;
-/// The slice while nobody waits for the WAL.
+/// The slice size while the WAL is idle.
 const SLICE_BYTES_MAX: u64 = 8 << 20;
 /// Very large writes mean a backlog, as when a replica catches up.
 const SLICES_PER_WRITE_MAX: u64 = 12;
@@ -41,7 +41,8 @@ impl Pacing {
     }
 }
 
-/// How long to leave the device to the WAL after a slice whose sync took `took`. Larger slices have no time to lose.
+/// How long to leave the device to the WAL after a slice whose sync took `took`. Larger slices mean a backlog, and get
+/// no pause.
 pub(super) fn pause(slice_bytes: u64, took: Duration) -> Duration {
     if slice_bytes == SLICE_BYTES_MIN { took.min(PAUSE_MAX) } else { Duration::ZERO }
 }

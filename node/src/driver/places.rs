@@ -1,7 +1,7 @@
-//! Places for connections of clients.
+//! Slots that bound the number of client connections.
 //!
-//! There are a few more than the core can allow, so that it hears of those that are too many and decides which have to end. Only
-//! while these are still ending do others wait in the listener's queue.
+//! There are a few more slots than the core allows connections, so the core sees the excess and chooses which to close.
+//! Further clients wait in the listen backlog meanwhile.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ impl Places {
         Self { free: Arc::new(Semaphore::new(count as usize)), count }
     }
 
-    /// Waits until there is a place.
+    /// Waits for a free slot.
     pub(crate) async fn take(&self) -> Place {
         Arc::clone(&self.free).acquire_owned().await.expect("the places are never closed")
     }
@@ -37,9 +37,8 @@ impl Places {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
 
-    /// Waits until no connection is left, for as long as `patience` lasts.
+    /// Waits a bounded time until all connections are closed.
     pub(crate) async fn all_left(&self, patience: Duration) {
-        // Either way the caller goes on.
         drop(timeout(patience, self.free.acquire_many(self.count)).await);
     }
 }

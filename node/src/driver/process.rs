@@ -1,5 +1,4 @@
-//! What the process gets from the operating system: its file limit, seeds, and its metrics under the names that every
-//! Prometheus client uses.
+//! The process's file limit, random seeds, and standard Prometheus process metrics.
 
 use std::{fs, io};
 
@@ -14,7 +13,7 @@ use rustix::{
 };
 use slog::{Logger, info};
 
-/// Connections and segments need more descriptors than the usual limit allows; the hard limit is ours to use.
+/// Raises the soft file limit to the hard limit, because connections and segments need many descriptors.
 pub(crate) fn allow_many_files(logger: &Logger) {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
@@ -31,7 +30,7 @@ pub(crate) fn random_seed() -> io::Result<u64> {
     Ok(u64::from_ne_bytes(seed))
 }
 
-/// Adds nothing where the system does not say it.
+/// Adds the process metrics that /proc provides.
 pub(super) fn measure(families: &mut Vec<Family>) {
     if let Some((user, system)) = processor_ticks() {
         let seconds = (user + system) as f64 / clock_ticks_per_second() as f64;
@@ -49,10 +48,10 @@ pub(super) fn measure(families: &mut Vec<Family>) {
     }
 }
 
-/// In user mode and in the kernel.
+/// Processor ticks in user mode and in the kernel.
 fn processor_ticks() -> Option<(u64, u64)> {
     let text = fs::read_to_string("/proc/self/stat").ok()?;
-    // The name of the process stands in parentheses, and may hold blanks and parentheses.
+    // The process name is in parentheses, and may contain spaces and parentheses.
     let (_, behind_name) = text.rsplit_once(')')?;
     Some((number(behind_name, 11)?, number(behind_name, 12)?))
 }

@@ -1,7 +1,7 @@
 //! Reads from a socket and writes slices to it, with or without TLS.
 //!
-//! Invariant: without TLS no byte is copied between the core's slices and the system call, and the order of slices is the order
-//! of bytes on the wire.
+//! Invariant: without TLS no byte is copied between the core's slices and the system call, and the order of slices is
+//! the order of bytes on the wire.
 
 use std::{
     collections::VecDeque,
@@ -28,14 +28,14 @@ use tokio::{
 
 use crate::security::Socket;
 
-/// What one system call writes at most, in slices. An answer to a fetch has two for each partition, and each connection
-/// keeps room for so many.
+/// The most slices in one system call. A fetch response has two per partition, and each connection holds an array of
+/// this size.
 const SLICES_MAX: usize = 128;
 
 /// Copying more would take the core's thread longer than waking the socket's task does.
 const SHORTCUT_BYTES_MAX: usize = 16 << 10;
 
-/// How long a listener rests when the system refuses to accept, as it does without free descriptors.
+/// The backoff after a failed accept, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The next connection. An IPv4 client of a dual-stack listener gets its IPv4 address.
@@ -112,7 +112,7 @@ pub(crate) struct Shortcut {
 }
 
 impl Shortcut {
-    /// The shortcut is open, with a descriptor of its own, until the result is dropped.
+    /// Enables the shortcut with a duplicate of the descriptor, until the result is dropped.
     pub(crate) fn attach(&self, socket: &impl AsFd) -> io::Result<Arc<TcpStream>> {
         let socket = Arc::new(TcpStream::from(socket.as_fd().try_clone_to_owned()?));
         self.socket.set(Arc::downgrade(&socket)).expect("a shortcut has one socket");
@@ -128,7 +128,7 @@ impl Shortcut {
             && let Some(socket) = self.socket.get().and_then(Weak::upgrade)
         {
             let slices: Vec<_> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
-            // The task meets the error again, and handles it.
+            // On an error the task retries the write, and handles the error.
             written = (&*socket).write_vectored(&slices).unwrap_or(0);
         }
         self.queued.fetch_add(bytes - written, SeqCst);
@@ -142,8 +142,8 @@ impl Shortcut {
     }
 }
 
-/// Writes what arrives in `sends` until its sender is gone and everything was written, and calls `written` with the
-/// number of bytes each time the socket took some. A socket that takes nothing for `patience` is given up.
+/// Writes the slices from `sends` until the channel is closed and empty, and calls `written` with the size of each
+/// write. Fails if a write stalls for `patience`.
 pub(crate) async fn write_all(
     socket: &mut (impl AsyncWrite + Unpin),
     sends: &mut UnboundedReceiver<Vec<Bytes>>,
@@ -180,7 +180,7 @@ pub(crate) async fn write_all(
         consume(&mut queue, bytes);
         written(bytes);
         if queue.is_empty() {
-            // TLS keeps what the socket did not take.
+            // TLS buffers the bytes that the socket did not accept.
             timeout(patience, socket.flush()).await??;
         }
     }
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_socket_that_takes_nothing_is_given_up() {
+    async fn a_stalled_write_times_out() {
         let (mut ours, _theirs) = tokio::io::duplex(4);
         let (sender, mut sends) = mpsc::unbounded_channel();
         sender.send(vec![Bytes::from_static(b"more than fits")]).unwrap();

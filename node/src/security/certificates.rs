@@ -24,12 +24,12 @@ use super::{
     provider,
 };
 
-/// What an operator has configured.
+/// The configured certificate files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateFiles {
     /// Chain and private key, in PEM. The first is the default. Without any, the cluster key signs a certificate.
     pub pairs: Vec<(PathBuf, PathBuf)>,
-    /// The host names and addresses in that certificate.
+    /// The host names and addresses in the certificate that the cluster key signs.
     pub names: Vec<String>,
     /// `None`: clients are not asked for a certificate.
     pub client_ca: Option<(PathBuf, ClientCertificate)>,
@@ -56,7 +56,7 @@ pub(super) struct Certificates {
 }
 
 impl CertificateFiles {
-    /// Differs when any file does.
+    /// The contents of all files, to detect changes.
     pub(super) fn contents(&self) -> Vec<Option<Secret>> {
         let paths =
             self.pairs.iter().flat_map(|(chain, key)| [chain, key]).chain(self.client_ca.iter().map(|(path, _)| path));
@@ -108,7 +108,7 @@ impl Certificates {
         Arc::clone(&self.configs.iter().find(|(certificate, _)| has_name(certificate)).unwrap_or(&self.configs[0]).1)
     }
 
-    /// When the first of them expires.
+    /// The earliest expiry of the certificates.
     pub(super) fn expire(&self) -> Option<SystemTime> {
         self.configs.iter().filter_map(|(der, _)| Certificate::from_der(der).ok()).map(|parsed| expiry(&parsed)).min()
     }
@@ -130,7 +130,7 @@ pub(super) fn server_config(
     Ok(Arc::new(config))
 }
 
-/// At least one.
+/// Reads a chain of at least one certificate.
 fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let pem = fs::read(path).map_err(|error| unusable(path, &error))?;
     let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().ok();

@@ -25,7 +25,8 @@ use tokio_rustls::rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
 };
 
-/// A client that names this server gets the cluster's own certificate, and must present one that the cluster key has signed.
+/// A client that names this server gets the cluster's own certificate, and must present one that the cluster key has
+/// signed.
 pub const ADMIN_SERVER_NAME: &str = "admin.kauri.internal";
 
 const SECRET_BYTES_MAX: u64 = 1 << 20;
@@ -42,12 +43,12 @@ pub enum SecretError {
     NotAKey(String),
 }
 
-/// See the module head. There is at least one key.
+/// The keys of a key file, at least one. The first signs, and all are trusted.
 #[derive(Clone, Debug)]
 pub struct ClusterKey(Vec<Secret>);
 
 impl ClusterKey {
-    /// The line of a new key.
+    /// Generates a key, as a line for the key file.
     pub fn new_line() -> Secret {
         Secret::new(BASE64_STANDARD.encode(random_bytes()) + "\n")
     }
@@ -188,7 +189,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
     if bytes.is_empty() { Err(SecretError::Empty(path.display().to_string())) } else { Ok(Secret::new(bytes)) }
 }
 
-/// From the operating system.
+/// Random bytes from the operating system.
 pub fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     let count = getrandom(&mut bytes, GetRandomFlags::empty()).expect("the kernel has getrandom");
@@ -203,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_yields_the_same_authority_every_time_and_another_key_another() {
+    fn the_authority_is_determined_by_the_key() {
         let [first, second] = [(); 2].map(|()| ClusterKey::new_line());
         let pem = |lines: &[&[u8]]| ClusterKey::parse(&Secret::new(lines.concat())).unwrap().ca_pem();
         assert_ne!(pem(&[first.expose()]), pem(&[second.expose()]));
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_can_read_or_that_holds_a_password_is_no_key() {
+    fn world_readable_files_and_passwords_are_refused_as_keys() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), "correct horse battery staple\n").unwrap();
         assert!(matches!(ClusterKey::read(file.path()), Err(SecretError::NotAKey(_))));

@@ -1,4 +1,5 @@
-//! The user that a client's certificate names: its subject as Java prints it, mapped by Kafka's ssl.principal.mapping.rules.
+//! The user that a client's certificate names: its subject as Java prints it, mapped by Kafka's
+//! ssl.principal.mapping.rules.
 //!
 //! Invariant: ACLs and rules that were written for Kafka match the same certificates here.
 
@@ -63,7 +64,8 @@ fn escape(text: &str) -> String {
     escaped.collect()
 }
 
-/// `RULE:pattern/replacement/` with `L` or `U` behind it to change the case, or `DEFAULT`, separated by commas (KIP-371).
+/// `RULE:pattern/replacement/` with `L` or `U` after it to change the case, or `DEFAULT`, separated by commas
+/// (KIP-371).
 #[derive(Clone, Debug)]
 pub struct MappingRules(Vec<Rule>);
 
@@ -104,7 +106,7 @@ impl FromStr for MappingRules {
 }
 
 impl MappingRules {
-    /// By the first rule that matches the whole subject.
+    /// Maps a subject to a user by the first rule that matches all of it.
     pub(super) fn user(&self, subject: &str) -> Option<String> {
         let (rule, groups) = self.0.iter().find_map(|rule| Some((rule, rule.pattern.captures(subject)?)))?;
         let (mut user, mut characters) = (String::new(), rule.replacement.chars());

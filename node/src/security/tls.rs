@@ -40,7 +40,7 @@ use super::{
     tokens::Jwks,
 };
 
-/// The first byte of a TLS connection. That of a frame is a part of its length, and at most 8.
+/// The first byte of a TLS connection. A plaintext frame begins with its length, whose first byte is at most 8.
 const HANDSHAKE: u8 = 0x16;
 /// rustls reads 4 KiB at a time, which would be one system call each.
 const CLIENT_BUFFER_BYTES: usize = 32 << 10;
@@ -56,16 +56,16 @@ pub(crate) enum Socket {
 pub(crate) struct Accepted {
     pub(crate) socket: Socket,
     pub(crate) transport: Transport,
-    /// When the certificate that it has logged in with expires.
+    /// The expiry of the client's certificate.
     pub(crate) until: Option<SystemTime>,
 }
 
-/// What the driver of a node with a cluster key needs.
+/// The TLS and OAuth state of a node with a cluster key.
 pub struct NodeSecurity {
     pub(crate) mode: Mode,
     pub(crate) jwks: Option<Jwks>,
     key: ClusterKey,
-    /// For whoever has the cluster key: peers and `kauri` commands.
+    /// Accepts holders of the cluster key: peers and `kauri` commands.
     acceptor: Arc<ServerConfig>,
     connector: TlsConnector,
     files: CertificateFiles,
@@ -98,7 +98,7 @@ impl NodeSecurity {
         Ok(Self { mode, jwks, key, acceptor, connector, files, certificates, rules })
     }
 
-    /// Fails unless the other end is this very node.
+    /// Fails unless the peer's certificate is that of `node`, or of any node of the cluster for `None`.
     pub(crate) async fn connect_peer(&self, stream: TcpStream, node: Option<NodeId>) -> io::Result<Socket> {
         // The certificate of every node has the administrator's server name.
         let name = ServerName::try_from(node.map_or_else(|| ADMIN_SERVER_NAME.to_owned(), node_name))
@@ -107,7 +107,7 @@ impl NodeSecurity {
         Ok(Socket::Tls(Box::new(stream.into())))
     }
 
-    /// `None`: the other end closed the connection without a word, as a health check does.
+    /// `None`: the other end closed the connection without sending a byte, as a health check does.
     pub(crate) async fn accept_peer(&self, stream: TcpStream) -> io::Result<Option<Socket>> {
         let Some(is_tls) = self.begins_with_tls(&stream).await? else { return Ok(None) };
         if !is_tls {
@@ -118,7 +118,7 @@ impl NodeSecurity {
         Ok(Some(Socket::Tls(Box::new(stream.into()))))
     }
 
-    /// `None` as for peers.
+    /// Returns `None` if the client closed the connection without sending a byte.
     pub(crate) async fn accept_client(&self, stream: TcpStream) -> io::Result<Option<Accepted>> {
         let Some(is_tls) = self.begins_with_tls(&stream).await? else { return Ok(None) };
         if !is_tls {
@@ -159,7 +159,7 @@ impl NodeSecurity {
         Ok(Some(first == [HANDSHAKE]))
     }
 
-    /// One of them is needed for the metrics that name topics and groups. `None`: everybody gets those.
+    /// The tokens that grant the metrics of topics and groups. `None` if no token is needed.
     pub(crate) fn metrics_tokens(&self) -> Option<Vec<kauri_protocol::sasl::Secret>> {
         (self.mode == Mode::On).then(|| self.key.metrics_tokens())
     }
@@ -173,7 +173,7 @@ impl NodeSecurity {
         Arc::clone(&self.certificates.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Loads an operator's files again when they change, and at SIGHUP. Connections that exist keep what they have.
+    /// Reloads the certificate files when they change, and on SIGHUP. Existing connections are not affected.
     pub(crate) async fn reload_certificates(self: Arc<Self>, logger: Logger) -> io::Result<()> {
         if self.files.contents().is_empty() {
             return Ok(());
@@ -194,7 +194,7 @@ impl NodeSecurity {
                     }
                 }
             }
-            // Either is a reason to look.
+            // Check again after the interval or a SIGHUP.
             let _ = timeout(RELOAD_INTERVAL, hangups.recv()).await;
         }
     }

@@ -1,7 +1,7 @@
 //! JSON Web Tokens (RFC 7519), and the key set of the provider that signs them (RFC 7517).
 //!
-//! Invariant: nothing of a token's payload is read before a key of the set has verified its signature, with that key's own
-//! algorithm. The core judges the claims.
+//! Invariant: nothing of a token's payload is read before a key of the set has verified its signature, with that key's
+//! own algorithm. The core judges the claims.
 
 use std::{error::Error, fs, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
 
@@ -26,9 +26,9 @@ use tokio_rustls::{
 };
 
 const REFRESH_AFTER: Duration = Duration::from_secs(3600);
-/// A token that names an unknown key causes one fetch in this time.
+/// The minimum interval between fetches that tokens with unknown keys can cause.
 const FETCH_PAUSE: Duration = Duration::from_secs(60);
-/// Also the pause while there are no keys at all.
+/// The timeout of a fetch, and the retry interval while there are no keys.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_SET_BYTES_MAX: usize = 1 << 20;
 
@@ -61,7 +61,7 @@ enum Key {
 impl FromStr for JwksSource {
     type Err = ();
 
-    /// Whoever could change keys that come by plain HTTP could log in as anybody.
+    /// Refuses plain HTTP, because an attacker who replaces the keys could log in as any user.
     fn from_str(text: &str) -> Result<Self, ()> {
         match text.split_once("://") {
             Some(("https", _)) => text.parse().ok().filter(|uri: &Uri| uri.host().is_some()).map(Self::Https).ok_or(()),
@@ -72,7 +72,7 @@ impl FromStr for JwksSource {
 }
 
 impl Jwks {
-    /// Reads a file at once. An address is asked at the first login: the provider may be down when the node starts.
+    /// Reads a file at once. A URL is fetched at the first login: the provider may be down when the node starts.
     pub fn new(source: JwksSource) -> Result<Self, Failure> {
         let keys = if let JwksSource::File(path) = &source { parse_keys(&fs::read(path)?)? } else { Vec::new() };
         let now = Instant::now();
@@ -86,7 +86,7 @@ impl Jwks {
         let (signed, signature) =
             str::from_utf8(token).ok().and_then(|token| token.rsplit_once('.')).ok_or(MALFORMED)?;
         let (header, payload) = signed.split_once('.').ok_or(MALFORMED)?;
-        // `crit` lists extensions that must be understood, and none is.
+        // `crit` lists extensions that must be understood, and none is supported.
         let header = json(header).filter(|header| header.get("crit").is_none()).ok_or(MALFORMED)?;
         let (id, signature) = (header["kid"].as_str(), decode(signature).ok_or(MALFORMED)?);
         let is_named = |(own, _): &&(Option<String>, Key)| id.is_none() || own.as_deref() == id;

@@ -1,7 +1,7 @@
 //! Configuration from environment variables: `KAURI_` and the name of a key in capitals.
 //!
-//! Kubernetes sets variables of its own for every Service of a namespace, and for one whose name begins with "kauri"
-//! they begin with `KAURI_`. Those say nothing about configuration; every other unknown name is a mistake.
+//! Kubernetes sets `KAURI_` variables for a Service whose name begins with "kauri". They are ignored, and every other
+//! unknown `KAURI_` variable is an error.
 
 use super::{
     Key,
@@ -15,7 +15,7 @@ const PREFIX: &str = "KAURI_";
 const SDK_PREFIX: &str = "KAURI_SDK_";
 
 impl Layer {
-    /// From the variables of the process, or of a test. Those of other programs are passed over.
+    /// Reads the `KAURI_` variables and ignores all others.
     pub fn from_environment(variables: impl IntoIterator<Item = (String, String)>) -> Result<Self, SettingsError> {
         let mut layer = Self::default();
         for (name, value) in variables {
@@ -37,11 +37,10 @@ impl Layer {
     }
 }
 
-/// Whether a variable has the shape of those that Kubernetes sets for a Service: `KAURI_SERVICE_HOST`,
-/// `KAURI_SERVICE_PORT` and `KAURI_PORT`, the latter two perhaps with more behind (`KAURI_PORT_9092_TCP_ADDR`), and all of
-/// them perhaps with more of the Service's name in the middle (`KAURI_HEADLESS_SERVICE_HOST`).
+/// Whether Kubernetes may have set this variable for a Service, such as `KAURI_SERVICE_HOST`,
+/// `KAURI_PORT_9092_TCP_ADDR` or `KAURI_HEADLESS_SERVICE_PORT`.
 fn is_of_a_service(name: &str) -> bool {
-    // Of the Service's name, PREFIX is the first part, so that what follows is preceded by an underscore.
+    // Keep the prefix's underscore, so that `KAURI_PORT` matches `_PORT`.
     let rest = &name[PREFIX.len() - 1..];
     rest.ends_with("_SERVICE_HOST") || rest.ends_with("_PORT") || rest.contains("_PORT_")
 }

@@ -73,7 +73,7 @@ impl File<'_> {
         Origin::file(self.path, 1 + before.iter().filter(|&&byte| byte == b'\n').count())
     }
 
-    /// One table of `nodes`, in the form that flags have.
+    /// Converts one `[[nodes]]` table to the syntax of the flag.
     fn node(&self, node: &Spanned<DeValue<'_>>, origin: &Origin) -> Result<String, SettingsError> {
         let DeValue::Table(table) = node.get_ref() else {
             return Err(wrong_type(origin.clone(), Key::Nodes.name(), Syntax::Nodes, node.get_ref()));
@@ -108,7 +108,7 @@ fn text_of(syntax: Syntax, value: &DeValue<'_>) -> Option<String> {
             Syntax::Number(_) | Syntax::Millis | Syntax::Minutes | Syntax::NumberOrAuto | Syntax::Size,
             DeValue::Integer(number),
         ) => {
-            // TOML allows 0x10 and 1_000; both mean the plain number to whoever parses it.
+            // Normalise TOML's 0x10 and 1_000 to decimal digits.
             Some(i64::from_str_radix(number.as_str(), number.radix()).ok()?.to_string())
         }
         (Syntax::Switch, DeValue::Boolean(switch)) => Some(switch.to_string()),

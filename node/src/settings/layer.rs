@@ -29,12 +29,12 @@ impl Layer {
         self.values.insert(key, vec![(value, origin)]);
     }
 
-    /// Adds one to a list of values.
+    /// Appends a value to a list.
     pub(crate) fn add(&mut self, key: Key, value: String, origin: Origin) {
         self.values.entry(key).or_default().push((value, origin));
     }
 
-    /// Lets the values of `upper` take the place of those here. Lists are replaced, not joined.
+    /// Overrides values with those of `upper`. Lists are replaced, not merged.
     pub(crate) fn overlay(&mut self, upper: Self) {
         self.values.extend(upper.values);
     }
@@ -48,7 +48,7 @@ impl Layer {
         self
     }
 
-    /// A value in the form of the environment and of flags: several nodes or addresses are separated by commas.
+    /// Sets a value from a variable or a flag, where lists are separated by commas.
     pub(crate) fn set_text(&mut self, key: Key, value: &str, origin: &Origin) {
         match key.setting().syntax {
             Syntax::Nodes | Syntax::List(_) => {

@@ -1,7 +1,8 @@
-//! Finds values that were written for another program: Kafka's lists, and what a shell or a template should have expanded.
+//! Finds values that were written for another program: Kafka's lists, and what a shell or a template should have
+//! expanded.
 //!
-//! Almost any text is a valid path or name. Invariant: such a value is refused, because the node would otherwise start
-//! and use a place or a name that nobody meant.
+//! Invariant: such values are refused. Almost any text is a valid path or name, so the node would otherwise start with
+//! an unintended one.
 
 use super::Key;
 
@@ -24,7 +25,7 @@ pub(crate) fn mistake(key: Key, text: &str) -> Option<&'static str> {
             Some("put ; between users, because the name of a certificate can contain commas")
         }
         Key::OAuthAudience if text.contains(',') => Some("name one audience"),
-        // Its replacements refer to groups with `$`.
+        // Mapping rules refer to regex groups with `$`.
         Key::PrincipalMappingRules => None,
         _ if has_variable(text) => Some("variables are not expanded: write the value"),
         _ if text.trim() != text || text.starts_with(['"', '\'']) => Some("remove the quotes or spaces around it"),

@@ -1,7 +1,7 @@
 //! The setting `node`: an id, or `auto`.
 //!
-//! Invariant: a data directory keeps its id, and every build derives the same id from a peer address. Does not contact the
-//! cluster, so it does not know whether a derived id is taken.
+//! Invariant: a data directory keeps its id, and every build derives the same id from a peer address. Does not contact
+//! the cluster, so it does not know whether a derived id is taken.
 
 use std::{ops::Range, path::Path};
 
@@ -36,7 +36,8 @@ pub(super) fn known_id(data_directory: &Path, address: &Endpoint, peers: &[PeerC
     stored.or_else(|| peers.iter().find(|peer| peer.address == address.to_string()).map(|peer| peer.node))
 }
 
-/// The id of a new node with this peer address. Uses SHA-256, because `codec::hash` collides often on numbered host names.
+/// The id of a new node with this peer address. Uses SHA-256, because `codec::hash` collides often on numbered host
+/// names.
 pub(super) fn derived_id(address: &Endpoint) -> NodeId {
     let hash = digest(&SHA256, address.to_string().as_bytes());
     let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));

@@ -1,6 +1,6 @@
 //! The settings for security. They name files, and hold no secret.
 //!
-//! Invariant: a key that would have no effect is an error. Whoever sets it believes that it protects something.
+//! Invariant: a key that would have no effect is an error, because the operator would rely on its protection.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -17,21 +17,21 @@ use crate::security::{CertificateFiles, ClientCertificate, ClusterKey, Jwks, Jwk
 
 const PATH: &str = "a path";
 
-/// Of a node with a cluster key.
+/// The security settings of a node with a cluster key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecuritySettings {
     pub cluster_key: PathBuf,
-    /// Without its keys.
+    /// Its `keys` are empty. [`Self::load`] reads them.
     pub config: SecurityConfig,
     pub certificates: CertificateFiles,
-    /// They can be parsed.
+    /// The rules as text, already validated.
     pub mapping_rules: Option<String>,
     pub jwks: Option<JwksSource>,
     pub audit_log: Option<PathBuf>,
 }
 
 impl SecuritySettings {
-    /// The defaults, for a node that tells clients this address.
+    /// The defaults for a node with this advertised address.
     pub fn new(cluster_key: PathBuf, advertised: &Endpoint) -> Self {
         let names = [&advertised.host, "localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
         Self {

@@ -26,7 +26,7 @@ pub struct ServerSettings {
     pub listen: Endpoint,
     /// Where to listen for peers.
     pub peer_listen: Endpoint,
-    /// Where to tell how the node is.
+    /// Where to serve metrics and health checks.
     pub metrics_listen: Option<Endpoint>,
     pub log_format: LogFormat,
     pub log_level: Level,
@@ -38,13 +38,13 @@ pub struct ServerSettings {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Human,
     /// One JSON object per line.
     Json,
 }
 
-/// What is wrong with a configuration. Each is one sentence.
+/// An error in a configuration, as one sentence.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
     #[error("--config: {path} cannot be read: {error}")]
@@ -217,7 +217,7 @@ impl Values {
         values.iter().map(parse).collect()
     }
 
-    /// Where a value that is there was written.
+    /// The origin of a key's value. Panics if the key is not set.
     pub(super) fn origin(&self, key: Key) -> Origin {
         let (_, origin) = self.0.values[&key].last().expect("a value was found here");
         origin.clone()
@@ -272,10 +272,10 @@ impl Values {
         Ok((peer_listen, address))
     }
 
-    /// Whether peers can dial each node where it is said to be, and find that node there and no other.
+    /// Checks that every node has a distinct peer address with a valid port.
     fn check_addresses(&self, peers: &[PeerConfig]) -> Result<(), SettingsError> {
         let mut places: BTreeMap<&str, NodeId> = BTreeMap::new();
-        // Each is parsed from the value in the same place.
+        // `peers` is in the order of the values of `nodes`.
         for (peer, (_, origin)) in peers.iter().zip(self.0.values.get(&Key::Nodes).into_iter().flatten()) {
             let (node, address, origin) = (peer.node, peer.address.clone(), origin.clone());
             let endpoint: Endpoint = address.parse().expect("addresses of nodes were parsed");
@@ -392,8 +392,7 @@ fn missing(key: Key) -> SettingsError {
     SettingsError::Missing { key: key.name(), variable: key.variable(), flag: key.flag() }
 }
 
-/// Whether somebody else can connect there. A port of 0 means any free one, and some addresses mean all of this
-/// machine's: both are good to listen on only.
+/// False for port 0 and wildcard addresses, which are only valid for listening.
 fn can_be_dialled(endpoint: &Endpoint) -> bool {
     endpoint.port != 0 && !is_wildcard(endpoint)
 }
@@ -406,7 +405,7 @@ fn is_wildcard(endpoint: &Endpoint) -> bool {
     matches!(endpoint.host.as_str(), "0.0.0.0" | "::" | "[::]" | "*")
 }
 
-/// Whether a node can listen at all of these.
+/// Checks that no two listeners use the same port.
 fn check_listeners(listen: &Endpoint, peers: &Endpoint, metrics: Option<&Endpoint>) -> Result<(), SettingsError> {
     let listeners = [(Key::Listen, Some(listen)), (Key::PeerListen, Some(peers)), (Key::MetricsListen, metrics)];
     let listeners: Vec<(&'static str, &Endpoint)> =
@@ -422,7 +421,7 @@ fn check_listeners(listen: &Endpoint, peers: &Endpoint, metrics: Option<&Endpoin
 }
 
 fn collide(first: &Endpoint, second: &Endpoint) -> bool {
-    // Port 0 is another one each time.
+    // Port 0 picks a different free port each time.
     first.port != 0
         && first.port == second.port
         && (first.host == second.host || is_wildcard(first) || is_wildcard(second))

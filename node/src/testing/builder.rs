@@ -47,15 +47,15 @@ impl Builder {
         Self { nodes, ..self }
     }
 
-    /// Sets a key of the configuration file on all nodes. [`Builder::start`] reports unknown keys, wrong values, and the keys
-    /// that a test cluster does not have: those of addresses, racks, directories and security.
+    /// Sets a key of the configuration file on all nodes. [`Builder::start`] reports unknown keys, wrong values, and
+    /// the keys that a test cluster does not have: those of addresses, racks, directories and security.
     pub fn set(mut self, key: &str, value: impl Display) -> Self {
         self.settings.push((key.to_owned(), value.to_string()));
         self
     }
 
-    /// Starts the nodes, and waits until each of them serves clients and knows all others. If the future is dropped, the nodes
-    /// end and their data is removed.
+    /// Starts the nodes, and waits until each of them serves clients and knows all others. If the future is dropped,
+    /// the nodes end and their data is removed.
     pub async fn start(self) -> Result<Cluster, Error> {
         if !(1..=NODES_MAX).contains(&self.nodes) {
             return Err(Error::Nodes(self.nodes));

@@ -1,7 +1,7 @@
 //! Pauses a node's core, and cuts it off from its peers.
 //!
-//! Invariant: a cut holds back what passes between the core and its links, in order, and hands it over when it heals. TCP does
-//! the same, so no link that stays open has a gap. Does not look into frames.
+//! Invariant: a cut buffers link traffic in order and delivers it on healing, as TCP does, so an open link never has a
+//! gap.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
@@ -23,7 +23,7 @@ pub(super) struct Switches {
 pub(super) struct Faults {
     pub(super) is_paused: bool,
     pub(super) is_cut_off: bool,
-    /// The core does nothing more, even if inputs are queued ahead of its end.
+    /// The core ignores all further inputs, including queued ones.
     pub(super) is_killed: bool,
 }
 

@@ -1,6 +1,6 @@
-//! One node of a test cluster, over all its starts.
+//! One node of a test cluster, across restarts.
 //!
-//! Invariant: its ports and its data directory stay the same, and at most one start of it runs.
+//! Invariant: its ports and its data directory stay the same, and at most one instance of it runs.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -39,7 +39,7 @@ impl Member {
         self.config.node.0
     }
 
-    /// Kills the start before, if it still runs.
+    /// Starts the node, killing it first if it is running.
     pub(super) fn start(&self) -> Result<(), Error> {
         let mut running = self.lock();
         self.end(&mut running);
@@ -91,7 +91,7 @@ impl Member {
         })
     }
 
-    /// Waits until the running start has come so far.
+    /// Waits until the node's state satisfies `is_reached`.
     pub(super) async fn wait_for(&self, is_reached: impl Fn(&NodeState) -> bool) -> Result<(), Error> {
         let ended = |end: Option<NodeEnd>| Error::NodeEnded { node: self.id(), end: end.unwrap_or(NodeEnd::Abandoned) };
         let mut state = self.lock().as_ref().map(|running| running.node.state()).ok_or_else(|| ended(None))?;

@@ -11,9 +11,10 @@
 //! # }
 //! ```
 //!
-//! The nodes run the code of `kauri server` on threads of their own, and talk through loopback sockets. They log through
-//! `eprint!`, so the test harness shows the log of a test that fails. Their files are not synced: they survive the end of a
-//! node, and are removed with the cluster. Tokio's clock must not be paused, because the nodes follow the real one.
+//! The nodes run the code of `kauri server` on threads of their own, and talk through loopback sockets. They log
+//! through `eprint!`, so the test harness shows the log of a test that fails. Their files are not synced: they survive
+//! the end of a node, and are removed with the cluster. Tokio's clock must not be paused, because the nodes follow the
+//! real one.
 //!
 //! Invariant: a dropped cluster leaves no thread, socket or file. It learns about leaders as a client does.
 
@@ -37,21 +38,21 @@ use crate::{
 
 /// How long a method waits for the cluster. It allows for a machine that runs many tests at once.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long one node gets for a response before the cluster looks again at which nodes are healthy.
+/// The timeout of a request to one node, after which the cluster rechecks which nodes are healthy.
 const REQUEST_PATIENCE: Duration = Duration::from_secs(1);
-/// Between two rounds of requests to the nodes.
+/// The pause between two rounds of requests to the nodes.
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
 /// Nodes with the ids 1, 2, and so on. Dropping the cluster kills them and removes their data.
 ///
 /// Every method that takes the id of a node panics if the cluster has no such node.
 pub struct Cluster {
-    /// They are dropped before their directory.
+    /// Declared first, so that the nodes are dropped before their directory.
     members: Vec<Member>,
     directory: TempDir,
 }
 
-/// Why a cluster does not do what a test asks for.
+/// An error of a test cluster.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -79,12 +80,12 @@ pub enum Error {
 }
 
 impl Cluster {
-    /// Starts so many nodes with the default settings; see [`Builder::start`].
+    /// Starts this many nodes with the default settings; see [`Builder::start`].
     pub async fn start(nodes: usize) -> Result<Self, Error> {
         Self::builder().nodes(nodes).start().await
     }
 
-    /// For a cluster with other settings.
+    /// A builder for a cluster with custom settings.
     pub fn builder() -> Builder {
         Builder::new()
     }
@@ -109,8 +110,8 @@ impl Cluster {
         self.directory.path()
     }
 
-    /// The node that leads a partition. Waits until all healthy nodes name the same leader and that one is healthy, so after a
-    /// fault it returns the successor. A node is healthy unless it is killed, paused or cut off.
+    /// The node that leads a partition. Waits until all healthy nodes name the same leader and that one is healthy, so
+    /// after a fault it returns the successor. A node is healthy unless it is killed, paused or cut off.
     ///
     /// # Errors
     /// At once if no healthy node knows the topic or the partition, and after 30 s without such a leader.
@@ -135,17 +136,17 @@ impl Cluster {
         timeout(PATIENCE, agreed).await.map_err(|_| Error::NoLeader { topic: topic.to_owned(), partition })?
     }
 
-    /// Ends a node as `kill -9` does: it hands over no leadership and writes no checkpoint. When this returns, its connections
-    /// are closed and its port refuses new ones. Does nothing if the node is down.
+    /// Ends a node as `kill -9` does: it hands over no leadership and writes no checkpoint. When this returns, its
+    /// connections are closed and its port refuses new ones. Does nothing if the node is down.
     pub fn kill(&self, node: i32) {
         self.member(node).kill();
     }
 
     /// Starts a node again with its data and its port, neither paused nor cut off. Kills it first if it runs.
     ///
-    /// If all other nodes are healthy, this waits until the cluster is ready, as [`Builder::start`] does. Otherwise it waits
-    /// only until the node has recovered its data, because a majority may be missing. If the future is dropped, the node
-    /// goes on starting.
+    /// If all other nodes are healthy, this waits until the cluster is ready, as [`Builder::start`] does. Otherwise it
+    /// waits only until the node has recovered its data, because a majority may be missing. If the future is dropped,
+    /// the node goes on starting.
     pub async fn restart(&self, node: i32) -> Result<(), Error> {
         let member = self.member(node);
         member.start()?;
@@ -155,8 +156,8 @@ impl Cluster {
         timeout(PATIENCE, member.wait_for(|state| state.recovered)).await.map_err(|_| Error::NotReady)?
     }
 
-    /// Stops a node as SIGSTOP does: its connections stay open, and it responds to no client and no peer. Does nothing if the
-    /// node is down.
+    /// Stops a node as SIGSTOP does: its connections stay open, and it responds to no client and no peer. Does nothing
+    /// if the node is down.
     pub fn pause(&self, node: i32) {
         self.member(node).set_faults("the test pauses the node", |faults| faults.is_paused = true);
     }
@@ -166,7 +167,7 @@ impl Cluster {
         self.member(node).set_faults("the test resumes the node", |faults| faults.is_paused = false);
     }
 
-    /// Lets nothing pass between a node and the other nodes. Clients still reach it. Does nothing if the node is down.
+    /// Blocks all traffic between a node and the other nodes. Clients still reach it. Does nothing if the node is down.
     pub fn cut_off(&self, node: i32) {
         self.member(node).set_faults("the test cuts the node off", |faults| faults.is_cut_off = true);
     }
@@ -208,7 +209,7 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// A new client for each use: one that knows other nodes might ask those.
+/// A new client each time, because one that has learned of other nodes might send its request to them.
 fn admin(member: &Member) -> Result<Admin, Error> {
     let builder = Client::builder(member.client_port.address.to_string()).client_id("kauri-testing");
     Ok(builder.timeout(REQUEST_PATIENCE).connect_lazy()?.admin())

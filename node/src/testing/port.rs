@@ -1,6 +1,7 @@
 //! A loopback port that stays reserved while its node is down.
 //!
-//! Invariant: the system gives the port to no other socket that asks for a free one, so a node can always restart on it.
+//! Invariant: the system gives the port to no other socket that asks for a free one, so a node can always restart on
+//! it.
 
 use std::{
     io,
@@ -12,7 +13,8 @@ use tokio::net::TcpSocket;
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) address: SocketAddr,
-    /// It is bound and does not listen. Linux refuses connections to it, and lets a listener with SO_REUSEADDR share the port.
+    /// It is bound and does not listen. Linux refuses connections to it, and lets a listener with SO_REUSEADDR share
+    /// the port.
     _reservation: TcpSocket,
 }
 

@@ -54,7 +54,8 @@ enum Kind {
 pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Plan, Vec<TimedFault>) {
     let mut plan = Plan { chaos: duration, ..Plan::draw_for_services(seed) };
     let mut rng = Rng::new(seed, "faults of services", 0, 0);
-    // Under all faults of a plan a consumer group hardly gets to work, and a service that does nothing makes no mistake.
+    // Under all faults of a plan a consumer group hardly gets to work, and a service that does nothing makes no
+    // mistake.
     let one_in = *rng.pick(&[1, 4, 8, 16, 64]);
     let mut faults = Vec::new();
     for plan::TimedFault { at, fault } in plan.faults.drain(..) {

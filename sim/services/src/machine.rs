@@ -34,7 +34,7 @@ enum State {
     Finished,
 }
 
-/// A crash that waits for its moment.
+/// A crash that is waiting for its trigger.
 struct Crash {
     requests_left: usize,
     latest: Instant,

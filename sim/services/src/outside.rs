@@ -1,6 +1,7 @@
 //! State outside of Kauri, such as a database, and the calls that are on their way to it.
 //!
-//! Invariant: a call takes effect once or not at all, whether or not its caller still waits. It fails only in an outage.
+//! Invariant: a call takes effect once or not at all, whether or not its caller still waits. It fails only in an
+//! outage.
 
 use std::{
     collections::BTreeMap,

@@ -67,22 +67,26 @@ impl Simulation {
         }
     }
 
-    /// Creates a topic, from a name or a [`NewTopic`], before the services start. Other topics are created on first use.
+    /// Creates a topic, from a name or a [`NewTopic`], before the services start. Other topics are created on first
+    /// use.
     pub fn topic(mut self, topic: impl Into<NewTopic>, partitions: i32) -> Self {
         self.observer.topics.push(topic.into().partitions(partitions));
         self
     }
 
-    /// Writes values or [`NewRecord`]s exactly once and in order, at random times within the [duration](Self::duration).
+    /// Writes values or [`NewRecord`]s exactly once and in order, at random times within the
+    /// [duration](Self::duration).
     pub fn input(mut self, topic: &str, records: impl IntoIterator<Item: Into<NewRecord<'static>>>) -> Self {
         self.observer.inputs.entry(topic.to_owned()).or_default().extend(records.into_iter().map(Into::into));
         self
     }
 
-    /// Runs `instances` processes of `main`, each on its own tokio runtime. Every address leads to the simulated cluster.
+    /// Runs `instances` processes of `main`, each on its own tokio runtime. Every address leads to the simulated
+    /// cluster.
     ///
     /// An instance restarts after a crash, and a second after it returns an error. It ends for good when it returns
-    /// `Ok`. A panic in any task fails the run. All instances share statics and what `main` captures, also across crashes.
+    /// `Ok`. A panic in any task fails the run. All instances share statics and what `main` captures, also across
+    /// crashes.
     ///
     /// # Panics
     /// If another service has this name.

@@ -20,7 +20,8 @@ thread_local! {
     static RANDOM_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Seeded from the start of the process, because `HashMap` and rand ask once for each thread, maybe in the test's setup.
+/// Seeded from the start of the process, because `HashMap` and rand ask once for each thread, maybe in the test's
+/// setup.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) -> isize {
     // SAFETY: the name is a C string. Unlike `std::env` this does not allocate, so an allocator may be the caller.

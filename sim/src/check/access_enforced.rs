@@ -1,6 +1,6 @@
 //! Nodes enforce exactly the users, ACLs, sessions and quotas that are in force.
 //!
-//! The auditor judges each response by its model when it arrives. This reports the first that contradicts it.
+//! The auditor compares each response with its model on arrival. This check reports the first mismatch.
 
 use super::Log;
 use crate::{failure::Failure, history::History};

@@ -1,11 +1,11 @@
-//! Every acknowledged record is read at the offset that its producer was told, after everything that happened.
+//! At the end of a run, every acknowledged record can be read at its acknowledged offset.
 //!
-//! Whoever reads again, and be it without finding anything, decides alone: what was there once may be gone by now. Only if
-//! nobody did do earlier reads count. Histories know of no records that were deleted on purpose; clients that have some
-//! deleted do so in topics of their own, which they judge themselves.
+//! If a final re-read exists, even an empty one, only it counts, because a record that was read earlier may have been
+//! lost since. Otherwise the earlier reads count. Histories do not model deliberate deletion of records: clients that
+//! delete records use their own topics and check those themselves.
 //!
-//! Some client libraries conclude from one response that other records are stored, too, and report them as delivered.
-//! Those have to be in their partition, wherever.
+//! Some client libraries infer from one response that other records are stored too, and report them as delivered. These
+//! records must be in their partition, at any offset.
 
 use std::collections::BTreeSet;
 
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_reads_again_and_finds_nothing_at_all_has_lost_everything() {
+    fn an_empty_final_read_means_that_all_records_are_lost() {
         Story::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1)], 1)
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_concludes_to_be_delivered_has_to_be_somewhere() {
+    fn a_record_reported_as_delivered_must_be_in_its_partition() {
         let mut story = Story::default().unknown(1, 1).acknowledged(1, 2, 1);
         let send = story.history.send(P, value(1, 3), Instant(9));
         story.history.deliver(send);
@@ -87,19 +87,19 @@ mod tests {
     }
 
     #[test]
-    fn earlier_reads_count_if_nobody_reads_again() {
+    fn earlier_reads_count_without_a_final_read() {
         Story::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1)], 1).read(2, 0, &[], 1).passes(check);
     }
 
     #[test]
-    fn whoever_reads_again_may_find_nothing_at_first_or_have_nothing_to_find() {
+    fn a_final_read_may_be_empty_at_first_or_if_nothing_was_acknowledged() {
         let story = Story::default().acknowledged(1, 1, 0).read(READS_AGAIN, 0, &[], 1);
         story.read(READS_AGAIN, 0, &[(1, 1)], 1).passes(check);
         Story::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).read(READS_AGAIN, 0, &[], 1).passes(check);
     }
 
     #[test]
-    fn what_was_never_acknowledged_may_be_there_or_not() {
+    fn unacknowledged_records_may_be_present_or_absent() {
         Story::default()
             .acknowledged(1, 1, 0)
             .unknown(1, 2)

@@ -1,8 +1,8 @@
-//! What a group has committed is never lost, and never goes back.
+//! A consumer group's committed offsets are never lost and never decrease.
 //!
-//! Members commit numbers that grow, each generation from where the last one left off. So whoever asks finds at least the
-//! largest number that was acknowledged, or told to somebody, before he asked, and none that nobody has sent. A commit of
-//! an earlier generation that counts, a lost one, and a coordinator that answers from the past all show here.
+//! Members commit increasing numbers, and each generation continues from the previous one. So an OffsetFetch must
+//! return a number that was sent, and at least the largest one acknowledged or fetched before the request. This catches
+//! accepted commits of old generations, lost commits and stale coordinators.
 
 use super::Log;
 use crate::{
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_committed_is_found() {
+    fn a_fetch_must_return_the_committed_offset() {
         let story = Story::default().fetched(-1).committed(5, true);
         story.clone().fetched(5).passes(check);
         story
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn a_commit_without_an_answer_may_count_or_not_but_not_both() {
+    fn an_unacknowledged_commit_may_appear_but_not_disappear_again() {
         let story = Story::default().committed(5, true).committed(6, false);
         story.clone().fetched(5).fetched(6).passes(check);
         story

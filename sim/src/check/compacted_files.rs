@@ -1,5 +1,4 @@
-//! Compacted files are whole at the end of a run, and what is left of a log follows from the log and the command alone: those
-//! that are compacted equally far hold the same bytes on all replicas.
+//! At the end of a run, compacted files are intact, and replicas that applied the same compaction hold the same bytes.
 
 use std::collections::BTreeMap;
 
@@ -12,14 +11,14 @@ use kauri_core::{
 
 use crate::{failure::Failure, world::disk::Disk};
 
-/// Checks the files on these disks, which belong to the nodes of these numbers.
+/// Checks the files on `disks`, given as pairs of node index and disk.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), Failure> {
     let mut known: BTreeMap<(GroupId, Compaction), (usize, Bytes)> = BTreeMap::new();
     for (node, disk) in disks {
         let mut newest = BTreeMap::new();
         for file in disk.names() {
             if let FileName::Compacted { group, .. } = file {
-                // Older ones, and those of replicas that had the place, go when their turn comes.
+                // Older files, including those of earlier replicas on this node, are awaiting deletion.
                 newest.insert(group, file);
             }
         }
@@ -30,7 +29,7 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), F
                 let at = usize::try_from(at).expect("a file in memory");
                 check.take(content.get(at..at + length).unwrap_or_default());
             }
-            // One that is being written has no end yet.
+            // A file that is still being written has no trailer.
             let Some((compaction, bytes)) = check.compaction() else { continue };
             if let Some(finding) = check.finish().first() {
                 let (path, at, what) = (finding.file.path(), finding.offset, &finding.what);
@@ -57,7 +56,7 @@ mod tests {
 
     use super::*;
 
-    /// A file with these bytes as its batches, as the page of the format says.
+    /// A disk with a compacted file that holds `batches`, built from the format reference.
     fn disk(replica: u64, until: i64, batches: &'static [u8]) -> Disk {
         let mut file = batches.to_vec();
         file.extend(crc32c::crc32c(batches).to_le_bytes());
@@ -85,13 +84,13 @@ mod tests {
     }
 
     #[test]
-    fn replicas_that_keep_other_records_are_caught() {
+    fn replicas_that_keep_different_records_are_caught() {
         assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(), "one is not so far yet");
         assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"two")]).is_err());
     }
 
     #[test]
-    fn damage_that_nobody_repaired_is_caught() {
+    fn unrepaired_damage_is_caught() {
         let mut damaged = disk(1, 9, b"one");
         let name = FileName::Compacted { group: GroupId(5), replica: ReplicaId(1), number: 1 };
         let slices = vec![Bytes::from_static(b"x")];

@@ -1,6 +1,6 @@
-//! Compares what replicas say with what lies on the platters.
+//! Compares the state that replicas report with the durable contents of their disks.
 //!
-//! Invariant: an audit changes nothing, and holds against a node only what no damage can explain.
+//! Invariant: an audit is read-only, and reports only differences that injected damage cannot explain.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use crate::{
     },
 };
 
-/// Of each group the newest entries, when what is committed is compared with what is durable.
+/// How many of each group's newest committed entries are checked for durability.
 const AUDITED_ENTRIES: u64 = 16;
 
-/// What is committed in a group, as far as any node that runs knows.
+/// The highest commit index of a group on any running node.
 struct Committed {
     group: GroupId,
     newest: LogIndex,
@@ -28,11 +28,11 @@ struct Committed {
 }
 
 impl<C: Core> World<C> {
-    /// Looks at all platters.
+    /// Audits the disks of all nodes.
     pub(crate) fn audit(&mut self) -> Result<(), Failure> {
         let views: Vec<Option<NodeView>> = (0..self.nodes.len()).map(|node| self.view(node)).collect();
-        // What was lost of a log may have been the copy that was counted; and what a disaster left had no majority, and is
-        // one only when it has been refilled.
+        // Copies cannot be counted after WAL damage, which may have hit a counted copy, or after a disaster, whose
+        // survivors are a minority until the other nodes are refilled.
         let counts = !self.copies.is_anyone_hurt_beyond_segments() && !self.aftermath.has_come;
         let (committed, of_moving) = match (counts, self.plan.elastic) {
             (false, _) => (Vec::new(), Vec::new()),
@@ -41,7 +41,7 @@ impl<C: Core> World<C> {
         };
         let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
         let found = committed.into_iter().flat_map(|Committed { group, newest, voters }| {
-            // At the index of its creation a log has no entry.
+            // A log has no entry at its initial index.
             let oldest = newest.0.saturating_sub(AUDITED_ENTRIES).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
             let durable_bytes = &durable_bytes;
             (oldest..=newest.0).map(LogIndex).map(move |index| committed_is_durable::Found {
@@ -57,7 +57,7 @@ impl<C: Core> World<C> {
             move |group| durable_bytes.end(node, group)
         };
         let applied = applied.flat_map(|(node, view)| self.applied(node, view, end(node)));
-        // After a restore a term may come again, and the WAL still holds the entries of replicas that were given up.
+        // After a restore, terms may repeat, and the WAL still holds the entries of abandoned replicas.
         let verdict = if self.restore.has_come() { Ok(()) } else { log_matching::check(durable_bytes.named()) };
         let verdict = verdict
             .and_then(|()| committed_is_durable::check(found.chain(of_moving)))
@@ -65,7 +65,7 @@ impl<C: Core> World<C> {
         verdict.map_err(|failure| failure.at(self.schedule.now()))
     }
 
-    /// To be called after each turn: a replica that has switched to a transferred state has it on its disk.
+    /// Checks that a newly installed snapshot is durable. Call after each turn.
     pub(crate) fn audit_switch(&mut self, node: usize) -> Result<(), Failure> {
         let site = &mut self.nodes[node];
         let received = site.process.as_ref().map_or(0, |process| process.core.states_received());
@@ -79,7 +79,7 @@ impl<C: Core> World<C> {
             .map_err(|failure| failure.at(self.schedule.now()))
     }
 
-    /// A node from the inside, for an invariant of one's own. None if no process runs there.
+    /// A node's internal state, for custom invariants. `None` if its process is not running.
     pub fn view(&self, node: usize) -> Option<NodeView> {
         let process = self.nodes[node].process.as_ref()?;
         let mut view = NodeView::default();
@@ -87,7 +87,7 @@ impl<C: Core> World<C> {
         Some(view)
     }
 
-    /// The replicas of a node, unless damage may have taken something from its disk.
+    /// The applied and durable index of each replica of a node. Empty if more than its segments may be damaged.
     fn applied<'a>(
         &self,
         node: usize,
@@ -117,7 +117,7 @@ impl<C: Core> World<C> {
         known.collect()
     }
 
-    /// How many replicas each partition is to have that any node knows.
+    /// The target number of replicas of each partition known to any node.
     pub(crate) fn partition_replicas(&self) -> BTreeMap<GroupId, usize> {
         if self.plan.elastic.is_some() {
             let partitions = self.elasticity.moves.image().partitions();

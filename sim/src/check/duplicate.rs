@@ -1,5 +1,5 @@
-//! No record stands in the log twice: producers are idempotent, however often they retry, until a partition may forget them.
-//! Only a client library that sends a record in a new epoch of its own accord may store it twice.
+//! No record is in the log twice, however often its producer retries. The exceptions are a producer whose state may
+//! have expired, and a client library that resends a record in a new epoch.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ mod tests {
     use crate::time::Span;
 
     #[test]
-    fn a_record_at_two_offsets_caught_by() {
+    fn a_record_at_two_offsets_is_caught() {
         Story::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (2, 1), (1, 1)], 3)
@@ -34,14 +34,14 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_takes_the_risk_may_store_a_record_twice() {
+    fn a_record_marked_as_repeatable_may_be_stored_twice() {
         let mut story = Story::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1), (1, 1)], 2);
         story.history.may_repeat([super::super::story::value(1, 1)]);
         story.passes(check);
     }
 
     #[test]
-    fn only_a_producer_that_may_be_forgotten_writes_a_record_again() {
+    fn a_duplicate_passes_only_if_its_producer_may_have_expired() {
         let story = |seconds: u64| {
             let mut story = Story::default();
             story.history = History::with_expiry(Some(Span::seconds(40)));

@@ -1,6 +1,6 @@
-//! How long each partition is known to have been, from when on, and why.
+//! Lower bounds of each partition's end offset over time, with the evidence for each.
 //!
-//! Invariant: an end counts from when a client knew of it, never earlier.
+//! Invariant: a bound holds only from the time at which a client observed it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
     time::Instant,
 };
 
-/// What everything later must respect.
+/// An observed end offset, which no later operation may contradict.
 pub(super) struct End {
     known: Instant,
     pub(super) end: Offset,
@@ -21,7 +21,7 @@ pub(super) struct End {
 pub(super) struct Ends(BTreeMap<Partition, Vec<End>>);
 
 impl Ends {
-    /// By whatever was acknowledged, read or answered.
+    /// Collects the bounds from acknowledgements, fetches and ListOffsets responses.
     pub(super) fn of(history: &History) -> Self {
         let mut ends: BTreeMap<Partition, Vec<End>> = BTreeMap::new();
         for send in history.sends() {
@@ -47,7 +47,7 @@ impl Ends {
             }
         }
         for ends in ends.values_mut() {
-            // Only those count that are higher than all before.
+            // Keep only the bounds that exceed all earlier ones.
             ends.sort_by_key(|end| (end.known, end.end));
             let mut highest = Offset(i64::MIN);
             ends.retain(|end| {

@@ -1,6 +1,6 @@
-//! The segment files of a partition are byte for byte the same on all replicas, as far as each has written them. One that a
-//! log let go may never have been written to its end. A replica may discard the start of a segment, if that holds
-//! only deleted records.
+//! A partition's segment files are byte for byte the same on all replicas, as far as each has written them. Segments
+//! before the log start may be incomplete and are skipped. A replica may discard a prefix of a segment that holds only
+//! deleted records.
 
 use std::collections::BTreeMap;
 
@@ -14,20 +14,20 @@ use kauri_core::{
 use super::kept_segments::{IsGone, kept_segments};
 use crate::{failure::Failure, world::disk::Disk};
 
-/// What precedes the length of a batch, and that length itself: offset and length of Kafka's record batch.
+/// The base offset and length fields of a Kafka record batch.
 const HEADER_BYTES: usize = 12;
 
-/// What a node has of a segment.
+/// One node's copy of a segment.
 struct Copy {
     node: usize,
-    /// The part of the file that holds whole batches in order: behind it lies what was allocated and not yet written, or was
-    /// not synced before a crash and is written again.
+    /// The prefix of the file that holds whole batches in order. The rest is preallocated, or was unsynced at a crash
+    /// and will be rewritten.
     batches: Bytes,
-    /// Where the first batch begins that is not discarded.
+    /// The position of the first batch that was not discarded.
     kept_from: usize,
 }
 
-/// Compares the segments on these disks, which belong to the nodes of these numbers.
+/// Compares the segments on `disks`, given as pairs of node index and disk.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone<'_>) -> Result<(), Failure> {
     let mut longest: BTreeMap<(GroupId, Offset), Copy> = BTreeMap::new();
     for (node, disk) in disks {
@@ -77,7 +77,7 @@ impl Copy {
         Self { node, batches: content.slice(..position), kept_from }
     }
 
-    /// The first byte in which two copies differ although they must not.
+    /// The position of the first difference within the range that both copies hold.
     fn differs_from(&self, other: &Self) -> Option<usize> {
         let common = self.batches.len().min(other.batches.len());
         let kept_from = self.kept_from.max(other.kept_from);
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn another_byte_caught_by() {
+    fn a_differing_byte_is_caught() {
         let one = disk(&[batch(10, b"one"), batch(12, b"three")]);
         let other = disk(&[batch(10, b"one"), batch(12, b"thREe")]);
         let failure = check([(0, &one), (2, &other)].into_iter(), &|_, _, _| false).unwrap_err();

@@ -1,4 +1,4 @@
-//! A record of which the producer was told that it was not written is not in the log.
+//! A record that was reported to its producer as not written is not in the log.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +29,7 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn a_failed_record_in_the_log_caught_by() {
+    fn a_failed_record_in_the_log_is_caught() {
         Story::default()
             .failed(1, 1)
             .read(1, 0, &[(1, 1)], 1)
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_whose_fate_is_unknown_may_be_there() {
+    fn a_record_with_an_unknown_outcome_may_be_in_the_log() {
         Story::default().failed(1, 1).unknown(1, 2).read(1, 0, &[(1, 2)], 1).passes(check);
     }
 }

@@ -1,14 +1,14 @@
-//! A run counts only if it did enough: below this a clean result says nothing.
+//! A run must do a minimum of work, or else passing would prove nothing.
 
 use crate::{failure::Failure, time::Span};
 
-/// Simulated time of a run at least.
+/// The minimum simulated time of a run.
 pub const SIMULATED: Span = Span::seconds(120);
-/// Acknowledged records of a run at least.
+/// The minimum number of acknowledged records in a run.
 pub const ACKNOWLEDGED: usize = 500;
 
-/// How often so many records must be written to each partition when the chaos is over, for a run that may have done next to
-/// nothing until then: what is wrong may be wrong everywhere for as long as it lasts.
+/// How many rounds of `records` records per partition reach the minimum after the chaos. Faults may have blocked almost
+/// all writes until then.
 pub fn rounds(acknowledged: usize, partitions: u32, records: u64) -> u64 {
     let missing = ACKNOWLEDGED.saturating_sub(acknowledged) as u64;
     missing.div_ceil(u64::from(partitions) * records)
@@ -30,14 +30,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn too_little_of_either_is_a_failure() {
+    fn too_little_time_or_too_few_records_fail() {
         assert_eq!(check(SIMULATED, ACKNOWLEDGED), Ok(()));
         assert!(check(SIMULATED - Span(1), ACKNOWLEDGED).is_err());
         assert!(check(SIMULATED, ACKNOWLEDGED - 1).is_err());
     }
 
     #[test]
-    fn what_is_missing_is_spread_over_all_partitions() {
+    fn missing_records_are_spread_over_all_partitions() {
         assert_eq!((rounds(ACKNOWLEDGED, 11, 10), rounds(ACKNOWLEDGED - 1, 11, 10), rounds(0, 11, 10)), (0, 1, 5));
     }
 }

@@ -1,11 +1,11 @@
-//! The high watermark that one consumer is told of a partition never falls, and nothing is read beyond it.
+//! A consumer never sees a partition's high watermark decrease, and reads nothing beyond it.
 //!
-//! A leader that was deposed and has not heard of it serves what it knows to be committed, with its older high
-//! watermark. Clients that follow leader epochs never go back to one (KIP-320). Of a client whose version of the
-//! protocol knows none, or which does not say which epoch it means, each node's own answers are compared.
+//! A deposed leader may still serve committed records with its stale high watermark. Clients that track leader epochs
+//! never return to such a leader (KIP-320). For clients that send no epoch, only responses of the same node are
+//! compared.
 //!
-//! A follower's high watermark is what it has applied, which may be less after a restart. It must not be ahead of what is
-//! committed: [`super::list_offsets_linearizable`] holds it against the leader.
+//! A follower's high watermark is its applied offset, which may be lower after a restart. It must not exceed the
+//! committed offset: [`super::list_offsets_linearizable`] compares it with the leader's.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
             let explanation = format!("{who} got {value} at offset {offset} with a high watermark of {told}");
             return Err(Failure::new("high_watermark_monotonic", explanation).at(read.at));
         }
-        // Answers that may not be above this one: of the same node, or of this leader and those before it.
+        // Compare with earlier responses of the same node, or of this leader epoch and older ones.
         let (node, epoch) = match read.source {
             Source::Followed => (None, 0),
             Source::Leader { epoch } => (None, epoch),
@@ -51,7 +51,7 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn a_high_watermark_that_falls_caught_by() {
+    fn a_decreasing_high_watermark_is_caught() {
         Story::default()
             .read(1, 0, &[], 5)
             .read(1, 0, &[], 4)
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_beyond_it_caught_by() {
+    fn a_record_beyond_the_high_watermark_is_caught() {
         Story::default()
             .read(1, 0, &[(1, 1), (1, 2)], 1)
             .caught_by(check, "consumer 1 of partition 3 got p1-2 at offset 1 with a high watermark of 1");
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_leader_that_is_behind_caught_by() {
+    fn a_later_leader_that_is_behind_is_caught() {
         Story::default()
             .read_of(Source::Leader { epoch: 2 }, 1, 0, &[], 5)
             .read_of(Source::Leader { epoch: 3 }, 1, 0, &[], 4)
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn without_epochs_a_node_that_falls_behind_itself_caught_by() {
+    fn without_epochs_a_decrease_on_one_node_is_caught() {
         Story::default()
             .read_of(Source::Node(0), 1, 0, &[], 5)
             .read_of(Source::Node(1), 1, 0, &[], 3)

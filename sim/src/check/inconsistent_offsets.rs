@@ -1,4 +1,4 @@
-//! One offset of a partition holds one record, whoever reads it or was told of it, and for ever.
+//! All reads and acknowledgements agree on the record at each offset of a partition.
 
 use super::Log;
 use crate::{failure::Failure, history::History};
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_of_another_offset_caught_by() {
+    fn an_acknowledgement_with_the_wrong_offset_is_caught() {
         Story::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(2, 1), (1, 1)], 2)

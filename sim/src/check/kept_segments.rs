@@ -1,5 +1,5 @@
-//! Which segment files of a disk still count: not those that lie before the start of their log, which nobody writes to, repairs
-//! or reads any more, and which go when it is durable where the log begins.
+//! Selects the live segments of a disk. Segments before the log start offset are no longer written, repaired or read,
+//! and are deleted once that offset is durable.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,10 @@ use kauri_core::{
 
 use crate::world::disk::Disk;
 
-/// Whether everything of a group before an offset, or before its end if there is none, is let go on a node.
+/// Whether a node has deleted all of a group's records before an offset (`None`: before the log's end).
 pub(crate) type IsGone<'a> = &'a dyn Fn(usize, GroupId, Option<Offset>) -> bool;
 
-/// The segments that count on the disk of this node.
+/// The live segments on a node's disk.
 pub(super) fn kept_segments(node: usize, disk: &Disk, is_gone: IsGone<'_>) -> Vec<(GroupId, Offset)> {
     let names = disk.names().filter_map(|file| match file {
         FileName::Segment { group, base, kind: SegmentFile::Log } => Some((group, base)),
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_before_the_start_of_a_log_does_not_count() {
+    fn segments_before_the_log_start_are_skipped() {
         let mut disk = Disk::default();
         for (group, base) in [(1, 0), (1, 10), (2, 0)] {
             let file = FileName::Segment { group: GroupId(group), base: Offset(base), kind: SegmentFile::Log };

@@ -1,10 +1,10 @@
-//! A search by time finds the first record of that time or a later one, and a search for the latest record one than which
-//! none is later; both in the log as it was at some moment between question and answer.
+//! ListOffsets by timestamp returns the first record at or after that time, and by maximum timestamp a record with the
+//! highest one. Both must match the log at some moment between request and response.
 //!
-//! Records keep the time that their producer gave them: a log is not in the order of times. What was acknowledged, read or
-//! counted before the question was there, with all that stands before it; what was sent after the answer was not, nor what
-//! stands behind it. A record whose place nobody knows may be the one that was found, if every offset before it can have
-//! held a record, too. The epochs of leaders that come with the answers never fall along the log.
+//! Producers set the timestamps, so a log is not sorted by time. At that moment the log holds every record up to the
+//! last one acknowledged, read or covered by a latest offset before the request. It ends before the first record sent
+//! after the response. A record with an unknown offset may be the result if enough records were sent to fill all
+//! earlier offsets. The returned leader epochs never decrease along the log.
 
 use kauri_core::ids::Offset;
 
@@ -43,7 +43,7 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     check_epochs(history)
 }
 
-/// Whoever leads later appends behind those before, and what is committed stays.
+/// Checks that each offset has one leader epoch, and that epochs never decrease along the log.
 fn check_epochs(history: &History) -> Result<(), Failure> {
     let told = |search: &Search| {
         let (at, found) = search.answer?;
@@ -64,7 +64,7 @@ fn check_epochs(history: &History) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Why a record cannot have been there when the answer came, whatever was asked.
+/// Why the returned record cannot have been in the log when the response arrived, if so.
 fn why_not_there(found: Found, at: Instant, places: &Places<'_>) -> Option<String> {
     if let Some(send) = places.known.get(&found.offset)
         && send.timestamp() != found.timestamp
@@ -86,7 +86,7 @@ fn why_not_there(found: Found, at: Instant, places: &Places<'_>) -> Option<Strin
     (found.offset.0 >= reach).then(|| format!("there can have been {reach} records at most"))
 }
 
-/// What should have been found. `end`: where the log ended at least when the question was asked.
+/// Describes a better match than `found`, if any. `end` is a lower bound of the log's end at the time of the request.
 fn what_is_better(search: &Search, found: Option<Found>, end: Offset, places: &Places<'_>) -> Option<String> {
     let is_better = |send: &Send| match (search.sought, found) {
         (Sought::Since(time), _) => send.timestamp() >= time,
@@ -98,7 +98,7 @@ fn what_is_better(search: &Search, found: Option<Found>, end: Offset, places: &P
     {
         return Some("that is too early".to_owned());
     }
-    // What lies before a record that was found was there when it was found. Behind the first one of a time nothing is better.
+    // All records before the result existed during the search. In a search by time, no later record is a better match.
     let end = match (search.sought, found) {
         (Sought::Since(_), Some(found)) => found.offset,
         (Sought::Latest, Some(found)) => end.max(found.offset),
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_passes_over_an_earlier_record_is_caught() {
+    fn a_response_that_skips_an_earlier_record_is_caught() {
         story().searched(Sought::Since(1), Some((3, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 3, of 1 ms; but p1-3 of \
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_without_a_record_that_was_acknowledged_before_is_caught() {
+    fn an_empty_response_despite_an_acknowledged_match_is_caught() {
         story().searched(Sought::Since(1), None).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p1-3 of 1 ms is at \
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_the_record_does_not_have_is_caught() {
+    fn a_wrong_timestamp_is_caught() {
         story().searched(Sought::Since(1), Some((1, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 1 ms; but p1-2, \
@@ -159,9 +159,9 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_that_nothing_can_have_is_caught() {
+    fn an_impossible_offset_is_caught() {
         let asked = "asked for the latest record of partition 3, the answer was: it is at offset";
-        // Others of that time were sent, and all of them stand elsewhere.
+        // Records with that timestamp were sent, but all have other offsets.
         story()
             .searched(Sought::Latest, Some((99, 1)))
             .caught_by(check, &format!("{asked} 99, of 1 ms; but no record of that time can be there"));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_unknown_fate_before_one_that_was_known_is_not_missed() {
+    fn skipping_an_unacknowledged_record_below_a_known_end_is_caught() {
         let story = Story::default().later().unknown(2, 1).later().acknowledged(1, 1, 1);
         story
             .searched(Sought::Since(1), Some((1, 2)))
@@ -197,7 +197,7 @@ mod tests {
                 "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 2 ms; but p2-1 \
                  of 1 ms is at offset 0",
             );
-        // What was counted was there, whoever sent it.
+        // A record below a returned latest offset exists, even if it was never acknowledged.
         Story::default().later().unknown(2, 1).probed(1).searched(Sought::Since(1), None).read(1, 0, &[(2, 1)], 1).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p2-1 of 1 ms is at \
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latest_record_that_is_not_is_caught() {
+    fn a_wrong_maximum_timestamp_is_caught() {
         story().searched(Sought::Latest, Some((0, 0))).caught_by(
             check,
             "asked for the latest record of partition 3, the answer was: it is at offset 0, of 0 ms; but p1-3 of 1 ms is at \
@@ -239,14 +239,14 @@ mod tests {
     }
 
     #[test]
-    fn right_answers_pass() {
+    fn correct_responses_pass() {
         let story = story().searched(Sought::Since(0), Some((0, 0))).searched(Sought::Since(1), Some((2, 1)));
         let story = story.searched(Sought::Since(2), None).searched(Sought::Latest, Some((2, 1)));
         story.searched(Sought::Latest, Some((3, 1))).passes(check);
     }
 
     #[test]
-    fn what_is_acknowledged_while_the_question_is_under_way_may_be_missed() {
+    fn a_search_may_miss_a_concurrently_acknowledged_record() {
         let mut story = Story::default();
         let invoked = story.now();
         let search = story.history.search(P, Sought::Since(0), invoked);

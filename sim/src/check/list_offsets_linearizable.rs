@@ -1,5 +1,5 @@
-//! The latest offset is a linearizable read: it covers whatever was acknowledged, answered or read before the question
-//! was asked, and nothing that was not sent before the answer came, nor what stands behind such a record.
+//! The latest offset is a linearizable read: it covers every offset acknowledged, returned or read before the request,
+//! and no record sent after the response.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ mod tests {
     };
 
     #[test]
-    fn an_answer_that_misses_an_acknowledged_record_caught_by() {
+    fn a_response_that_misses_an_acknowledged_record_is_caught() {
         Story::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).probed(1).caught_by(
             check,
             "the latest offset of partition 3 was 1 although before p1-2 was acknowledged at offset 1",
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_below_an_earlier_one_caught_by() {
+    fn a_response_below_an_earlier_one_is_caught() {
         Story::default()
             .unknown(1, 1)
             .probed(1)
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_beyond_what_was_sent_caught_by() {
+    fn a_response_beyond_the_sent_records_is_caught() {
         Story::default()
             .unknown(1, 1)
             .probed(2)
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_covers_a_record_from_later_is_caught() {
+    fn a_response_that_covers_a_record_sent_later_is_caught() {
         Story::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 1).caught_by(
             check,
             "the latest offset of partition 3 was 2, and p2-1 was sent after that and stands at offset 1",
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_may_miss_what_was_acknowledged_while_it_was_under_way() {
+    fn a_response_may_miss_a_concurrently_acknowledged_record() {
         let mut story = Story::default();
         let invoked = story.now();
         let probe = story.history.probe(P, invoked);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_unknown_fate_may_count_or_not() {
+    fn a_record_with_an_unknown_outcome_may_count_or_not() {
         Story::default().unknown(1, 1).probed(0).probed(1).passes(check);
         Story::default().unknown(1, 1).probed(0).probed(0).passes(check);
     }

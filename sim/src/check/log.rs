@@ -1,7 +1,7 @@
 //! The log of every partition, as all readers together saw it.
 //!
-//! Invariant: of two different values at one offset the first one read stays here;
-//! [`super::inconsistent_offsets`] tells of the other.
+//! Invariant: if two values were read at one offset, the first is kept; [`super::inconsistent_offsets`] reports the
+//! conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,15 +12,15 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// What was read, by partition and offset.
+/// The values that were read, by partition and offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Log {
     partitions: BTreeMap<Partition, BTreeMap<Offset, Value>>,
-    /// Where a record stands again because its producer repeated it when its partition might have forgotten the producer.
+    /// Permitted duplicates: the producer retried when its state in the partition may have expired.
     repeated: BTreeSet<(Partition, Offset)>,
 }
 
-/// Clocks of nodes may differ by so much where producers expire within a run.
+/// The maximum clock skew between nodes in runs in which producers expire.
 const CLOCKS: Span = Span::seconds(5);
 
 impl Log {
@@ -40,7 +40,7 @@ impl Log {
             return BTreeSet::new();
         }
         let sent: BTreeMap<Value, Instant> = history.sends().iter().map(|send| (send.value, send.invoked)).collect();
-        // It was written there before anybody knew of it.
+        // The first acknowledgement or read of an offset is an upper bound of when it was written.
         let told = history.sends().iter().filter_map(|send| match send.outcome {
             Outcome::Acknowledged { offset, at } => Some(((send.partition, offset), at)),
             Outcome::Unknown | Outcome::Delivered | Outcome::Deleted | Outcome::Failed { .. } => None,
@@ -69,7 +69,7 @@ impl Log {
         Self { partitions, repeated: BTreeSet::new() }
     }
 
-    /// How many records below `end` are second copies, which a producer repeated after the partition had forgotten it.
+    /// How many records below `end` are duplicates from producers that had expired.
     pub fn repeated_below(&self, partition: Partition, end: Offset) -> usize {
         self.repeated.iter().filter(|(of, offset)| *of == partition && *offset < end).count()
     }
@@ -78,12 +78,12 @@ impl Log {
         self.partitions.get(&partition)?.get(&offset).copied()
     }
 
-    /// The same without what was rightly written again.
+    /// All records that were read, without permitted duplicates.
     pub fn records_once(&self) -> impl Iterator<Item = (Partition, Offset, Value)> + '_ {
         self.records().filter(|(partition, offset, _)| !self.repeated.contains(&(*partition, *offset)))
     }
 
-    /// All that was read, partition by partition, in the order of offsets.
+    /// All records that were read, ordered by partition and offset.
     pub fn records(&self) -> impl Iterator<Item = (Partition, Offset, Value)> + '_ {
         self.partitions
             .iter()

@@ -1,7 +1,7 @@
-//! A partition that does not work after the chaos has a proof that it may not, and stops loudly.
+//! A partition may stay unavailable after the chaos only if damage explains it and a node reports it.
 //!
-//! Within the budget nothing may stop, no node either. Over budget, exactly the groups may of which the damage left no
-//! intact copy, or no majority of replicas that know themselves; all others must work. And whoever stops says so.
+//! Within the damage budget, no partition or node may stop. Over budget, a group may stop only if it has lost its last
+//! intact copy, or the hard state of too many replicas to form a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,24 +9,24 @@ use kauri_core::ids::GroupId;
 
 use crate::{failure::Failure, history::Partition};
 
-/// What there is to judge, besides that some clients wait.
+/// The evidence about stopped groups, nodes and clients at the end of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Stopped<'a> {
     /// Groups that may stop, and why.
     pub forfeited: BTreeMap<GroupId, String>,
-    /// Groups of which some node says that they lost an entry.
+    /// Groups for which some node reports a lost entry.
     pub said: BTreeSet<GroupId>,
-    /// Some node says that it cannot serve a part of a segment.
+    /// Whether some node reports that it cannot serve part of a segment.
     pub damaged: bool,
-    /// Groups of partitions, as far as any node knows.
+    /// The Raft group of each partition known to any node.
     pub groups: BTreeMap<Partition, GroupId>,
     /// For each client that waits: the partitions it waits for.
     pub stuck: Vec<Vec<Partition>>,
-    /// Nodes whose process ended because of its disk and did not serve since, with what it said.
+    /// Nodes that exited because of their disk and have not served since, with their exit messages.
     pub loud: Vec<(usize, &'a str)>,
 }
 
-/// For a run within the budget: damage was dealt, and everything must have been repaired.
+/// Checks a run within the damage budget: all damage must have been repaired.
 pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
     if let Some(group) = stopped.said.first() {
         let explanation = format!("group {group} lost an entry, as a node says");
@@ -40,7 +40,7 @@ pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
     }
 }
 
-/// For a run over budget in which some clients wait.
+/// Checks a run over the damage budget in which some clients are stuck.
 pub fn over_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
     let forfeited = &stopped.forfeited;
     if !forfeited.contains_key(&GroupId::METADATA) {
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lost_its_last_copy_may_stop_if_someone_says_so() {
+    fn a_group_without_an_intact_copy_may_stop_if_a_node_reports_it() {
         assert_eq!(over_budget(&story()), Ok(()));
         let silent = Stopped { loud: Vec::new(), ..story() };
         let failure = over_budget(&silent).unwrap_err();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_else_may_stop() {
+    fn undamaged_partitions_must_not_stop() {
         let more = Stopped { stuck: vec![vec![Partition(0), Partition(1)]], ..story() };
         assert_eq!(over_budget(&more).unwrap_err().checker, "may_stop");
         let unknown = Stopped { stuck: vec![vec![Partition(2)]], ..story() };

@@ -1,8 +1,8 @@
-//! What must hold: one property per file, and the file has the property's name.
+//! The properties that every run must satisfy, each in a file of its name.
 //!
-//! Two views: [`inside`] looks into the nodes while they run, and the rest judges what clients did and saw, when the run
-//! is over. A check answers with the first thing that is wrong, in the fewest words that show it. Invariant: an
-//! operation whose outcome is unknown may have happened or not, and no check holds either against the cluster.
+//! [`inside`] inspects the nodes while they run; most other checks examine the clients' history after the run. A check
+//! reports its first violation. Invariant: an operation with an unknown outcome may or may not have taken effect, and
+//! every check accepts both.
 
 pub(crate) mod disk_audit;
 mod ends;
@@ -46,7 +46,7 @@ use crate::{failure::Failure, history::History};
 
 type Check = fn(&History, &Log) -> Result<(), Failure>;
 
-/// The checks of a history, in the order in which their findings explain most.
+/// The checks of a history, those with the most informative failures first.
 const CHECKS: [Check; 14] = [
     inconsistent_offsets::check,
     duplicate::check,
@@ -64,8 +64,8 @@ const CHECKS: [Check; 14] = [
     commits_kept::check,
 ];
 
-/// Judges a history. `is_read_to_the_end` says whether consumers read everything there is: only then does a record that
-/// nobody read mean anything.
+/// Checks a history. An unread record counts as lost only if `is_read_to_the_end`: consumers read every partition
+/// fully.
 pub fn history(history: &History, is_read_to_the_end: bool) -> Result<(), Failure> {
     let log = Log::of(history);
     if is_read_to_the_end {
@@ -88,7 +88,7 @@ mod story {
 
     pub(super) const P: Partition = Partition(3);
 
-    /// A history in the making. Every line happens one nanosecond after the one before.
+    /// Builds a history. Each event happens one nanosecond after the previous one.
     #[derive(Clone, Default)]
     pub(super) struct Story {
         pub(super) history: History,
@@ -125,7 +125,7 @@ mod story {
             self
         }
 
-        /// A consumer reads values from an offset on, and is told a high watermark.
+        /// Records a fetch that returned `values` from offset `from`, and a high watermark.
         pub(super) fn read(self, consumer: u32, from: i64, values: &[(u32, u32)], high_watermark: i64) -> Self {
             self.read_of(Source::Followed, consumer, from, values, high_watermark)
         }
@@ -166,7 +166,7 @@ mod story {
             self
         }
 
-        /// What follows happens a millisecond later.
+        /// Advances the time by a millisecond.
         pub(super) fn later(mut self) -> Self {
             self.now += 1_000_000;
             self

@@ -1,6 +1,6 @@
-//! A correct client is never told that it did something wrong, and never gets an answer that it cannot read.
+//! A correct client never gets an error that blames it, or a malformed response.
 //!
-//! Covers OFFSET_OUT_OF_RANGE for a position that exists, damaged batches, and errors that no retry can cure.
+//! Covers OFFSET_OUT_OF_RANGE for a position that exists, damaged batches, and non-retriable errors.
 
 use super::Log;
 use crate::{failure::Failure, history::History};
@@ -17,7 +17,7 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn the_first_refusal_is_told() {
+    fn the_first_refusal_is_reported() {
         let mut story = Story::default().acknowledged(1, 1, 0);
         story.clone().passes(check);
         story.history.refuse("first".to_owned());

@@ -1,4 +1,4 @@
-//! What is read was sent: by that producer, to that partition, before it was read.
+//! Every record that is read was sent earlier, by its producer and to that partition.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn an_invented_record_caught_by() {
+    fn an_invented_record_is_caught() {
         Story::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (1, 2)], 2)
@@ -33,7 +33,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_may_be_read_before_its_producer_knows() {
+    fn a_record_may_be_read_before_it_is_acknowledged() {
         Story::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).passes(check);
     }
 }

@@ -30,7 +30,7 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn a_gap_caught_by() {
+    fn a_gap_is_caught() {
         Story::default()
             .read(1, 0, &[(1, 1)], 3)
             .read(1, 2, &[(1, 3)], 3)
@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_caught_by() {
+    fn a_repeated_offset_is_caught() {
         Story::default()
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(1, 1, &[(1, 2)], 2)

@@ -1,9 +1,8 @@
-//! In one generation of a group a partition belongs to one member.
+//! In each generation of a consumer group, a partition has at most one owner.
 //!
-//! A group that has neither member nor offset any more is forgotten, and the next one of its name begins with generation 1
-//! again. So two owners may be of two lives of the group, but only if nothing was committed in the first one, and its members
-//! had left it or been silent for a session. An answer to a heartbeat is no proof that a member is one still: a coordinator
-//! that was deposed and has not heard of it gives it, too. A commit that was taken is.
+//! A consumer group without members and offsets is deleted, and restarts at generation 1. So two owners may belong to
+//! different incarnations of the group, but only if the first had no commits and its members left or timed out. An
+//! accepted commit proves membership. A heartbeat response does not, because a deposed coordinator may send it.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +13,9 @@ use crate::{
     time::Span,
 };
 
-/// The shortest session of a member in any plan.
+/// The shortest session timeout in any plan.
 const SESSION_MIN: Span = Span::seconds(6);
-/// No client waits longer for an answer: what it is told then was so this long ago at most.
+/// The longest request timeout of any client, and so the maximum age of a response.
 const RESPONSE_MAX: Span = Span::seconds(40);
 
 pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
@@ -39,7 +38,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 /// Whether the group of `before` may have ended before that of `after` began.
 fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Ownership) -> bool {
-    // What is committed in a group keeps it, and so does what was when this generation began.
+    // Committed offsets keep a consumer group alive, including those from before this generation.
     let lasted = history.lasts_since(&before.group).is_some_and(|since| since + RESPONSE_MAX <= before.at);
     let has_left = history.departure(&before.member).is_some_and(|left| left <= after.at);
     !lasted && !history.is_committer(&before.member) && (has_left || after.at.since(before.at) >= SESSION_MIN)
@@ -61,14 +60,14 @@ mod tests {
     }
 
     #[test]
-    fn two_owners_are_one_too_many() {
+    fn two_owners_in_one_generation_are_caught() {
         let story = Story::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
         story.clone().passes(check);
         story.owns("g", 2, "a").caught_by(check, "partition 3 belongs to b and to a in generation 2 of g");
     }
 
     #[test]
-    fn a_group_that_was_forgotten_begins_with_generation_1_again() {
+    fn a_deleted_group_restarts_at_generation_1() {
         let mut left = Story::default().owns("g", 1, "a");
         let at = left.now();
         left.history.leave("a", at);
@@ -79,13 +78,13 @@ mod tests {
         }
         let mut again = expired.owns("g", 1, "b");
         again.clone().passes(check);
-        // The next life of the group may well commit something.
+        // The next incarnation of the group may commit offsets.
         let at = again.now();
         again.history.know_committer("g", "b", at);
         again.passes(check);
     }
 
-    /// The second owner is told in the same generation, long after the first one.
+    /// Assigns the partition to a second owner in generation 1, a minute later.
     fn much_later(mut story: Story) -> Story {
         for _ in 0..60_000 {
             story = story.later();
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_has_committed_something_is_not_forgotten() {
+    fn a_group_with_committed_offsets_is_not_deleted() {
         let caught = "partition 3 belongs to a and to b in generation 1 of g";
         let mut story = Story::default().owns("g", 1, "a");
         let at = story.now();
@@ -104,7 +103,7 @@ mod tests {
         story.history.leave("a", at);
         much_later(story).caught_by(check, caught);
 
-        // Somebody else committed, well before the first owner was told.
+        // Another member committed long before the first owner got its assignment.
         let mut story = Story::default();
         let at = story.now();
         story.history.know_lasting("g", at);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_that_works_on_after_the_next_one_was_told_is_caught() {
+    fn an_owner_that_commits_after_a_second_assignment_is_caught() {
         let mut story = much_later(Story::default().owns("g", 1, "a"));
         story.clone().passes(check);
         let at = story.now();

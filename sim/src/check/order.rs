@@ -1,4 +1,4 @@
-//! The records of one producer stand in one partition in the order in which it sent them.
+//! Within a partition, each producer's records are in the order in which it sent them.
 
 use std::collections::BTreeMap;
 
@@ -26,14 +26,14 @@ mod tests {
     use super::{super::story::Story, *};
 
     #[test]
-    fn a_record_that_overtook_another_of_its_producer_caught_by() {
+    fn reordered_records_of_one_producer_are_caught() {
         Story::default()
             .read(1, 0, &[(1, 1), (1, 3), (1, 2)], 3)
             .caught_by(check, "in partition 3, p1-3 at offset 1 stands before p1-2 at offset 2");
     }
 
     #[test]
-    fn producers_mix_and_records_may_be_missing() {
+    fn producers_may_interleave_and_records_may_be_missing() {
         Story::default().unknown(1, 2).read(1, 0, &[(1, 1), (2, 1), (1, 3), (2, 5), (1, 4)], 5).passes(check);
     }
 }

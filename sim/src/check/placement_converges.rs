@@ -1,9 +1,9 @@
-//! After the chaos an elastic cluster comes to rest, and then its placement is what the metadata says and what it should be.
+//! After the chaos, an elastic cluster converges to a placement that matches the metadata and the placement rules.
 //!
-//! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of them
-//! know that membership. No node has a replica or a file of a partition that is not on it. The voters of the metadata group
-//! are the chosen ones. A partition has the replicas again that a removal took, as far as there are nodes. With
-//! `balance = auto` a partition that no operator placed is in as many racks as it can be.
+//! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of
+//! them know that membership. No node has a replica or a file of a partition that is not on it. The voters of the
+//! metadata group are the chosen ones. A partition has regained the replicas that it lost to node removals, if there
+//! are enough nodes. With `balance = auto` a partition that no operator placed is in as many racks as it can be.
 
 use std::collections::BTreeSet;
 
@@ -19,12 +19,12 @@ use crate::{failure::Failure, world::disk::Disk};
 /// A node that is switched on.
 pub struct Machine<'a> {
     pub id: NodeId,
-    /// `None`: its process does not run, or still starts.
+    /// `None` if the process is down or still starting.
     pub inspection: Option<Inspection>,
     pub disk: &'a Disk,
 }
 
-/// `image`: the newest one. `is_balanced`: the balancer is on.
+/// `image`: the newest metadata image. `is_balanced`: the balancer is on.
 pub fn check(image: &MetadataImage, machines: &[Machine<'_>], is_balanced: bool) -> Result<(), Failure> {
     check_targets(image, is_balanced)
         .and_then(|()| machines.iter().try_for_each(|machine| check_machine(image, machine)))

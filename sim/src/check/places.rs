@@ -1,6 +1,6 @@
-//! Where records stand, as far as anybody knows: their producers were told, or somebody read them.
+//! The offsets of records, as known from acknowledgements and reads.
 //!
-//! Invariant: a record without a place here stands behind whatever was there when it was sent, or nowhere.
+//! Invariant: a record without a known offset is either absent or after all records that existed when it was sent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use crate::{
     time::Instant,
 };
 
-/// Those of one partition.
+/// The record offsets of one partition.
 #[derive(Default)]
 pub(super) struct Places<'a> {
     pub(super) known: BTreeMap<Offset, &'a Send>,
-    /// Records of unknown fate: nobody has read them.
+    /// Records with an unknown outcome that were never read.
     pub(super) unknown: Vec<&'a Send>,
     /// The records of `known` that were sent later than all before them in the log.
     steps: Vec<(Offset, &'a Send)>,
@@ -48,7 +48,7 @@ impl<'a> Places<'a> {
         partitions
     }
 
-    /// The first record in the log that was sent after a moment: then the log did not reach beyond it.
+    /// The first record in the log that was sent after `moment`. Its offset bounds the log's end at that moment.
     pub(super) fn sent_after(&self, moment: Instant) -> Option<(Offset, &'a Send)> {
         self.steps.get(self.steps.partition_point(|(_, send)| send.invoked <= moment)).copied()
     }
@@ -62,7 +62,7 @@ mod tests {
     };
 
     #[test]
-    fn records_have_the_places_that_anybody_knows() {
+    fn offsets_come_from_acknowledgements_and_reads() {
         let mut story = Story::default().acknowledged(1, 1, 1).unknown(2, 1).unknown(2, 2).failed(2, 3);
         let between = story.now();
         let story = story.acknowledged(1, 2, 3).acknowledged(1, 3, 2).read(1, 0, &[(2, 1), (1, 1)], 4);

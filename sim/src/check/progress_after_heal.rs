@@ -1,9 +1,9 @@
-//! When all faults are over, everything works again within a bound: every partition takes a record, and every consumer
-//! reads to the end.
+//! When all faults are over, everything works again within a time limit: every partition accepts a record, and every
+//! consumer reads to the end.
 
 use crate::failure::Failure;
 
-/// `waits` is what the clients that are not done wait for.
+/// `waits` describes what each unfinished client is waiting for.
 pub fn check(waits: &[String]) -> Result<(), Failure> {
     match waits {
         [] => Ok(()),
@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_still_waits_is_named() {
+    fn the_failure_names_the_first_waiting_client() {
         assert_eq!(check(&[]), Ok(()));
         let failure = check(&["p1 waits".to_owned(), "c1 waits".to_owned()]).unwrap_err();
         assert_eq!(failure.explanation, "p1 waits (and 1 more)");

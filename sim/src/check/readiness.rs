@@ -35,7 +35,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// To be called with each look into a node. Only the node that has started last causes probes.
+    /// Call at each inspection of a node. Only the most recently started node triggers readiness probes.
     pub(crate) fn look_at_rollout(&mut self, node: usize) -> Result<(), Failure> {
         if self.inside.last_started != Some(node) || self.is_over_budget() {
             return Ok(());
@@ -58,7 +58,7 @@ fn has_all_voters(image: &MetadataImage, nodes: &[Inspection], group: GroupId) -
     let newest = replicas().max_by_key(|replica| replica.applied).and_then(|replica| replica.membership.as_ref());
     let Some(membership) = newest else { return Ok(()) };
     let partition = image.partition_of_group(group);
-    // The node of a new partition may not have heard of it yet.
+    // A node may not have learned of its new partition yet.
     let is_coming = |voter: ReplicaId| {
         let named = partition.and_then(|partition| partition.created_with().iter().find(|it| it.id == voter));
         named.is_some_and(|named| nodes.iter().any(|node| node.directory == named.directory))

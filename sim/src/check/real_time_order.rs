@@ -1,4 +1,4 @@
-//! A record that is sent after another one was acknowledged, read or counted stands behind it.
+//! A record gets a higher offset than all records acknowledged, read or covered by a latest offset before it was sent.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_where_another_one_had_been_counted_is_caught() {
+    fn a_record_below_an_earlier_latest_offset_is_caught() {
         Story::default()
             .unknown(1, 1)
             .probed(1)
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_was_only_read_is_held_against_others_too() {
+    fn unacknowledged_records_that_were_read_are_ordered_too() {
         Story::default()
             .unknown(1, 1)
             .read(1, 1, &[(1, 1)], 2)
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn records_that_were_under_way_together_stand_in_any_order() {
+    fn concurrent_records_may_have_any_order() {
         let mut story = Story::default();
         let (one, other) = (story.now(), story.now());
         let send = |story: &mut Story, producer, at| {

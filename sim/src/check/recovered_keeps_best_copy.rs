@@ -1,5 +1,5 @@
-//! What a disk that was left by a disaster holds durably of what clients had seen is there after the recovery, at the same
-//! offset. Nothing but what no such disk had may be gone.
+//! Recovery from quorum loss keeps, at the same offset, every record that clients had seen and that is durable on a
+//! surviving disk.
 
 use super::Log;
 use crate::{failure::Failure, history::History};
@@ -30,7 +30,7 @@ mod tests {
         *,
     };
 
-    /// Two records were seen, one of them by its producer only, and these were left.
+    /// Two records were acknowledged, and the first was read. The records in `left` survive the disaster.
     fn story(left: &[u32]) -> Story {
         let mut story = Story::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).read(1, 0, &[(1, 1)], 1);
         let left: BTreeSet<_> = left.iter().map(|number| value(1, *number)).collect();
@@ -39,13 +39,13 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_was_left_and_is_gone_caught_by() {
+    fn losing_a_record_of_a_surviving_disk_is_caught() {
         let explanation = "p1-2 was at offset 1 of partition 3 and on a disk that was left; now there is nothing";
         story(&[1, 2]).read(2, 0, &[(1, 1)], 1).caught_by(check, explanation);
     }
 
     #[test]
-    fn what_no_disk_had_may_be_gone_and_its_offset_given_out_anew() {
+    fn a_record_on_no_surviving_disk_may_be_lost_and_its_offset_reused() {
         let after = story(&[1]).acknowledged(2, 1, 1).read(2, 0, &[(1, 1), (2, 1)], 2);
         after.clone().passes(check);
         after.passes(acknowledged_lost::check);

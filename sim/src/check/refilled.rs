@@ -1,7 +1,7 @@
-//! A node that lost its disk has all its replicas again, under ids that nobody had before.
+//! A node that lost its disk regains all its replicas, under new replica ids.
 //!
-//! When all is quiet, the members of every group are exactly the replicas that run, on nodes that agree about them; and no
-//! replica that was lost with a disk is a member, or runs. Within the budget this must come true in bounded time.
+//! Once the cluster has settled, all nodes agree that each group's members are exactly its running replicas, and no
+//! replica of a lost disk is among them. Within the damage budget this must happen in bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,8 +9,8 @@ use kauri_core::ids::{GroupId, ReplicaId};
 
 use crate::{failure::Failure, world::core::Members};
 
-/// `nodes`: what each node that runs says of the replicas it has. `lost`: replicas that lay on a wiped disk. `wanted`: how
-/// many replicas a group is to have.
+/// `nodes`: the memberships that each running node reports. `lost`: the replicas of wiped disks. `wanted`: each group's
+/// replication factor.
 pub fn check(
     nodes: &[Vec<Members>],
     lost: &BTreeSet<(GroupId, ReplicaId)>,
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_still_to_come_is_missed() {
+    fn a_missing_replica_is_caught() {
         let nodes = [members(1, &[1, 2]), members(2, &[1, 2])];
         let judge = |wanted| super::check(&nodes, &BTreeSet::new(), &BTreeMap::from([(GroupId(3), wanted)]));
         assert_eq!(judge(2), Ok(()));
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_left_of_a_lost_disk_is_caught() {
+    fn an_incomplete_replacement_of_a_lost_replica_is_caught() {
         let lost = BTreeSet::from([(GroupId(3), ReplicaId(2))]);
         let again = [members(1, &[1, 2]), members(2, &[1, 2])];
         assert!(check(&again, &lost).unwrap_err().explanation.contains("was lost with a disk"));
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_does_not_end_is_caught() {
+    fn an_unfinished_joint_configuration_is_caught() {
         let mut nodes = [members(1, &[1, 2]), members(2, &[1, 2])];
         nodes[0][0].is_joint = true;
         assert!(check(&nodes, &BTreeSet::new()).is_err());

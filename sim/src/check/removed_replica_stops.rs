@@ -1,7 +1,8 @@
-//! A replica that was removed sends its consumers back, also if it never hears of its removal.
+//! A removed replica sends its consumers back to the leader, even if it never learns of its removal.
 //!
-//! Otherwise they wait there for ever, without an error. Counts the periods in which a node serves as a follower although the
-//! newest metadata gives it no replica. Time without responses does not count, because faults may hold back any message.
+//! Otherwise they wait there for ever, without an error. Counts the periods in which a node serves as a follower
+//! although the newest metadata gives it no replica. Time without responses does not count, because faults may hold
+//! back any message.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +10,10 @@ use kauri_core::limits::FOLLOWER_HIBERNATION;
 
 use crate::{failure::Failure, history::Partition, time::Span, world::elastic::DISK_REPORT};
 
-/// Between two looks.
+/// The interval between checks.
 const PERIOD: Span = DISK_REPORT;
-/// A follower may hibernate, and then misses its leader for 3 s. The rest is for periods that count in part, and for late
-/// heartbeats and responses.
+/// A follower may hibernate, and then needs 3 s to notice that its leader is silent. The rest allows for partial
+/// periods and for late heartbeats and responses.
 const SERVES_MAX: Span = Span::seconds(FOLLOWER_HIBERNATION.as_secs() + 10);
 
 /// A node, and a partition that it has served as a follower.
@@ -20,12 +21,12 @@ pub type Follower = (usize, Partition);
 
 #[derive(Debug, Default)]
 pub struct RemovedReplicaStops {
-    /// The responses so far, and for how long it has served since its removal.
+    /// Per follower, the number of responses so far and how long it has served since its removal.
     followers: BTreeMap<Follower, (u64, Span)>,
 }
 
 impl RemovedReplicaStops {
-    /// `responses`: how many without an error consumers have got from it since the run began.
+    /// `responses`: the successful responses that consumers have received from `follower` since the run began.
     pub fn look(&mut self, follower: Follower, responses: u64, is_removed: bool) -> Result<(), Failure> {
         let (before, served) = self.followers.entry(follower).or_default();
         let has_served = std::mem::replace(before, responses) < responses;
@@ -47,14 +48,14 @@ impl RemovedReplicaStops {
 mod tests {
     use super::*;
 
-    /// Two minutes of looks. `at`: the responses, and whether the replica is removed.
+    /// Runs two minutes of checks. `at` gives the response count and whether the replica is removed.
     fn looks(at: fn(u64) -> (u64, bool)) -> Result<(), Failure> {
         let mut check = RemovedReplicaStops::default();
         (0..60).map(at).try_for_each(|(responses, is_removed)| check.look((1, Partition(3)), responses, is_removed))
     }
 
     #[test]
-    fn a_removed_replica_that_goes_on_is_caught() {
+    fn a_removed_replica_that_keeps_serving_is_caught() {
         assert_eq!(looks(|look| (look, look > 30)).unwrap_err().checker, "removed_replica_stops");
     }
 

@@ -1,5 +1,4 @@
-//! Every segment is what its side file says, and every side file can be read: whatever was damaged in them was found and
-//! repaired before the end of the run.
+//! Every segment matches its checksum file, and that file is valid: all damage was repaired before the run ended.
 
 use kauri_core::{
     io::{FileName, SegmentFile},
@@ -9,13 +8,13 @@ use kauri_core::{
 use super::kept_segments::{IsGone, kept_segments};
 use crate::{failure::Failure, world::disk::Disk};
 
-/// Checks the segments on these disks, which belong to the nodes of these numbers.
+/// Checks the segments on `disks`, given as pairs of node index and disk.
 pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>, is_gone: IsGone<'_>) -> Result<(), Failure> {
     for (node, disk) in disks {
         for (group, base) in kept_segments(node, disk, is_gone) {
             let [file, side_file] =
                 [SegmentFile::Log, SegmentFile::Checksums].map(|kind| FileName::Segment { group, base, kind });
-            // The files of a partition that is deleted go in any order.
+            // The files of a deleted partition are removed in any order.
             let (Some(side), Some(log)) = (disk.content(side_file), disk.content(file)) else { continue };
             let mut segment = SegmentCheck::new(group, base, Some(&side), Some(log.len() as u64), None);
             while let Some((at, length)) = segment.wanted() {
@@ -46,7 +45,7 @@ mod tests {
         FileName::Segment { group: GroupId(7), base: Offset(1_234_567), kind: SegmentFile::Checksums };
     const LOG: FileName = FileName::Segment { group: GroupId(7), base: Offset(1_234_567), kind: SegmentFile::Log };
 
-    /// The header of a side file from the page of the format, and the entry that closes a segment of three bytes.
+    /// A checksum file built from the format reference: the header, and the closing entry of a three-byte segment.
     fn side(crc: u32) -> Vec<u8> {
         let mut bytes = b"KCRC\x02\0\0\0\0\0\x01\0\x07\0\0\0\0\0\0\0\x87\xd6\x12\0\0\0\0\0".to_vec();
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
@@ -67,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_than_the_side_file_says_caught_by() {
+    fn a_checksum_mismatch_is_caught() {
         let crc = crc32c::crc32c(b"abc");
         assert_eq!(check([(0, &disk(crc))].into_iter(), &|_, _, _| false), Ok(()));
         let failure = check([(0, &disk(crc)), (1, &disk(crc ^ 1))].into_iter(), &|_, _, _| false).unwrap_err();

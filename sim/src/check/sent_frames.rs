@@ -1,6 +1,6 @@
-//! What nodes tell each other, read off the frames that are about to leave one, for checks from the inside.
+//! Decodes a node's outgoing peer frames for the checks.
 //!
-//! Invariant: nothing is read unless some check asks for it, and reading changes nothing.
+//! Invariant: frames are decoded only when a check needs them, and decoding has no side effects.
 
 use bytes::Bytes;
 use kauri_core::{
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl<C: Core> World<C> {
-    /// Looks at what replicas of a node acknowledge at the end of a turn.
+    /// Checks the acknowledgements that a node sends at the end of a turn.
     pub(crate) fn check_acknowledged(&self, index: usize, sends: &[PeerSend]) -> Result<(), Failure> {
         let check = &self.inside.acknowledged_is_intact;
         if !check.is_watched(index) {
@@ -33,7 +33,7 @@ impl<C: Core> World<C> {
     }
 }
 
-/// Every acknowledgement in what a node sends to another one.
+/// The acknowledgements in one send to a peer.
 fn acknowledged(send: &PeerSend) -> Vec<Acknowledged> {
     let frames = frames(send);
     let sections = frames.iter().flat_map(Frame::sections).map(|section| section.expect("a node sends whole sections"));
@@ -44,7 +44,7 @@ fn acknowledged(send: &PeerSend) -> Vec<Acknowledged> {
     acknowledged.collect()
 }
 
-/// The frames that a node gives to a socket at once.
+/// Decodes the frames of one send.
 pub(crate) fn frames(send: &PeerSend) -> Vec<Frame> {
     let mut rest = Bytes::from(send.slices.concat());
     let mut frames = Vec::new();

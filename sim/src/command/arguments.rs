@@ -14,7 +14,7 @@ use kauri_sim::{
 
 use super::Failed;
 
-/// More threads than any machine has cores would only wait for each other, and may be more than it can start.
+/// More threads than this would only compete for cores, and might fail to start.
 const JOBS_MAX: usize = 1_024;
 
 #[derive(clap::Args)]
@@ -29,7 +29,7 @@ impl Jobs {
         self.jobs.or_else(|| std::thread::available_parallelism().ok()).map_or(1, |jobs| jobs.get().min(JOBS_MAX))
     }
 
-    /// The threads that so many seeds keep busy.
+    /// The number of threads to use: at most one per seed.
     pub(super) fn threads(&self, seeds: &Range<u64>) -> usize {
         self.count().min(usize::try_from(seeds.end - seeds.start).unwrap_or(usize::MAX))
     }
@@ -79,18 +79,18 @@ impl Mutant {
     }
 }
 
-/// Seconds as traces show them, also with digits behind the point.
+/// Parses a time in seconds, with optional decimals, as traces print it.
 pub(super) fn instant(text: &str) -> Result<Instant, &'static str> {
     let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..1e9).contains(seconds));
     seconds.map(|seconds| Instant((seconds * 1e9) as u64)).ok_or("expected seconds since the run began, such as 12.5")
 }
 
-/// The next of these seeds that nobody has taken. The counter stays within them, for behind the last seed of all comes 0.
+/// Claims the next seed. The counter stops at `end`, so it cannot wrap around.
 pub(crate) fn take_seed(next: &AtomicU64, end: u64) -> Option<u64> {
     next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |seed| (seed < end).then(|| seed + 1)).ok()
 }
 
-/// `A..B`, or `A` for that one alone.
+/// Parses `A..B`, or a single seed `A`.
 pub(crate) fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
     let range = || match text.split_once("..") {
         Some((first, end)) => Some(first.parse().ok()?..end.parse().ok()?),
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_needs_one_thread_and_the_last_seed_is_the_last() {
+    fn threads_are_limited_by_seeds_and_the_seed_counter_does_not_wrap() {
         let threads = |jobs, seeds| Jobs { jobs: NonZeroUsize::new(jobs) }.threads(seeds);
         assert_eq!((threads(999_999, &(7..8)), threads(2, &(0..500))), (1, 2));
         let next = AtomicU64::new(u64::MAX - 1);

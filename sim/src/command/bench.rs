@@ -1,6 +1,6 @@
-//! `kauri-sim bench`: how fast the simulator is, in the figures that it is judged by.
+//! `kauri-sim bench`: measures the simulator's speed and memory use.
 //!
-//! Invariant: what is measured is what `run` does, with every check on; a run that fails ends the measurement.
+//! Invariant: it does the same work as `run`, with all checks enabled. A failing run ends the measurement.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use super::{Failed, arguments::Jobs, now, print::say};
 
 const NODES: usize = 5;
 
-/// What is measured, one after the other.
+/// One result of the benchmark.
 struct Figure {
     name: &'static str,
     says: &'static str,
@@ -42,7 +42,7 @@ pub(super) fn run(Options { seconds, jobs, json }: Options) -> Result<(), Failed
     let budget = Duration::from_secs(seconds);
     let of_five = |seed: &u64| Plan::draw(*seed).nodes.len() == NODES;
     let five = || (0..).filter(of_five).map(Plan::draw);
-    // First, while nothing else has needed memory: the highest that the process ever had.
+    // Measure memory first, because the system reports only the peak of the whole process.
     let before = memory();
     let full = simulate(five(), budget)?;
     let full_memory = memory().zip(before).map(|(after, before)| after.saturating_sub(before));
@@ -86,7 +86,7 @@ fn small(mut plan: Plan) -> Plan {
     plan
 }
 
-/// Runs plans one after the other for so long; simulated seconds by real ones.
+/// Runs plans in sequence for `budget`. Returns simulated seconds per real second.
 fn simulate(plans: impl Iterator<Item = Plan>, budget: Duration) -> Result<f64, Failed> {
     let began = now();
     let mut simulated = 0;
@@ -129,7 +129,7 @@ fn one(plan: &Plan) -> Result<Span, Failed> {
     }
 }
 
-/// The most memory that this process ever had, where the system tells.
+/// The peak resident memory of this process, if the system reports it.
 fn memory() -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;

@@ -1,6 +1,6 @@
-//! `kauri-sim disks`: what would be on the disks of all nodes if the power failed at some moment of a run.
+//! `kauri-sim disks`: exports all nodes' disks as a power loss at a given time would leave them.
 //!
-//! The directories are those of real nodes: `kauri log dump` reads them.
+//! The directories have the layout of real nodes, so `kauri log dump` can read them.
 
 use std::{fs, path::Path};
 

@@ -1,6 +1,6 @@
 //! The commands of the binary, one file each.
 //!
-//! Invariant: exit code 0 means that everything held, 1 that some property did not, 2 that the command line was wrong.
+//! Invariant: exit code 0 means that all checks passed, 1 that a check failed, 2 that the command line was wrong.
 
 mod arguments;
 mod bench;
@@ -59,7 +59,7 @@ enum Cli {
 enum Failed {
     #[error("{0}; see kauri-sim --help")]
     Usage(String),
-    /// Something did not hold; it has been printed.
+    /// A failure that has already been printed.
     #[error("a check failed")]
     Verdict,
 }

@@ -1,9 +1,8 @@
-//! `kauri-sim mutants`: is every planted bug found, and how soon?
+//! `kauri-sim mutants`: checks that every planted bug is found, and measures how soon.
 //!
-//! Invariant: the seed that is reported is the first of its campaign that finds the bug, however many cores look for it.
-//! The search for one bug gives way to the next after a while and goes on later, so that a few that are hard to find do not
-//! take the time of all others. What no seed finds is looked for with plans that somebody kept, if there are any: a bug that
-//! needs a rare state is found by the plan that once led to it.
+//! Invariant: the reported seed is the lowest of its campaign that finds the bug, for any number of cores. Searches run
+//! round-robin in time slices, so that hard bugs do not starve the others. If no seed finds a bug, the saved plans are
+//! tried, because they reproduce rare states.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,11 +31,11 @@ use super::{
     source,
 };
 
-/// A year: a clock does not go on for ever.
+/// One year, so that the deadline cannot overflow.
 const BUDGET_SECONDS_MAX: u64 = 365 * 86_400;
-/// Each holds a place for every bug from the beginning.
+/// Bounds memory: each campaign allocates a search per bug up front.
 const CAMPAIGNS_MAX: u64 = 10_000;
-/// After this it is the next one's turn.
+/// The time slice of one search.
 const TURN: Duration = Duration::from_secs(20);
 
 /// A plan from a file.
@@ -45,7 +44,7 @@ struct Kept {
     plan: Plan,
 }
 
-/// What a kept plan said about a bug that no seed had found.
+/// The failure with which a saved plan exposed a bug that the seeds missed.
 struct FoundByPlan<'a> {
     file: &'a str,
     seconds: f64,
@@ -56,9 +55,9 @@ struct FoundByPlan<'a> {
 struct Search {
     bug: &'static str,
     first: u64,
-    /// Not tried yet.
+    /// The seeds not tried yet.
     seeds: Range<u64>,
-    /// Of real time, so far.
+    /// Real time spent so far.
     seconds: f64,
     found: Option<(u64, Failure)>,
 }
@@ -188,7 +187,7 @@ impl Search {
                 scope.spawn(|| {
                     while began.elapsed() < time {
                         let Some(seed) = arguments::take_seed(&next, self.seeds.end) else { return };
-                        // Seeds below one that failed are run all the same: the lowest counts.
+                        // Seeds below a failing one still run, because the lowest is reported.
                         if lock().as_ref().is_some_and(|(known, _)| *known < seed) {
                             return;
                         }
@@ -216,7 +215,7 @@ impl Search {
     }
 }
 
-/// The mean, and what nine in ten do not exceed.
+/// The mean and the 90th percentile.
 fn mean_and_most(values: impl Iterator<Item = f64>) -> (f64, f64) {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -274,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nine_in_ten_are_not_all_of_many() {
+    fn mean_and_90th_percentile_are_computed() {
         assert_eq!(mean_and_most([3.0].into_iter()), (3.0, 3.0));
         assert_eq!(mean_and_most((1..=10).map(f64::from)), (5.5, 9.0));
         assert_eq!(mean_and_most((1..=20).rev().map(f64::from)), (10.5, 18.0));

@@ -1,4 +1,5 @@
-//! `kauri-sim new`: writes a crate with a service, its simulated test and a CI workflow, from the files in `sim/template`.
+//! `kauri-sim new`: writes a crate with a service, its simulated test and a CI workflow, from the files in
+//! `sim/template`.
 //!
 //! Invariant: it writes into a new or empty directory only.
 

@@ -28,7 +28,7 @@ pub(super) fn run(Options { source, json }: Options) -> Result<(), Failed> {
     Ok(())
 }
 
-/// One object for each line of the text: its first word, what stands behind it alone, then its pairs.
+/// Converts a plan line to a JSON object: its keyword, its positional words and its key-value pairs.
 fn line_as_json(line: &str) -> Value {
     let (pairs, words): (Vec<&str>, Vec<&str>) = line.split_whitespace().partition(|word| word.contains('='));
     // `seed 7`, `node`, or `at 12s cut`.

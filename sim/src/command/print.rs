@@ -1,4 +1,4 @@
-//! Printing that ends quietly when nobody reads any more, as in `kauri-sim plan 1 | head`.
+//! Printing that exits quietly on a broken pipe, as in `kauri-sim plan 1 | head`.
 
 use std::{
     fmt,
@@ -19,7 +19,7 @@ pub(super) fn line(line: fmt::Arguments<'_>) {
     let printed = std::io::stdout().write_fmt(format_args!("{line}\n"));
     match printed {
         Ok(()) => {}
-        // As if the signal had ended it: nobody shall take an unfinished run for one that succeeded.
+        // Exit as SIGPIPE would, so that an unfinished run does not look successful.
         Err(error) if error.kind() == ErrorKind::BrokenPipe => process::exit(141),
         Err(error) => {
             eprintln!("kauri-sim: the output cannot be written: {error}");

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::{Failed, arguments, print::say, source, with_parent};
 
-/// How often is told how far a run is.
+/// The interval between progress reports.
 const TOLD: Span = Span::seconds(20);
 
 /// Runs the same clients, checks and faults on real processes, one seed after the other
@@ -66,12 +66,12 @@ pub(super) fn run(Options { file, seeds, nodes, kauri, bootstrap, json }: Option
         };
         fs::create_dir_all(&directory).map_err(|error| Failed::Usage(format!("{}: {error}", directory.display())))?;
         if bootstrap.is_none() {
-            // Whoever ends this run finds them there.
+            // Print the directory first, in case the run is interrupted.
             eprintln!("seed {}: data and logs of its nodes are in {}", plan.seed, directory.display());
         }
         let report = run_one(&plan, &target).map_err(|error| Failed::Usage(error.to_string()))?;
         if report.failure.is_none() || bootstrap.is_some() {
-            // Somebody may have cleaned up already.
+            // The directory may already be gone.
             drop(fs::remove_dir_all(&directory));
         }
         failures += u32::from(report.failure.is_some());

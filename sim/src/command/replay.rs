@@ -1,4 +1,4 @@
-//! `kauri-sim replay` and `kauri-sim scenario`: one run, judged again.
+//! `kauri-sim replay` and `kauri-sim scenario`: runs and checks one plan.
 
 use kauri_sim::{
     cluster,

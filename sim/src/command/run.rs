@@ -31,21 +31,21 @@ use super::{
     print::say,
 };
 
-/// Without `--twice`, one of so many seeds runs twice here and once in another process.
+/// Without `--twice`, one in this many seeds runs twice in this process and once in another.
 const REPEATED: u64 = 64;
-/// Failures that are printed for people; the rest is counted.
+/// The most failures printed as text. The rest are only counted.
 const PRINTED: u64 = 10;
-/// The elastic seeds of a larger range are estimated for the progress line.
+/// For larger ranges, the progress line estimates the number of elastic seeds.
 const COUNTED_MAX: u64 = 1_000_000;
 
-/// What is said to be wrong if two runs of a seed end with different hashes.
+/// The name of the check that fails if two runs of a seed end with different hashes.
 const DETERMINISM: &str = "determinism";
 
 /// One seed's outcome, and whether its runs agreed.
 struct Verdict {
     outcome: Outcome,
     repeated: bool,
-    /// Of real time, for all of its runs.
+    /// Real time for all runs of the seed.
     seconds: f64,
 }
 
@@ -94,7 +94,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         let file = options.junit.as_deref().unwrap_or(Path::new("")).display();
         Failed::Usage(format!("{file} cannot be written: {error}"))
     };
-    // Before hours go by.
+    // Create the file first, so that a bad path fails at once.
     let mut report = options.junit.as_ref().map(File::create).transpose().map_err(unwritable)?;
     let (summary, cases) = run_all(&options);
     if options.json {
@@ -161,7 +161,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
     (summary, cases)
 }
 
-/// Whether a program is a build of this one that can run these seeds: hours may go by until it is first asked to.
+/// Checks up front that `program` is a build of `kauri-sim` that can run these seeds.
 fn must_be_able(program: &Path, options: &Options) -> Result<(), Failed> {
     let refused = |why: String| Failed::Usage(format!("--against {}: {why}", program.display()));
     let spawn = |command: &mut Command| {
@@ -174,16 +174,16 @@ fn must_be_able(program: &Path, options: &Options) -> Result<(), Failed> {
     let mut child = spawn(&mut command)?;
     let expected = format!("seed {seed}\n");
     let mut said = Vec::new();
-    // No more of it: another program might print for ever.
+    // Limit the read: an unrelated program might print forever.
     let read = child.stdout.take().expect("it is piped").take(expected.len() as u64).read_to_end(&mut said);
-    // It may have ended by itself.
+    // The child may have exited already.
     drop(child.kill());
     drop(child.wait());
     if read.is_err() || said != expected.as_bytes() {
         return Err(refused(format!("it is no kauri-sim, or knows less: it does not print the plan of seed {seed}")));
     }
     let Some(mutant) = &options.mutant.name else { return Ok(()) };
-    // With no time to look for the bug, only its name is read.
+    // With a budget of 0, the command only validates the bug's name.
     let mut command = Command::new(program);
     let mut child = spawn(command.args(["mutants", "--seeds", "0..1", "--budget", "0", "--only", mutant]))?;
     match child.wait() {
@@ -192,13 +192,13 @@ fn must_be_able(program: &Path, options: &Options) -> Result<(), Failed> {
     }
 }
 
-/// The command that shows a failure of a seed again.
+/// The command that reproduces a seed's failure.
 fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
     let (mutant, media) = (options.mutant.words(), options.media.words());
     if failure.checker != DETERMINISM {
         return format!("kauri-sim replay {seed}{mutant}{media}");
     }
-    // One run cannot differ from itself: what was compared is compared again.
+    // A single run cannot show nondeterminism, so repeat the comparison.
     let twice = if options.twice || seed.is_multiple_of(REPEATED) { " --twice" } else { "" };
     let against = options.against.as_ref().map(|program| format!(" --against {}", program.display()));
     let against = against.unwrap_or_default();
@@ -242,9 +242,9 @@ pub(super) fn repeat(plan: &Plan, outcome: &Outcome) -> Result<(), Failure> {
     Err(Failure::new(DETERMINISM, explanation))
 }
 
-/// Runs the seed in a fresh process: what differs from one to the next (addresses, hashers) must not matter.
+/// Runs the seed in a new process, to detect a dependence on addresses or hash seeds.
 fn run_in_another_process(outcome: &Outcome, options: &Options) -> Result<(), String> {
-    // Its file may have been replaced since.
+    // This path works even if the executable has been replaced.
     let itself = Path::new("/proc/self/exe");
     if itself.exists() {
         return run_in(itself, outcome, options);
@@ -276,7 +276,7 @@ fn print_failure(outcome: &Outcome, failure: &Failure, options: &Options) {
     say!("  replay with: {}", replay(outcome.seed, failure, options));
 }
 
-/// A line that is written over, on a terminal; one line now and then elsewhere.
+/// Shows progress: a line updated in place on a terminal, and periodic lines otherwise.
 struct Progress {
     total: u64,
     began: Instant,
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_that_is_printed_can_show_the_failure_again() {
+    fn the_printed_command_reproduces_the_failure() {
         let differs = Failure::new(DETERMINISM, "two runs ended with 1 and 2");
         let twice = options("--twice --media wipe");
         assert_eq!(replay(7, &differs, &twice), "kauri-sim run --seeds 7..8 --twice --media wipe");
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_build_of_this_program_is_refused_at_once() {
+    fn against_refuses_programs_other_than_kauri_sim() {
         for program in ["/nonexistent", "/", "true", "yes"] {
             let error = must_be_able(Path::new(program), &options("")).expect_err(program).to_string();
             assert!(error.starts_with(&format!("--against {program}: it ")), "{error}");

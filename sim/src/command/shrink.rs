@@ -55,7 +55,7 @@ pub(super) fn run(Options { source, mutant, out, seconds, jobs }: Options) -> Re
         None => say!("{plan}"),
         Some(file) => {
             if let Err(error) = std::fs::write(&file, plan.to_string()) {
-                // It took a while to find.
+                // Print the plan, so that the result of the search is not lost.
                 say!("{plan}");
                 return Err(Failed::Usage(format!("{file} cannot be written: {error}")));
             }

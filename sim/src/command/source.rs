@@ -37,7 +37,7 @@ impl fmt::Display for Source {
 
 pub(super) fn read(file: &str) -> Result<Plan, Failed> {
     let mut text = String::new();
-    // Some files never end.
+    // Limit the read: a device or pipe may never end.
     let read = File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
     read.map_err(|error| Failed::Usage(format!("{file} cannot be read: {error}")))?;
     if text.len() as u64 > FILE_BYTES_MAX {

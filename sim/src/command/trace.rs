@@ -49,7 +49,7 @@ pub(super) fn run(Options { source, mutant, kind, node, group, from, to, json }:
     let plan = source.plan()?;
     let is_named = |known: &Kind| kind.iter().any(|name| name == "all" || name == known.name());
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(is_named).collect();
-    // Times are printed in microseconds: what happened within the last one belongs to it.
+    // Times are printed in microseconds, so include the whole last microsecond.
     let (from, to) = (from.unwrap_or_default(), to.map_or(Instant(u64::MAX), |to| to + Span(999)));
     let trace = Trace::to(&kinds, move |at, event| {
         let is_wanted = (from..=to).contains(&at)

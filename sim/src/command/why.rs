@@ -1,4 +1,4 @@
-//! `kauri-sim why`: the story of one record.
+//! `kauri-sim why`: prints the events in the history of one record.
 
 use kauri_core::ids::Offset;
 use kauri_sim::{

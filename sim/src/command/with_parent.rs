@@ -1,8 +1,7 @@
-//! `kauri-sim with-parent PROCESS PROGRAM...`: becomes a program that the kernel kills when this process ends, its parent.
+//! `kauri-sim with-parent PROCESS PROGRAM...`: executes a program that the kernel kills when its parent exits.
 //!
-//! However the parent ends, also by SIGKILL, nothing is left behind, not even what is stopped. Only a process itself can ask
-//! for that (PR_SET_PDEATHSIG), and what it asked for still holds when it becomes another program. So whoever starts one does
-//! it through this command, without unsafe code between fork and exec. It is not for people, and no help names it.
+//! This works even if the parent gets SIGKILL or the child is stopped. Only the child can set PR_SET_PDEATHSIG, and the
+//! setting survives exec. This hidden command sets it without unsafe code between fork and exec.
 
 use std::{
     os::unix::process::CommandExt as _,
@@ -16,13 +15,13 @@ use super::Failed;
 
 pub(super) const NAME: &str = "with-parent";
 
-/// How this process starts a program that ends with it. To be called on its main thread: the kernel takes the end of the
-/// thread that starts a process for the end of the parent.
+/// A command whose process is killed when this one exits. Spawn it on the main thread: the kernel sends the signal when
+/// the spawning thread exits.
 pub(super) fn command(program: &Path) -> Command {
     if !cfg!(target_os = "linux") {
         return Command::new(program);
     }
-    // It is found there even if somebody has built another one meanwhile.
+    // This path works even if the executable has been rebuilt.
     let mut command = Command::new("/proc/self/exe");
     command.arg(NAME).arg(process::id().to_string()).arg(program);
     command
@@ -41,7 +40,7 @@ pub(super) fn run(Options { parent, program, arguments }: Options) -> Result<(),
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))
         .map_err(|error| Failed::Usage(format!("the end of a parent cannot be heard of: {error}")))?;
-    // It may have ended before anybody listened.
+    // The parent may have exited before the signal was set up.
     if getppid().map(|parent| parent.as_raw_nonzero().get()) != Some(parent) {
         return Ok(());
     }

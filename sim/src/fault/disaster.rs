@@ -1,10 +1,10 @@
-//! Disasters: most disks are gone for good, and an operator goes on with what is left, as `docs/operations/recover.md` says.
+//! Disasters: a majority of the disks is lost, and an operator recovers from the rest, as `docs/operations/recover.md`
+//! describes.
 //!
-//! All machines lose their power at once. `kauri_core::recover` reads the disks that are left and carries out its plan on
-//! them, as the node's command does. Then these nodes start, and the others with empty disks; directories with copies that
-//! were given up are emptied one after the other, when everything else is in sync. Invariant: what may be gone is read off
-//! the platters that were left, by code of the simulator alone. Does not judge what clients see afterwards:
-//! [`crate::check::recovered_keeps_best_copy`] and all other checks do.
+//! All machines lose power at once, and the code of `kauri recover` runs on the surviving disks. Then these nodes
+//! start, and the others with empty disks; directories with abandoned replicas are wiped one at a time, once all other
+//! replicas are in sync. Invariant: only the simulator's own parsers decide which records must survive. The check
+//! `recovered_keeps_best_copy` verifies the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,17 +31,17 @@ use crate::{
     },
 };
 
-/// The operator looks again after this, whatever he waits for.
+/// The operator's polling interval.
 const LOOK: Span = Span::milliseconds(500);
-/// Nodes whose disks were left are started so long after the disaster, and all others after them.
+/// The delay from the disaster until the surviving nodes start. The other nodes start later.
 const LEFT_UP: Span = Span::seconds(1);
 const OTHERS_UP: Span = Span::seconds(3);
 
-/// What is left to be done after a disaster.
+/// The recovery steps that remain after a disaster.
 #[derive(Debug, Default)]
 pub(crate) struct Aftermath {
     pub(crate) has_come: bool,
-    /// By node: replicas that were given up although they are readable.
+    /// Per node, the readable replicas that recovery abandoned.
     given_up: BTreeMap<usize, BTreeSet<(GroupId, ReplicaId)>>,
 }
 
@@ -61,7 +61,7 @@ impl<C: Core> World<C> {
         self.fault_effects.add(FaultEffect::Disaster);
         self.aftermath.has_come = true;
         let survivors = self.lose_disks(&left);
-        // What was seen before is judged by itself: some of it is gone now.
+        // Check the history so far separately, because some of its records are now lost.
         check::history(&self.history, false)?;
         self.history.begin_again(&survivors);
         self.inside.disaster();
@@ -76,7 +76,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// A group of which none of these nodes has a replica that votes, or which none knows; its number, or its topic.
+    /// Describes a group that the nodes in `left` do not know or have no complete voter of, if any.
     fn group_without_copy(&self, left: &[usize]) -> Option<String> {
         let processes = || left.iter().filter_map(|node| self.nodes[*node].process.as_ref());
         let votes = |found: &Members| found.voters.contains(&found.replica).then_some(found.group);
@@ -99,21 +99,21 @@ impl<C: Core> World<C> {
         groups.into_iter().find(|group| !is_left(group)).map(|group| format!("group {group}"))
     }
 
-    /// All machines go down, and all disks but these are empty; returns the records that are left.
+    /// Powers off all machines and wipes all disks except `left`. Returns the surviving records.
     fn lose_disks(&mut self, left: &[usize]) -> BTreeSet<Value> {
         for node in &mut self.nodes {
             if let Some(process) = &node.process {
                 process.core.view(Depth::Shallow, &mut node.view);
             }
         }
-        // What was not synced may come through the power loss or not: nobody was told that it is there.
+        // Ignore unsynced data: it may or may not survive, and was never acknowledged.
         let disks: Vec<Disk> = self.nodes.iter().map(|node| node.queue.disk().durable_state()).collect();
         let durable_bytes = DurableBytes::read(disks.iter().collect());
         let views: Vec<&NodeView> = self.nodes.iter().map(|node| &node.view).collect();
         let survivors = left.iter().flat_map(|node| durable_bytes.committed_records(*node, &views)).collect();
         for index in 0..self.nodes.len() {
             self.crash(index, CrashKind::Power, OTHERS_UP);
-            // The history begins anew here: an answer that came later would tell of what may be gone.
+            // Drop responses in flight: the history restarts here, and they could refer to lost records.
             self.network.forget_flight(Site(index));
             if !left.contains(&index) {
                 self.empty_disk(index);
@@ -129,7 +129,8 @@ impl<C: Core> World<C> {
         self.lost.extend(node.view.groups.iter().map(|group| (group.group, group.replica)));
     }
 
-    /// What `kauri recover --yes` does with these directories. No disk of them is damaged, so nothing may go wrong.
+    /// Runs the equivalent of `kauri recover --yes` on the nodes in `left`. Their disks are undamaged, so it must
+    /// succeed.
     fn recover(&mut self, left: &[usize]) -> Result<(), String> {
         let logger = self.logger.new(slog::o!("recover" => true));
         let wall = self.nodes[left[0]].clock.read(self.schedule.now()).wall;
@@ -160,7 +161,7 @@ impl<C: Core> World<C> {
         for (group, outcome) in &done {
             outcome.as_ref().map_err(|reason| format!("group {group} is not recovered: {reason}"))?;
         }
-        // What was carried out is durable.
+        // Cut the power to verify that recovery synced its changes.
         for node in left {
             self.nodes[*node].end(CrashKind::Power, &mut self.fault_effects);
         }
@@ -187,7 +188,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Empties the next directory that holds copies that were given up, if everything else is in sync.
+    /// Wipes the next directory with abandoned replicas, once all other replicas are in sync.
     pub(crate) fn aftermath(&mut self) {
         let Some(node) = self.aftermath.given_up.keys().next().copied() else { return };
         match self.is_everything_else_in_sync() {
@@ -205,7 +206,7 @@ impl<C: Core> World<C> {
         self.schedule.after(LOOK, Event::Aftermath);
     }
 
-    /// Whether every group has all its replicas, but for those that were given up.
+    /// Whether every group has all its replicas, except the abandoned ones.
     fn is_everything_else_in_sync(&self) -> Result<(), String> {
         let mut missing = BTreeMap::from([(GroupId::METADATA, self.nodes.len())]);
         for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {

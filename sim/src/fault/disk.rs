@@ -1,8 +1,7 @@
-//! Faults of disks: begins and ends those of a plan, and says what a process must make of an error.
+//! Starts and ends a plan's disk faults, and checks how processes react to disk errors.
 //!
-//! Invariant: after a failed write or sync (for any reason but a full disk) the process ends in the turn in which it
-//! hears of it, and the next one reads the disk, not the cache of a kernel that gave up. Does not own what an operation
-//! returns: the disk does.
+//! Invariant: after a failed write or sync (except on a full disk), the process exits in the turn in which it sees the
+//! error. The next process reads durable bytes, not pages that the failed sync left in the cache.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -31,14 +30,14 @@ use crate::{
     },
 };
 
-/// Places that are tried before a fault finds nothing to hit.
+/// How many positions a fault tries before it gives up.
 const PICKS_MAX: usize = 32;
-/// A process that ended because of its disk is started again after this, as a supervisor would.
+/// The supervisor's restart delay after a process exits because of its disk.
 const RESTART: Span = Span::seconds(1);
 const RESTART_DAMAGED: Span = Span::seconds(5);
 
 impl<C: Core> World<C> {
-    /// How long it lasts, if it does not end by itself.
+    /// Starts a disk fault. Returns its duration if it must be ended explicitly.
     pub(crate) fn disk_fault_begins(&mut self, entry: usize, node: usize, fault: DiskFault) -> Option<Span> {
         let now = self.schedule.now();
         let name = fault.name();
@@ -49,7 +48,7 @@ impl<C: Core> World<C> {
             DiskFault::MisdirectedWrite { .. } => Some("a write goes astray"),
             DiskFault::MisdirectedRead { .. } | DiskFault::StaleRead { .. } => Some("its disk returns other bytes"),
             DiskFault::Wipe { .. } => Some("its disk is empty"),
-            // When the copy is put in its place.
+            // A rollback is charged to the budget later, when the copy is restored.
             DiskFault::Rollback { .. }
             | DiskFault::SyncError { .. }
             | DiskFault::Broken { .. }
@@ -169,8 +168,7 @@ impl<C: Core> World<C> {
             DiskFault::Full { .. } if is_full => {}
             DiskFault::Full { .. } => queue.set_room(None),
             DiskFault::Rollback { down, .. } => {
-                // A copy of a previous incarnation is not taken for this node any more: who puts that back is told
-                // to remove it.
+                // Copies from a previous incarnation were discarded, because the node would refuse to start with them.
                 let Some(copy) = self.nodes[node].copies.remove(&entry) else { return };
                 if self.may_spend(node, "its disk is an older one") {
                     self.fault_effects.add(FaultEffect::Rollback);
@@ -193,7 +191,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Whether a node may become unknown to itself, by the budget.
+    /// Charges the loss of a node's hard state or identity to the damage budget. Returns whether it fits.
     fn may_spend(&mut self, node: usize, reason: &str) -> bool {
         let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
         match self.copies.deal_node(&durable_bytes, node, reason) {
@@ -205,8 +203,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// A place in the files of a node that may be damaged, with everything in the same unit. None if there is none, or
-    /// none was found.
+    /// Picks a position in a node's files that the budget allows to damage, and charges it. `None` if none was found.
     fn deal_place(&mut self, node: usize, place: Place, harm: Harm, rng: &mut Rng) -> Option<(FileName, u64)> {
         let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
         let unit_bytes = match harm {
@@ -242,8 +239,8 @@ impl<C: Core> World<C> {
         disk.overwrite(file, at, &[byte ^ (1 << bit)]);
     }
 
-    /// Damages a byte of a segment on another node as well, if there is one that has it and may lose it. The other bit
-    /// that flips makes three different copies of it.
+    /// Damages the same segment byte on another node, if the budget allows. It flips a different bit, so all three
+    /// copies differ.
     fn damage_twin(&mut self, node: usize, file: FileName, at: u64, bit: u64, rng: &mut Rng) {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
         rng.shuffle(&mut others);
@@ -251,7 +248,7 @@ impl<C: Core> World<C> {
         for other in others {
             let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
             let is_there = self.nodes[other].queue.disk().platter(file, at, 1).is_some_and(|byte| !byte.is_empty());
-            // Of the one copy that is left, a start must not drop what its side file does not name.
+            // The remaining copy's checksum file must cover the chunk, or a restart could drop it.
             let is_kept = (0..self.nodes.len())
                 .filter(|third| ![node, other].contains(third) && !self.copies.is_spent(*third))
                 .any(|third| durable_bytes.names_chunk(third, file, at));
@@ -262,7 +259,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Whether a process may end like this: its disk failed, as it was told, or is damaged, as it found.
+    /// Whether a disk error or injected damage justifies this exit.
     pub(crate) fn may_end(&self, index: usize, exit: &Exit) -> bool {
         let process = self.nodes[index].process.as_ref().expect("it ends now");
         let is_hurt = self.copies.is_hurt(index);
@@ -275,7 +272,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// A node gave its directory up, and its replicas with it: only one may that cannot know any more what it promised.
+    /// Notes that a node abandoned its directory and replicas. Fails unless it may have lost votes or acknowledgements.
     pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
         if !self.copies.is_spent(index) {
             let explanation =
@@ -291,7 +288,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// After a turn in which a process heard that a write or sync had failed.
+    /// Checks that a process exited in the turn in which it saw a failed write or sync.
     pub(crate) fn must_have_ended(&mut self, index: usize, start: u32) -> Result<(), Failure> {
         if self.nodes[index].starts == start && self.nodes[index].process.is_some() {
             let explanation = format!("node {index} goes on although a write or sync of it failed");
@@ -300,19 +297,19 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// The process of a node ended because of its disk; returns after which time it starts again.
+    /// Handles an exit caused by the disk. Returns the restart delay.
     pub(crate) fn disk_failed(&mut self, index: usize, exit: &Exit) -> Span {
         let node = &mut self.nodes[index];
         node.queue.disk_mut().forget_false_pages();
         node.loud = Some(exit.to_string());
         match exit {
             Exit::DiskFailed { .. } | Exit::Restart(_) | Exit::Stopped => RESTART,
-            // A supervisor gives up more and more; what is damaged stays so until someone else repairs it.
+            // A supervisor backs off, because a restart alone does not repair damage.
             Exit::Damaged { .. } | Exit::Refused(_) => RESTART_DAMAGED,
         }
     }
 
-    /// What there is to judge when the chaos is over, besides what clients saw.
+    /// Collects the evidence about stopped groups and nodes after the chaos.
     pub(crate) fn stopped(&self) -> Stopped<'_> {
         let partitions =
             self.nodes.iter().filter_map(|node| node.process.as_ref()).map(|process| process.core.partitions());
@@ -344,12 +341,12 @@ impl<C: Core> World<C> {
         refilled::check(&nodes, &self.lost, &self.partition_replicas())
     }
 
-    /// Nodes whose disks were never damaged, or only where it was repaired.
+    /// Nodes with no damage outside their segments.
     pub(crate) fn unhurt(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.nodes.len()).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
     }
 
-    /// Nodes that run, and whose segments are to be whole whatever was damaged.
+    /// Running nodes that must have repaired all their segments.
     pub(crate) fn repairable(&self) -> impl Iterator<Item = usize> + '_ {
         let runs = |node: &usize| self.nodes[*node].process.is_some();
         (0..self.nodes.len()).filter(runs).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
@@ -360,7 +357,7 @@ impl<C: Core> World<C> {
     }
 }
 
-/// A place in the files of a disk where something is written.
+/// Picks a position that holds written data.
 fn pick_place(disk: &Disk, place: Place, rng: &mut Rng) -> Option<(FileName, u64)> {
     let files: Vec<(FileName, u64)> = disk.durable_files(place).into_iter().filter(|(_, size)| *size > 0).collect();
     if files.is_empty() {
@@ -369,13 +366,13 @@ fn pick_place(disk: &Disk, place: Place, rng: &mut Rng) -> Option<(FileName, u64
     (0..PICKS_MAX).find_map(|_| {
         let (file, size) = *rng.pick(&files);
         let at = rng.below(size);
-        // Most of a WAL file is zeros that nobody wrote over yet: damage there changes nothing.
+        // Skip the preallocated zeros that make up most of a WAL file: damage there has no effect.
         let sector = disk.platter(file, at / UNREADABLE_BYTES * UNREADABLE_BYTES, UNREADABLE_BYTES as usize)?;
         sector.iter().any(|byte| *byte != 0).then_some((file, at))
     })
 }
 
-/// A place in the last chunk of some segment that nothing will be added to.
+/// Picks a position in the last finished chunk of a segment.
 fn pick_last_chunk(disk: &Disk, rng: &mut Rng) -> Option<(FileName, u64)> {
     let files: Vec<FileName> = disk.durable_files(Place::LastChunk).into_iter().map(|(file, _)| file).collect();
     let chunk_bytes = SEGMENT_CHUNK_BYTES as u64;
@@ -383,7 +380,7 @@ fn pick_last_chunk(disk: &Disk, rng: &mut Rng) -> Option<(FileName, u64)> {
         .iter()
         .filter_map(|file| {
             let content = disk.platter(*file, 0, usize::MAX)?;
-            // Behind what was written lies what was allocated.
+            // Ignore the preallocated zeros after the data.
             let end = content.iter().rposition(|byte| *byte != 0)? as u64 + 1;
             let is_closed = files.iter().any(|later| is_behind(*later, *file));
             let end = if is_closed { end } else { end / chunk_bytes * chunk_bytes };
@@ -421,7 +418,7 @@ mod tests {
         FileName::Segment { group: GroupId(4), base: Offset(base), kind: SegmentFile::Log }
     }
 
-    /// Bytes of a segment on the platter, with room behind them that was allocated.
+    /// Durably writes segment bytes, followed by preallocated zeros.
     fn write(disk: &mut Disk, file: FileName, bytes: usize) {
         let slices = vec![Bytes::from(vec![7; bytes]), Bytes::from(vec![0; 3 * SEGMENT_CHUNK_BYTES])];
         disk.perform(DiskAction::Write { file, offset: 0, slices }, 0).unwrap();

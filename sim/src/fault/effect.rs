@@ -1,7 +1,7 @@
 //! How often each kind of fault changed an outcome.
 //!
-//! Invariant: a count grows only when something went another way than it would have gone without the fault: a
-//! partition that holds no byte back does not count. A fault that never bites is a defect of the simulator.
+//! Invariant: only faults with an effect count; a network partition that delays no byte does not. A kind of fault that
+//! never has an effect is a bug in the simulator.
 
 use std::collections::BTreeMap;
 
@@ -10,46 +10,46 @@ use crate::plan::{CrashKind, DiskFault, Fault, Operation, line::named_enum};
 named_enum! {
     /// One kind of fault, or one way in which a fault changes a run.
     pub enum FaultEffect {
-        /// A way between two sites was cut while bytes were on it.
+        /// A path between two sites was cut with bytes in flight.
         Partition = "partition",
-        /// Bytes waited because their way was clogged.
+        /// Bytes were delayed by a clogged path.
         Clog = "clog",
-        /// A segment was lost, and all behind it waited for its retransmission.
+        /// A TCP segment was lost, and later segments waited for its retransmission.
         Loss = "loss",
         /// A connection with bytes in flight was reset.
         Reset = "reset",
-        /// A connection ended after a part of a frame.
+        /// A connection closed in the middle of a frame.
         TornFrame = "torn_frame",
-        /// An end gave up because its bytes were not acknowledged for too long.
+        /// A connection timed out with unacknowledged bytes.
         SendTimeout = "send_timeout",
         /// Bytes of a connection arrived after its sender had closed it.
         LateBytes = "late_bytes",
-        /// A dial found nobody.
+        /// A connection attempt failed.
         DialFailed = "dial_failed",
         /// A sender had to wait because the buffer of its connection was full.
         BufferFull = "buffer_full",
-        /// A frame waited because its receiver had given no credit. No client of a plan has the eight mebibytes under way that this
-        /// takes; the tests of the network show that it works, and a client of one's own may come to it.
+        /// A frame waited for credit from its receiver. This takes 8 MiB in flight, which only the network's tests and
+        /// custom clients reach.
         CreditExhausted = "credit_exhausted",
-        /// A crash of the plan killed a process that was running.
+        /// A planned crash killed a running process.
         Kill = "kill",
-        /// A crash of the plan took the power of a node that was running.
+        /// A planned crash cut the power of a running node.
         PowerOff = "power_off",
-        /// A process that was asked to stop did.
+        /// A process shut down gracefully.
         Shutdown = "shutdown",
         /// A process was killed while it was running, for whatever reason.
         ProcessCrash = "process_crash",
         /// A node lost its power, for whatever reason.
         PowerLoss = "power_loss",
-        /// A crash fell on an operation of the disk that it had been aimed at.
+        /// A crash hit the disk operation that it was aimed at.
         AimedCrash = "aimed_crash",
         /// All nodes crashed at once.
         CrashAll = "crash_all",
-        /// Most disks were gone at once, and `kauri recover` went on with the rest.
+        /// A majority of the disks was lost at once, and `kauri recover` ran on the rest.
         Disaster = "disaster",
-        /// Several disks were put back from copies during a full stop.
+        /// Several disks were restored from backups while all nodes were stopped.
         Restore = "restore",
-        /// A node found that a replica has another history than its group.
+        /// A node found that a replica's log has diverged from its group's.
         Diverged = "diverged",
         /// Inputs waited for a paused process.
         Pause = "pause",
@@ -65,11 +65,11 @@ named_enum! {
         Reordered = "reordered",
         /// A write survived a power loss in part.
         TornWrite = "torn_write",
-        /// A sector that was being written when the power went holds neither the old nor the new.
+        /// A power loss left a sector with neither its old nor its new content.
         SectorGarbage = "sector_garbage",
-        /// A file had grown when the power went, and what it had grown by is not what was written.
+        /// A file's new size survived a power loss, but the appended data did not.
         SizeWithoutData = "size_without_data",
-        /// The bytes that made a file grow survived a power loss, and its size did not.
+        /// Appended data survived a power loss, but the file's new size did not.
         DataWithoutSize = "data_without_size",
         /// A change of a directory survived a power loss although an earlier one in it did not.
         NamesReordered = "names_reordered",
@@ -79,57 +79,57 @@ named_enum! {
         DiskStall = "disk_stall",
         /// An operation took longer because its disk was slow.
         SlowDisk = "slow_disk",
-        /// A sync failed, and what it had to make durable was dropped.
+        /// A sync failed and dropped the unsynced data.
         SyncError = "sync_error",
-        /// A sync reported what an earlier one had dropped.
+        /// A sync reported that an earlier sync had dropped data.
         LateSyncError = "late_sync_error",
-        /// A broken or read-only disk refused to change.
+        /// A broken or read-only disk failed a modifying operation.
         BrokenDisk = "broken_disk",
-        /// A full disk refused to take more.
+        /// An operation failed because the disk was full.
         FullDisk = "full_disk",
-        /// A read met a sector that cannot be read.
+        /// A read hit an unreadable sector.
         SectorError = "sector_error",
         /// Bits of a file flipped.
         BitRot = "bit_rot",
         /// Bits of a segment flipped, in a byte that may be damaged on another node, too.
         TwinRot = "twin_rot",
-        /// Two headers of a write-ahead log in a row were damaged.
+        /// Two consecutive write headers in a WAL were damaged.
         HeadRot = "head_rot",
-        /// A write landed elsewhere.
+        /// A write went to the wrong position.
         MisdirectedWrite = "misdirected_write",
-        /// A read returned what lies elsewhere.
+        /// A read returned data from the wrong position.
         MisdirectedRead = "misdirected_read",
         /// A sync succeeded and made nothing durable.
         PhantomWrite = "phantom_write",
-        /// A read returned what was there once.
+        /// A read returned outdated data.
         StaleRead = "stale_read",
         /// A disk was empty when its node started again.
         Wipe = "wipe",
-        /// A disk was an older one when its node started again.
+        /// A node restarted with an older copy of its disk.
         Rollback = "rollback",
-        /// A node that could not know any more what it had promised began anew, under another directory id.
+        /// A node that may have lost votes or acknowledgements rejoined under a new directory id.
         IncarnationBegan = "incarnation_began",
-        /// A replica missed so much that it had to fetch the state.
+        /// A replica fell so far behind that it needed a snapshot.
         StateTransfer = "state_transfer",
-        /// A replica got an entry that its disk had lost from another one.
+        /// A replica repaired a damaged entry from another replica.
         EntryRepaired = "entry_repaired",
-        /// A replica was held before an entry that its build could not apply.
+        /// A replica stopped applying at an entry that its build could not apply.
         Held = "held",
         /// A wall clock jumped.
         ClockJump = "clock_jump",
         /// A node was told that its disk has little free space.
         LowDisk = "low_disk",
-        /// The operator gave a partition another target.
+        /// The operator reassigned a partition.
         Reassigned = "reassigned",
         /// A move was cancelled.
         Cancelled = "cancelled",
-        /// A partition is not pinned any more.
+        /// A partition was unpinned.
         Unpinned = "unpinned",
-        /// The balancer gave a partition another target.
+        /// The balancer reassigned a partition.
         Balanced = "balanced",
-        /// It did so for traffic.
+        /// The balancer reassigned a partition to even out traffic.
         TrafficBalanced = "traffic_balanced",
-        /// A partition has regained a replica that a removal took.
+        /// A partition regained a replica that it had lost when a node was removed.
         FactorRestored = "factor_restored",
         /// A node was cordoned.
         Cordoned = "cordoned",
@@ -139,7 +139,7 @@ named_enum! {
         Leaving = "leaving",
         /// A node was given a successor.
         Replaced = "replaced",
-        /// A node started with another build than before.
+        /// A node restarted with a different build.
         BuildChanged = "build_changed",
         /// The operator raised the feature level.
         LevelFinalized = "level_finalized",
@@ -151,7 +151,7 @@ named_enum! {
 }
 
 impl Fault {
-    /// What counts when a fault of this kind changed something.
+    /// The counter for the effects of this kind of fault.
     fn effect(&self) -> FaultEffect {
         match self {
             Self::Crash { kind: CrashKind::Process, .. } => FaultEffect::Kill,
@@ -225,8 +225,7 @@ impl FaultEffects {
         self.0.get(&effect).copied().unwrap_or_default()
     }
 
-    /// Whether no fault of this kind changed anything: its moment never came, there was nothing for it to hit, or the
-    /// budget of the disks held it back.
+    /// Whether no fault of this kind had an effect: it never triggered, had no target, or exceeded the damage budget.
     pub fn is_idle(&self, fault: &Fault) -> bool {
         self.of(fault.effect()) == 0
     }
@@ -260,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn no_kind_of_fault_hides_behind_another_one() {
+    fn each_kind_of_fault_has_its_own_counter() {
         let mut kinds = BTreeMap::new();
         for seed in 0..200 {
             let plan = Plan::draw_with(seed, &"all".parse().expect("a name of a swarm"));

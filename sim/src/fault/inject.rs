@@ -1,7 +1,7 @@
-//! Carries out the faults of a plan when their time comes, and undoes them when it is over.
+//! Injects a plan's faults at their scheduled times, and reverts them when they end.
 //!
-//! Invariant: what an entry did is undone by the same entry, and by nothing else: of several that are in force at one place
-//! the worst holds. Whatever is still in force when the chaos ends is over by then, because plans let no fault last longer.
+//! Invariant: each fault reverts only its own effect; where several overlap, the most severe applies. No fault lasts
+//! beyond the end of the chaos.
 
 use kauri_core::{config::NodeConfig, io::Input};
 
@@ -14,10 +14,10 @@ use crate::{
     world::{Event, World, core::Core, network::Site, node::Aim},
 };
 
-/// A process is replaced by one of another build in this time.
+/// The downtime of a restart with a different build.
 const UPGRADE: Span = Span::milliseconds(300);
 
-/// The build of nodes that an entry of the plan poisons.
+/// The build name of the nodes affected by the poison fault at index `entry`.
 fn poisoned(entry: usize) -> String {
     format!("poisoned by {entry}")
 }
@@ -81,7 +81,7 @@ impl<C: Core> World<C> {
                 Some(lasting)
             }
             Fault::Clog { ways, lasting } => {
-                // Undone one after the other, which is what stirs up the order of everything that waited.
+                // Unclog the paths one at a time, to reorder the delayed traffic.
                 let step = Span(lasting.0 / (ways.len() as u64 + 1));
                 for (way, (from, to)) in ways.into_iter().enumerate() {
                     self.network.clog(Site(from), Site(to));
@@ -110,7 +110,7 @@ impl<C: Core> World<C> {
                 self.deliver();
                 Some(lasting)
             }
-            // Each report of the disk's space looks for it.
+            // Disk space reports look this fault up while it is active.
             Fault::LowDisk { lasting, .. } => Some(lasting),
             // The operator is a client, and reads the plan itself.
             Fault::Operator(_) => None,
@@ -134,7 +134,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Faults that have begun and will end.
+    /// The active faults that must be ended explicitly.
     pub(crate) fn faults_in_force(&self) -> impl Iterator<Item = &Fault> {
         self.in_force.iter().map(|entry| &self.plan.faults[*entry].fault)
     }
@@ -189,7 +189,7 @@ impl<C: Core> World<C> {
             Fault::Poison { nodes, .. } => {
                 for node in nodes {
                     let configuration = &mut self.nodes[node].configuration;
-                    // Another one may have taken its place.
+                    // A later poison fault may have replaced this one.
                     if configuration.build != poisoned(entry) {
                         continue;
                     }

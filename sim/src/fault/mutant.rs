@@ -21,7 +21,7 @@ pub fn is_about_determinism(name: &str) -> bool {
     find(name).is_some_and(Mutant::is_about_determinism)
 }
 
-/// What is wrong with a core that has this bug.
+/// A description of the planted bug.
 pub fn says(name: &str) -> &'static str {
     find(name).map_or("", Mutant::says)
 }

@@ -1,8 +1,9 @@
-//! A restore from backup: disks are copied one after the other while the cluster runs. Then all machines stop, the copies
-//! replace the disks, and the nodes start one after the other. Nobody runs `kauri recover`.
+//! A restore from backup: disks are copied one after the other while the cluster runs. Then all machines stop, the
+//! copies replace the disks, and the nodes start one after the other. Nobody runs `kauri recover`.
 //!
-//! Invariant: only what was acknowledged between the first copy and the stop may be lost. All checks of clients judge the rest.
-//! A restored replica may hold a history that loses, so it is compared with others once it has gone on, and at the end.
+//! Invariant: only records acknowledged between the first copy and the stop may be lost; the usual history checks cover
+//! the rest. A restored replica may hold a diverged log that will be discarded, so it is compared with others only once
+//! it has applied new entries, and at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,18 +24,18 @@ use crate::{
     },
 };
 
-/// From the stop to the first start.
+/// The delay from the stop to the first start.
 pub(crate) const DOWN: Span = Span::seconds(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct Restore {
     copies: Vec<Disk>,
-    /// What was acknowledged when the first copy was taken.
+    /// The records acknowledged before the first copy was taken.
     survivors: BTreeSet<Value>,
     has_come: bool,
-    /// Groups in which a leader has served since the restore. Until then no history has won.
+    /// Groups in which a leader has served since the restore. Until then it is open which replica's log prevails.
     decided: BTreeSet<GroupId>,
-    /// Where the log of each replica ended when it was first seen after that.
+    /// Each replica's last index when it was first seen after its group had a serving leader.
     ends: BTreeMap<(GroupId, ReplicaId), LogIndex>,
 }
 
@@ -43,7 +44,7 @@ impl Restore {
         self.has_come
     }
 
-    /// After the restore: the view without the replicas that have only applied what they were restored with.
+    /// After a restore, the view without replicas that have applied only restored entries.
     pub(crate) fn without_restored(&mut self, view: &NodeView) -> Option<NodeView> {
         let mut view = self.has_come.then(|| view.clone())?;
         self.decided.extend(view.groups.iter().filter(|replica| replica.serves).map(|leader| leader.group));
@@ -80,7 +81,7 @@ impl<C: Core> World<C> {
             let place = started.iter().position(|started| *started == node).unwrap_or_default();
             let up = self.schedule.now() + DOWN + late * place as u64;
             self.crash(node, CrashKind::Power, DOWN);
-            // A response that came later would tell of what may be gone.
+            // Drop responses in flight, which could refer to lost records.
             self.network.forget_flight(Site(node));
             self.nodes[node].off_until = up;
             self.schedule.at(up, Event::Boot { node });
@@ -91,14 +92,14 @@ impl<C: Core> World<C> {
         self.deliver();
         check::history(&self.history, false)?;
         self.history.begin_again(&self.restore.survivors);
-        // Terms and indexes come again.
+        // Terms and indexes may repeat, so reset the checks.
         self.inside = Inside::new(self.nodes.len());
         (self.restore.has_come, self.aftermath.has_come) = (true, true);
         self.replace_clients();
         Ok(())
     }
 
-    /// When all is quiet after a restore, every replica has gone on with its group or is in the state of its leader.
+    /// Checks that after a restore every replica has applied new entries or matches its leader's state.
     pub(crate) fn have_one_history(&self) -> Result<(), Failure> {
         let mut replicas = Vec::new();
         for (node, process) in self.nodes.iter().filter_map(|node| Some((node.index, node.process.as_ref()?))) {
@@ -119,7 +120,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Histories differ only if more was lost than Raft tolerates. Anything else is a false alarm, or a broken Raft.
+    /// Checks that a node reports diverged logs only if more data was lost than Raft tolerates.
     pub(crate) fn check_given_up(&self, node: usize) -> Result<(), Failure> {
         match self.nodes[node].view.diverged.first() {
             Some(group) if !self.aftermath.has_come && !self.copies.is_over_budget() => {

@@ -1,7 +1,7 @@
-//! Whether a plan can be run, and would say anything.
+//! Validates that a plan can be run and checked.
 //!
-//! Invariant: what a cluster is blamed for it could have done right: a plan that no node or client can carry out is refused
-//! before it runs. All plans that seeds draw pass.
+//! Invariant: a correct cluster can pass every valid plan; impossible plans are refused before they run. All generated
+//! plans are valid.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,12 @@ use kauri_core::{
 use super::{Configuration, Fault, LineError, OutOfRange, Plan, TimedFault, limits};
 use crate::time::Span;
 
-/// The smallest WAL files of any seed. Those of real nodes are larger, and make for fewer edges.
+/// The smallest WAL file size of any seed. Real nodes use larger files, which hit fewer edge cases.
 const WAL_FILE_BYTES_MIN: u64 = 64 << 10;
-/// Nodes may still come back from the last fault so long after the chaos.
+/// How long a fault may outlast the chaos.
 const LATE_MAX: Span = Span::seconds(10);
 
-/// Why a text is no plan.
+/// An error from parsing or validating a plan.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
     #[error("line {line}: {error}")]
@@ -66,8 +66,7 @@ pub enum PlanError {
 }
 
 impl Plan {
-    /// The first reason why it cannot be run, or nobody could learn anything from that, if there is one. A text is checked
-    /// when it is read; a world takes no plan that does not pass.
+    /// Validates the plan and returns the first error. Parsing calls this, and a world accepts only valid plans.
     pub fn check(&self) -> Result<(), PlanError> {
         let workload = &self.workload;
         let voters = self.nodes.iter().filter(|node| node.voter).count();
@@ -158,7 +157,7 @@ impl Plan {
         let all_sites = self.sites();
         for timed in &self.faults {
             let TimedFault { at, fault } = timed;
-            // Without time to heal only what happens in the chaos is judged.
+            // A plan without a healing phase is checked only during the chaos, so its faults may end later.
             if self.heal > Span::ZERO && *at + fault.lasting() > self.chaos + LATE_MAX {
                 return Err(PlanError::Late(*at));
             }
@@ -185,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_that_no_node_can_run_with_are_refused() {
+    fn invalid_file_sizes_are_refused() {
         for (field, value) in
             [("wal_file_bytes", "4096"), ("wal_file_bytes", "65537"), ("wal_budget_bytes", "1"), ("segment_bytes", "1")]
         {
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_run_could_judge_is_refused() {
+    fn plans_that_cannot_be_checked_are_refused() {
         let refused = |change: fn(&mut Plan)| {
             let mut plan = Plan::draw(1);
             plan.faults.clear();
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_the_cluster_would_refuse_are_refused_before() {
+    fn reserved_and_colliding_topic_names_are_refused() {
         for taken in ["__consumer_offsets", "keeper-0-1", "trimmer-0", "topic_0", "topic.0"] {
             let mut plan = Plan::draw(1);
             plan.workload.topics[0].name = "topic_0".to_owned();
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_names_a_site_that_is_not_there_is_refused() {
+    fn unknown_sites_and_repeated_nodes_are_refused() {
         let text = include_str!("../../scenarios/bridge.plan");
         for line in ["path way=0>99 delay=constant:1ms", "at 9s cut ways=99>0 for=1s", "at 9s disaster left=0,99"] {
             let said = format!("{text}{line}\n").parse::<Plan>().expect_err(line).to_string();

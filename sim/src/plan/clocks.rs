@@ -1,8 +1,7 @@
-//! What a cluster takes for the time when the clocks of its nodes are as wrong as in a plan.
+//! Bounds the time that a cluster may agree on, given the clock errors of a plan.
 //!
-//! Owns the question how old a cluster may call what it keeps: the generator, and clients who know what has to be there, ask
-//! here. Invariant: whichever nodes reach each other, what they agree on lies within what is said here. Times are
-//! milliseconds ahead of the true time.
+//! The plan generator and clients use this to decide which data may expire. Invariant: the bounds hold whichever nodes
+//! can reach each other. Times are in milliseconds ahead of true time.
 
 use std::time::Duration;
 
@@ -10,25 +9,25 @@ use kauri_core::limits::CLOCK_ERROR_MAX;
 
 use super::{Fault, Plan};
 
-/// Two clocks that agree with a third may differ by twice as much from each other.
+/// The maximum difference between agreeing clocks. Two that agree with a third may differ by twice this.
 const ERROR: i64 = CLOCK_ERROR_MAX.as_millis() as i64;
 
-/// A clock that differs by less is right.
+/// The largest error of a clock that counts as correct.
 const RIGHT: i64 = 1_000;
 
-/// From the beginning of a run on, and after each jump of a clock.
+/// The bounds at the start of the run and after each clock jump.
 #[derive(Clone, Debug)]
 pub(crate) struct AgreedTime(Vec<Moment>);
 
 #[derive(Clone, Copy, Debug)]
 struct Moment {
-    /// The latest time on which a majority may agree; nothing is dropped because of its age while there is none.
+    /// The latest time that a majority may agree on. While there is none, nothing expires.
     agreed: Option<i64>,
-    /// The earliest that may be written down as the time.
+    /// The earliest timestamp that the cluster may assign.
     stamped: i64,
     /// A majority agrees on the true time.
     is_right: bool,
-    /// And whoever does not is so wrong that it goes by the others.
+    /// A majority is correct, and every other clock is so far off that its node uses the majority's time.
     is_exact: bool,
 }
 
@@ -70,7 +69,7 @@ impl Moment {
         };
         Self {
             agreed: clocks.iter().rev().copied().find(|clock| agree(*clock, 2 * ERROR)),
-            // Nodes that do not agree take the latest time that any of them shows, and a leader reaches a majority.
+            // Without agreement, a node uses the latest clock that it sees, and a leader sees a majority.
             stamped: clocks[clocks.len() / 2] - 2 * ERROR,
             is_right: agree(0, ERROR / 2),
             is_exact: agree(0, RIGHT) && clocks.iter().all(|clock| clock.abs() <= RIGHT || clock.abs() > 4 * ERROR),
@@ -79,27 +78,27 @@ impl Moment {
 }
 
 impl AgreedTime {
-    /// Whether most clocks are right all the time.
+    /// Whether a majority of the clocks is correct throughout the run.
     pub(crate) fn is_right(&self) -> bool {
         self.0.iter().all(|moment| moment.is_right)
     }
 
-    /// Whether all that the cluster writes down bears the true time, to a few seconds.
+    /// Whether all timestamps that the cluster assigns are within a few seconds of true time.
     pub(crate) fn is_exact(&self) -> bool {
         self.0.iter().all(|moment| moment.is_exact)
     }
 
-    /// Whether most clocks are right in the end.
+    /// Whether a majority of the clocks is correct at the end of the run.
     pub(crate) fn ends_right(&self) -> bool {
         self.0.last().is_some_and(|moment| moment.is_right)
     }
 
-    /// Whether something that bears the true time may seem so old during the run.
+    /// Whether data with a true timestamp may appear to be `by` old during the run.
     pub(crate) fn may_be_ahead(&self, by: Duration) -> bool {
         self.0.iter().any(|moment| moment.agreed.is_some_and(|agreed| agreed >= milliseconds(by)))
     }
 
-    /// Whether something that bears the time of the cluster, since the run began, may seem so old during the run.
+    /// Whether data that the cluster timestamped during the run may later appear to be `by` old.
     pub(crate) fn may_leap(&self, by: Duration) -> bool {
         let mut earliest = i64::MAX;
         self.0.iter().any(|moment| {
@@ -139,21 +138,21 @@ mod tests {
     }
 
     #[test]
-    fn one_clock_changes_nothing() {
+    fn one_wrong_clock_changes_nothing() {
         let own = time(&[7 * YEAR, 0, -700], &[(0, -YEAR)]);
         assert!(own.is_right() && own.ends_right() && own.is_exact());
         assert_eq!(years(&own), (0, 0));
     }
 
     #[test]
-    fn who_is_always_ahead_sees_nothing_grow_old() {
+    fn a_majority_that_is_always_ahead_causes_no_leap() {
         let ahead = time(&[7 * YEAR, 0, 7 * YEAR], &[(1, 7 * YEAR)]);
         assert!(!ahead.is_right() && !ahead.ends_right());
         assert_eq!(years(&ahead), (7, 0));
     }
 
     #[test]
-    fn one_jump_after_the_other_makes_a_leap() {
+    fn successive_jumps_of_a_majority_cause_a_leap() {
         assert_eq!(years(&time(&[0, 0, 0], &[(1, YEAR), (2, YEAR)])), (1, 1));
         let back = time(&[0, 0, 0], &[(1, YEAR), (2, YEAR), (1, -YEAR)]);
         assert!(!back.is_right() && back.ends_right());
@@ -162,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_while_nobody_agrees_may_seem_old_later() {
+    fn timestamps_assigned_without_agreement_may_seem_old_later() {
         assert_eq!(years(&time(&[-40 * YEAR, -30 * YEAR, 0], &[(0, 40 * YEAR)])), (0, 30));
     }
 

@@ -1,22 +1,22 @@
-//! Disasters: all machines go down at once, and most disks are gone for good or are restored from a backup.
+//! Disasters: all machines go down at once, and most disks are lost or restored from a backup.
 //!
-//! Invariant: a plan has at most one, and then nothing else that damages disks, so that what may be lost is exactly what
-//! the disks that are left do not hold. Its topics have replicas enough that every partition has one on them.
+//! Invariant: a plan has at most one disaster and then no other disk damage, so only data absent from the surviving
+//! disks may be lost. Replication factors are raised until every partition has a surviving replica.
 
 use super::{Fault, Plan, TimedFault};
 use crate::{rng::Rng, time::Span};
 
-/// Late enough for records to be everywhere, and early enough that other faults meet those that are refilled.
+/// Late enough that all partitions hold records, and early enough that other faults hit the refilling nodes.
 const EARLIEST: Span = Span::seconds(55);
 const LATEST: Span = Span::seconds(90);
 
-/// None if the cluster is too small to lose a majority and keep something.
+/// Draws a disaster. `None` if the cluster is too small to lose its quorum and keep a node.
 pub(super) fn draw(rng: &mut Rng, nodes: usize) -> Option<TimedFault> {
     let at = rng.span(EARLIEST, LATEST);
     let mut left: Vec<usize> = (0..nodes).collect();
     rng.shuffle(&mut left);
     let most = nodes / 2;
-    // Of several that are left, the best copy is to be found.
+    // Usually keep several disks, so that recovery must choose the best copy.
     let count = if rng.below(3) == 0 { 1 } else { most };
     left.truncate(count.min(most));
     left.sort_unstable();
@@ -41,8 +41,8 @@ pub(super) fn draw_restore(rng: &mut Rng, nodes: usize) -> TimedFault {
 }
 
 impl Plan {
-    /// Of a disaster and other damage, which most plans have, takes one out of `faults`, and gives every topic the replicas
-    /// that a disaster needs. Whether there is other damage.
+    /// Keeps either the disaster or the other damage in `faults`, and raises replication factors as a disaster
+    /// requires. Returns whether other damage remains.
     pub(super) fn settle_disaster(&mut self, faults: &mut Vec<TimedFault>, is_damage: fn(&TimedFault) -> bool) -> bool {
         let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         if faults.iter().filter(|fault| is_disaster(fault)).count() > 1 {
@@ -71,7 +71,7 @@ mod tests {
     use crate::plan::Swarm;
 
     #[test]
-    fn a_disaster_leaves_something_of_everything_and_no_majority_of_nodes() {
+    fn a_disaster_loses_the_quorum_but_leaves_a_replica_of_every_partition() {
         let swarm: Swarm = "disaster".parse().unwrap();
         let mut drawn = 0;
         for seed in 0..300 {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_seeds_have_some_and_never_beside_damage() {
+    fn some_default_seeds_have_a_disaster_and_then_no_other_damage() {
         let is_disaster = |fault: &TimedFault| matches!(fault.fault, Fault::Disaster { .. });
         let plans = (0..1_000).map(Plan::draw).filter(|plan| plan.faults.iter().any(is_disaster));
         let plans: Vec<Plan> = plans.collect();

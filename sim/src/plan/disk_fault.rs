@@ -1,7 +1,7 @@
-//! Faults of a disk beyond slowness: failed syncs, a full disk, damage and lies.
+//! Disk faults other than slowness: failed syncs, full disks, media damage and silent errors.
 //!
-//! Invariant: a fault holds everything that decides what it does: where many places could be hit, `draw` is the seed of
-//! the choice, so that removing one entry of a plan leaves what the others hit as it was.
+//! Invariant: each fault is self-contained. `draw` seeds its choice of target, so removing one fault from a plan does
+//! not change the random choices of the others.
 
 use kauri_core::io::{FileName, SegmentFile};
 
@@ -17,17 +17,17 @@ named_enum! {
         Any = "any",
         Identity = "identity",
         Wal = "wal",
-        /// Payloads of entries in the write-ahead log, and nothing around them.
+        /// Only the payloads of WAL entries.
         Entries = "entries",
-        /// As [`Place::Entries`], of entries in whose place another node's log holds a different one.
+        /// Like [`Place::Entries`], but only entries that conflict with another node's log.
         Forks = "forks",
-        /// Record batches.
+        /// Record batches in segments.
         Log = "log",
-        /// Record batches in the last finished chunk of a segment: most of these stay as they are until more is written.
+        /// Record batches in the last finished chunk of a segment, which usually stays unchanged until the next append.
         LastChunk = "last-chunk",
-        /// The side files of segments.
+        /// The checksum files of segments.
         Checksums = "checksums",
-        /// What compaction left.
+        /// Compacted files.
         Compacted = "compacted",
     }
 }
@@ -35,12 +35,12 @@ named_enum! {
 plan_entries! {
     /// One fault of one disk.
     pub enum DiskFault {
-        /// F1: the next sync that has something to make durable fails. What it had to is dropped and counts as clean: the
-        /// page cache shows it, the disk does not have it (or only parts), and the next sync succeeds.
+        /// The next sync with unsynced data fails. The data is marked clean: it stays in the page cache but reaches the
+        /// disk only in part, if at all. The following sync succeeds.
         SyncError = "sync-error" { within: Span, draw: u64 },
-        /// F2: as F1, but that sync succeeds, and the error is reported by the next sync of whichever file.
+        /// Like `SyncError`, but that sync succeeds, and the next sync of any file reports the error.
         LateSyncError = "late-sync-error" { within: Span, draw: u64 },
-        /// F3: nothing can be written any more, or made durable; reads succeed.
+        /// All writes and syncs fail; reads succeed.
         Broken = "broken-disk" { read_only: bool, lasting: Span as "for" },
         /// Files cannot grow by more than `room` bytes in all.
         Full = "full-disk" { room: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
@@ -50,15 +50,15 @@ plan_entries! {
         BitRot = "bit-rot" { place: Place, bits: u32 [1..=DAMAGED_MAX], draw: u64 },
         /// Bits that flipped in segments, each in a byte that is damaged on another disk, too.
         TwinRot = "twin-rot" { bits: u32 [1..=DAMAGED_MAX], draw: u64 },
-        /// The headers of two writes to the log that follow each other are damaged: what they held cannot be known any more.
+        /// The headers of two consecutive WAL writes are damaged, so their records cannot be identified.
         HeadRot = "head-rot" { draw: u64 },
-        /// The next write of such a file goes to another place, and its own keeps what it held.
+        /// The next write to a matching file goes to the wrong position, and the intended one keeps its old data.
         MisdirectedWrite = "misdirected-write" { place: Place, within: Span, draw: u64 },
-        /// A part of what the next read of such a file returns comes from another place.
+        /// The next read of a matching file returns some sectors from the wrong position.
         MisdirectedRead = "misdirected-read" { place: Place, within: Span, draw: u64 },
-        /// The next sync of such a file succeeds, and what it had to make durable never is.
+        /// The next sync of a matching file succeeds without making anything durable.
         PhantomWrite = "phantom-write" { place: Place, within: Span, draw: u64 },
-        /// The next read of such a file returns what some of its sectors held when the fault began.
+        /// The next read of a matching file returns some sectors as they were when the fault began.
         StaleRead = "stale-read" { place: Place, within: Span, draw: u64 },
         /// The node crashes, and its disk is empty when it starts again.
         Wipe = "wipe" { down: Span },
@@ -81,7 +81,7 @@ impl Place {
 }
 
 impl DiskFault {
-    /// From when it begins to when all of it is over.
+    /// The fault's total duration.
     pub fn lasting(&self) -> Span {
         match self {
             Self::SyncError { within, .. }
@@ -97,7 +97,7 @@ impl DiskFault {
         }
     }
 
-    /// Whether its node may not know any more what it had promised.
+    /// Whether the node may lose votes or acknowledgements.
     pub fn may_cost_a_node(&self) -> bool {
         match self {
             Self::SyncError { .. } | Self::Broken { .. } | Self::Full { .. } | Self::TwinRot { .. } => false,

@@ -1,7 +1,7 @@
-//! A plan from a seed.
+//! Generates a plan from a seed.
 //!
-//! Swarm: each seed first draws which kinds of fault exist at all, then how often and how long. Invariant: each kind
-//! draws from a stream of its own, so that a change to one kind leaves the plans of all others as they were.
+//! Swarm testing: each seed first draws which kinds of fault occur, then their frequency and duration. Invariant: each
+//! kind has its own random stream, so changing one kind does not affect the others.
 
 use kauri_core::{
     limits::{CHECKPOINT_INTERVAL, PREFERRED_LEADER_AFTER},
@@ -22,24 +22,24 @@ use crate::{
     },
 };
 
-/// The chaos lasts this long; together with the least time to heal a run has its 120 simulated seconds.
+/// The length of the chaos, the phase with faults. With the healing phase, a run lasts at least 120 simulated seconds.
 pub(crate) const CHAOS: Span = Span::seconds(100);
-/// Elections, retries that back off and reading everything again fit well into this.
+/// The time limit for healing. It leaves ample room for elections, retry backoff and the final re-read.
 const HEAL: Span = Span::seconds(60);
-/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s, or for
-/// two if the coordinator keeps changing.
+/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s, or
+/// for two if the coordinator keeps changing.
 const DEAD_MEMBER: Span = Span::seconds(90);
-/// A cluster first forms, most of the time, in peace.
+/// Most kinds of fault begin only after this time, so that the cluster can form.
 pub(crate) const QUIET_START: Span = Span::seconds(5);
-/// Groups of a run at least, the metadata group included.
+/// The minimum number of Raft groups in a run, including the metadata group.
 pub(crate) const GROUPS_MIN: u64 = 12;
-/// What the first producer of every run writes, and how often.
+/// The records per request of every run's first producer, and its mean pause.
 pub(crate) const FIRST_RECORDS: u64 = 10;
 pub(crate) const FIRST_PAUSE: Span = Span::milliseconds(400);
-/// A fault is over this long before the chaos is.
+/// All faults end at least this long before the chaos does.
 pub(crate) const LAST_END: Span = Span::milliseconds(500);
 
-/// What a seed's faults may touch.
+/// The number of nodes and of all sites that faults may target.
 struct Sites {
     nodes: usize,
     all: usize,
@@ -69,7 +69,7 @@ impl Plan {
         }
         let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults && fits(kind));
-        // What is left after a disaster may have forgotten producers before.
+        // The replicas that survive a disaster may forget producers earlier.
         if !has_disaster && plan.agreed_time().is_exact() {
             plan.configuration.producers_expire = draw_expiry(seed);
         }
@@ -84,7 +84,7 @@ impl Plan {
         plan
     }
 
-    /// In a third of the seeds in which the SDK joins groups.
+    /// Uses the default timeouts in a third of the seeds in which the SDK joins consumer groups.
     fn draw_default_timeouts(&mut self) {
         if self.workload.lines().any(|(_, _, line)| line.joins_group_with_sdk())
             && Rng::new(self.seed, "plan default timeouts", 0, 0).below(3) == 0
@@ -100,28 +100,29 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed as far as it can be carried out on real machines, for so many nodes if a number is given.
+    /// The part of a seed's plan that real machines can run. `nodes` overrides the cluster size.
     ///
-    /// Clients do as much as they can: a hundred real seconds take as long with little traffic.
+    /// Clients are not slowed down, because less traffic would not shorten a real-time run.
     pub fn draw_real(seed: u64, nodes: Option<usize>) -> Self {
         let (mut plan, _) = Self::draw_sized(seed, nodes);
         let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults);
         // Real nodes run without security.
         plan.workload.auditors.clear();
-        // Such runs are few, and each shall have a group to judge, if need be that of a seed far away: neighbours would share it.
+        // Real runs are few, so give each a consumer group, if necessary from another seed. Step far, or neighbouring
+        // seeds would get the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
         plan.workload.members = groups.find(|members| !members.is_empty()).expect("half of all seeds have one");
         plan
     }
 
-    /// What a seed does to so many real nodes and their network, for clients that the plan knows nothing of: to faults they
-    /// are one site, the first behind the nodes.
+    /// A seed's faults for `nodes` real nodes with external clients. All those clients share one site, the first after
+    /// the nodes.
     pub fn draw_for_others(seed: u64, nodes: usize) -> Self {
         Self::draw_with_workload(seed, Some(nodes), |_, _| Workload::default()).0
     }
 
-    /// Without damage to disks; and whether nothing at all shall go wrong.
+    /// Draws a plan without disk damage. Also returns whether the seed is free of faults.
     fn draw_sized(seed: u64, nodes: Option<usize>) -> (Self, bool) {
         Self::draw_with_workload(seed, nodes, draw_workload)
     }
@@ -187,18 +188,18 @@ fn draw_node(seed: u64, node: usize, voter: bool) -> NodePlan {
 
 fn draw_configuration(seed: u64) -> Configuration {
     let mut rng = Rng::new(seed, "plan configuration", 0, 0);
-    // Small files and budgets, so that runs reach their ends and use files again.
+    // Small files and budgets make runs fill and recycle WAL files.
     let wal_file_bytes = *rng.pick(&[64 << 10, 256 << 10, 256 << 10, 1 << 20, 8 << 20]);
     Configuration {
         request_bytes: None,
         wal_file_bytes,
         segment_bytes: *rng.pick(&[256 << 10, 1 << 20, 16 << 20]),
         wal_budget_bytes: *rng.pick(&[8, 8, 12, 64]) * wal_file_bytes,
-        // Many checkpoints cost time, and a few runs with them show what they do.
+        // Frequent checkpoints are slow, so only a few runs have them.
         checkpoint_interval: Span::milliseconds(
             *rng.pick(&[300, 2_000, 2_000, 10_000, 10_000, 10_000, 60_000, 60_000]),
         ),
-        // As much as nodes carry by default would be everything that a run writes.
+        // The default limit would exceed all the data that a run writes.
         checkpoint_tail_bytes: *rng.pick(&[16 << 10, 64 << 10, 256 << 10, 2 << 20]),
         preferred_leader_after: Span::seconds(*rng.pick(&[2, 2, 15])),
         producers_expire: None,
@@ -257,13 +258,13 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
     let mut topics = Vec::new();
     let mut partitions = 0;
     let replicas_max = nodes.min(5) as u64;
-    // Apart from the others, which stay as they were.
+    // A separate stream keeps the other draws unchanged.
     let mut growth = Rng::new(seed, "plan growth", 0, 0);
     while partitions + 1 < GROUPS_MIN {
         let count = rng.range(1, 6);
         let first = if growth.below(4) == 0 { growth.range(1, count) } else { count };
         partitions += count;
-        // Most topics have copies enough to survive a node.
+        // Most topics have enough replicas to survive the loss of a node.
         let replicas = if rng.below(4) == 0 { rng.range(1, replicas_max) } else { replicas_max.min(3) };
         topics.push(TopicPlan {
             name: format!("topic-{}", topics.len()),
@@ -277,13 +278,13 @@ fn draw_workload(seed: u64, nodes: usize) -> Workload {
     workload
 }
 
-/// In half of the seeds partitions forget producers while clients run. It takes longer than any batch is on its way.
+/// In half of the seeds, producers expire during the run. The timeout exceeds any batch's time in flight.
 fn draw_expiry(seed: u64) -> Option<Span> {
     Rng::new(seed, "plan expiry", 0, 0).coin().then_some(Span::seconds(40))
 }
 
-/// By how much clients do less than they could. What goes wrong hangs on faults, and on what is under way when they come;
-/// runs with little traffic take less time, and so more faults are seen in an hour. Some have a lot of it all the same.
+/// The factor by which clients are slowed down. Bugs depend more on faults than on traffic, and light runs test more
+/// faults per hour. Some seeds keep the full load.
 fn draw_slowness(seed: u64) -> u64 {
     *Rng::new(seed, "plan slowness", 0, 0).pick(&[1, 8, 8, 8, 16, 16])
 }
@@ -367,7 +368,7 @@ fn draw_faults(seed: u64, sites: &Sites) -> Vec<TimedFault> {
     faults
 }
 
-/// One fault that is over after `left`; None if the cluster is too small for its kind.
+/// Draws a fault that ends within `left`. `None` if the cluster is too small for this kind.
 fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fault> {
     let node = rng.index(sites.nodes);
     let crash_kind = if rng.coin() { CrashKind::Process } else { CrashKind::Power };
@@ -402,7 +403,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             Fault::Aimed {
                 node,
                 moment,
-                // Votes are rare: the next one it is, and it may take a while.
+                // Votes are rare, so crash at the next one and wait longer for it.
                 count: if is_vote { 1 } else { u32::try_from(rng.range(1, 20)).expect("few") },
                 kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,
@@ -414,7 +415,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
         Kind::SlowNode => Fault::SlowNode { node, factor: *rng.pick(&[10, 100, 1_000]), lasting: long },
         Kind::SlowDisk => Fault::SlowDisk { node, factor: *rng.pick(&[10, 100, 1_000]), lasting: long },
         Kind::DiskStall => {
-            // Now and then as long as the longest that disks were seen to take.
+            // Occasionally match the longest stalls seen on real disks.
             let most = Span::seconds(if rng.below(8) == 0 { 60 } else { 10 });
             Fault::DiskStall { node, lasting: rng.heavy_tail(Span::milliseconds(100), most).min(left) }
         }
@@ -428,7 +429,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             Fault::Cut { ways: both(&[(a, b)]), lasting: long }
         }
         Kind::Isolate => {
-            // Half of the time from the other nodes only, and clients still reach it.
+            // Half of the time, clients can still reach the isolated node.
             let others = if rng.coin() { sites.nodes } else { sites.all };
             let pairs: Vec<(usize, usize)> =
                 (0..others).filter(|other| *other != node).map(|other| (node, other)).collect();
@@ -443,7 +444,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             Fault::Cut { ways, lasting: long }
         }
         Kind::Split => {
-            // Clients fall to one side or the other as nodes do.
+            // Clients are assigned to a side too.
             let sides: Vec<bool> = (0..sites.all).map(|_| rng.coin()).collect();
             let pairs: Vec<(usize, usize)> = (0..sites.all)
                 .flat_map(|a| (a + 1..sites.all).map(move |b| (a, b)))
@@ -459,7 +460,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             Fault::Cut { ways: vec![(a, b)], lasting: long }
         }
         Kind::Bridge => {
-            // Two halves that only one node reaches both of.
+            // Split the nodes into two halves, with one node that still reaches both.
             if sites.nodes < 3 {
                 return None;
             }
@@ -522,7 +523,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_keep_the_floor_and_the_shares_that_are_promised() {
+    fn generated_plans_have_the_minimum_size_and_the_expected_mix() {
         let plans: Vec<Plan> = (0..2_000).map(Plan::draw).collect();
         let share = |wanted: fn(&Plan) -> bool| plans.iter().filter(|plan| wanted(plan)).count() * 100 / plans.len();
         assert!(plans.iter().all(|plan| plan.partitions() + 1 >= 12));
@@ -533,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_remembers_commits_that_most_clocks_call_old() {
+    fn plans_whose_clocks_may_expire_offsets_have_no_committing_clients() {
         let leaping = (0..200).map(Plan::draw).filter(|plan| plan.agreed_time().may_leap(OFFSETS_RETENTION));
         let leaping: Vec<Workload> = leaping.map(|plan| plan.workload).collect();
         assert!(leaping.len() > 10);
@@ -543,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn producers_are_forgotten_in_some_seeds() {
+    fn producers_expire_in_some_seeds() {
         let forgetful = (0..200).map(Plan::draw).filter(|plan| plan.configuration.producers_expire.is_some()).count();
         assert!((20..80).contains(&forgetful), "{forgetful}");
     }
@@ -571,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_over_when_the_chaos_is() {
+    fn every_fault_ends_within_the_chaos() {
         for seed in kauri_core::testing::sample(0..500, 7) {
             let plan = Plan::draw(seed);
             for TimedFault { at, fault } in &plan.faults {

@@ -1,11 +1,10 @@
-//! Whatever somebody makes of a plan's text, it is a plan or it is refused: nothing panics, and what was read is printed as
-//! a text that says the same.
+//! Fuzzes the plan parser: an edited plan is either refused or round-trips, and nothing panics.
 
 use proptest::{prelude::*, sample::Index};
 
 use super::{MediaKind, Plan, Swarm};
 
-/// What a value is replaced by: the ends of all kinds of numbers, and what belongs elsewhere.
+/// Replacement values: numeric extremes, and values of the wrong type.
 const VALUES: [&str; 34] = [
     "",
     "=",
@@ -45,11 +44,11 @@ const VALUES: [&str; 34] = [
 
 #[derive(Clone, Debug)]
 enum Edit {
-    /// One word of one line gets another value, or is another word if it has none.
+    /// Replaces the value of one key, or a whole word that has no value.
     Value { line: Index, word: Index, value: &'static str },
-    /// One word goes, or is there twice.
+    /// Deletes or duplicates one word.
     Word { line: Index, word: Index, is_repeated: bool },
-    /// As [`Edit::Word`], of a whole line.
+    /// Deletes or duplicates one line.
     Line { line: Index, is_repeated: bool },
 }
 
@@ -118,7 +117,7 @@ proptest! {
     }
 
     #[test]
-    fn an_edited_plan_is_a_plan_or_is_refused(seed in 0..1_000_u64, edits in prop::collection::vec(edit(), 1..4)) {
+    fn an_edited_plan_round_trips_or_is_refused(seed in 0..1_000_u64, edits in prop::collection::vec(edit(), 1..4)) {
         let text = edits.iter().fold(Plan::draw(seed).to_string(), |text, edit| apply(&text, edit));
         match text.parse::<Plan>() {
             Ok(plan) => is_read_back(&plan)?,

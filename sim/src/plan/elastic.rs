@@ -1,7 +1,7 @@
-//! Clusters that change their size and move replicas: the settings, the operator's entries, and how a seed draws them.
+//! Clusters that change their size and move replicas: the settings, the operator's requests, and how a seed draws them.
 //!
-//! Invariant: in a plan that damages disks every group keeps at least three voters, so the budget of one lost node holds
-//! whatever moves. Does not know what the cluster makes of an entry: it may refuse any of them.
+//! Invariant: in a plan that damages disks every group keeps at least three voters, so the budget of one lost node
+//! holds during all moves. The cluster may refuse any of the operator's requests.
 
 use kauri_core::{
     config::BalanceMode,
@@ -22,19 +22,19 @@ plan_line! {
     pub struct Elastic {
         pub balance: BalanceMode,
         pub replace_down_after: Span [Span::seconds(3)..=TIME_MAX],
-        /// What each node's file system has beside the budget of the WAL. It is reported, and not enforced.
+        /// The size of each node's file system, in addition to the WAL budget. It is reported but not enforced.
         pub disk_bytes: u64 [0..=DISK_BYTES_MAX],
-        /// Unless it is zero, the little traffic of a run is balanced with this window, and every third node has half the capacity.
+        /// If nonzero, traffic is balanced over this window, and every third node has half the capacity.
         pub traffic_window: Span = Implied(Span::ZERO),
     }
 }
 
 plan_entries! {
-    /// What the operator asks of the cluster.
+    /// An action of the operator.
     pub enum Operation {
         /// The nodes get no new replicas until they are made active again.
         Cordon = "cordon" { nodes: Vec<usize>, lasting: Span as "for" },
-        /// They hand their leaderships over as well.
+        /// The nodes get no new replicas and hand over their leaderships.
         Maintenance = "maintenance" { nodes: Vec<usize>, lasting: Span as "for" },
         /// The nodes leave. `undo`: they are made active again after this time, if they are still members.
         Remove = "remove" {
@@ -44,11 +44,12 @@ plan_entries! {
         },
         /// The first node leaves, and the second gets its replicas.
         Replace = "replace" { nodes: Vec<usize> },
-        /// From their next start on the nodes run the old build, which knows only the first feature level, or the new one.
+        /// From their next start on the nodes run the old build, which knows only the first feature level, or the new
+        /// one.
         Install = "install" { nodes: Vec<usize>, is_old: bool as "old" },
         /// The cluster gets the feature level of the new build.
         Finalize = "finalize",
-        /// A partition gets these nodes.
+        /// Reassigns a partition to these nodes.
         Reassign = "reassign" { of: PartitionChoice, nodes: Vec<usize> },
         /// The move of a partition is cancelled.
         Cancel = "cancel" { of: PartitionChoice },
@@ -58,8 +59,8 @@ plan_entries! {
 }
 
 plan_line! {
-    /// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the number
-    /// wraps around.
+    /// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the
+    /// number wraps around.
     pub struct PartitionChoice {
         pub topic: String,
         pub number: usize as "partition",
@@ -91,7 +92,7 @@ impl Operation {
         }
     }
 
-    /// The nodes that it asks to leave.
+    /// The nodes that this operation removes.
     fn leaving(&self) -> &[usize] {
         match self {
             Self::Remove { nodes, .. } => nodes,
@@ -100,7 +101,7 @@ impl Operation {
         }
     }
 
-    /// After which time its nodes are made active again.
+    /// The time after which the operation's nodes are reactivated.
     pub fn lasting(&self) -> Option<Span> {
         match self {
             Self::Cordon { lasting, .. } | Self::Maintenance { lasting, .. } => Some(*lasting),
@@ -115,21 +116,21 @@ impl Operation {
     }
 }
 
-/// What a seed decides about an elastic cluster before anything else is drawn.
+/// The basic parameters of an elastic cluster, drawn before the rest of the plan.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
-    /// The first so many nodes form the cluster.
+    /// The number of nodes that form the initial cluster.
     founders: usize,
     pub(super) nodes: usize,
     /// Disks may be damaged and wiped.
     has_damage: bool,
 }
 
-/// The last operation begins so long before the end of the chaos.
+/// Operations begin at least this long before the end of the chaos.
 const LAST_OPERATION: Span = Span::seconds(3);
 
 impl Shape {
-    /// A quarter of all seeds have one.
+    /// `Some` for a quarter of all seeds.
     pub(super) fn draw(seed: u64) -> Option<Self> {
         let mut rng = Rng::new(seed, "plan elastic shape", 0, 0);
         if rng.below(4) > 0 {
@@ -140,7 +141,7 @@ impl Shape {
         Some(Self { founders, nodes, has_damage: founders >= 3 && rng.coin() })
     }
 
-    /// The kinds of damage that are left to such a seed. It is never over budget, and has no disaster.
+    /// Restricts the kinds of damage for an elastic seed, which is never over budget and has no disaster.
     pub(super) fn narrow(self, swarm: &Swarm) -> Swarm {
         let is_harmless = |kind: &MediaKind| matches!(kind, MediaKind::FullDisk | MediaKind::Poison);
         let is_left = |kind: &MediaKind| {
@@ -156,25 +157,25 @@ impl Plan {
         Shape::draw(seed).is_some()
     }
 
-    /// The nodes that form the cluster.
+    /// The number of nodes that form the initial cluster.
     pub fn founders(&self) -> usize {
         self.nodes.iter().filter(|node| node.joins.is_none()).count()
     }
 
-    /// Of the topics that clients create for themselves. It is possible at the start and at the end; a topic with fewer
-    /// replicas may be gone with a disk.
+    /// The replication factor of clients' own topics: the highest, up to 3, that fits both the initial and the final
+    /// cluster. With fewer replicas, one lost disk could lose a topic.
     pub fn replication_factor(&self) -> i16 {
         let stays = |node: &usize| self.nodes[*node].returns.is_some() || !self.may_remove(*node);
         let staying = (0..self.nodes.len()).filter(stays).count();
         i16::try_from(self.founders().min(staying).clamp(1, 3)).expect("at most 3")
     }
 
-    /// Whether an entry asks for the removal of this node.
+    /// Whether any operation removes this node.
     pub(crate) fn may_remove(&self, node: usize) -> bool {
         self.operations().any(|(_, operation)| operation.leaving().contains(&node))
     }
 
-    /// The operator's entries, with their times.
+    /// The operator's actions, with their times.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (Span, &Operation)> {
         self.faults.iter().filter_map(|timed| match &timed.fault {
             Fault::Operator(operation) => Some((timed.at, operation)),
@@ -182,7 +183,7 @@ impl Plan {
         })
     }
 
-    /// Makes a plan elastic that was drawn for all nodes of the shape.
+    /// Makes a plan elastic. It must have been drawn with `shape.nodes` nodes.
     pub(super) fn make_elastic(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan elastic", 0, 0);
         self.elastic = Some(Elastic {
@@ -214,7 +215,7 @@ impl Plan {
         self.faults.sort_by_key(|fault| fault.at);
     }
 
-    /// Any node may be the majority at some time, so one wrong clock takes the groups out of the workload.
+    /// Limits clock errors. Any node may become the majority, so one wrong clock would rule out consumer groups.
     fn tame_clocks(&mut self, rng: &mut Rng) {
         let most = *rng.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
         for node in self.nodes.iter_mut().filter(|node| node.wall_offset_milliseconds.abs() > most) {
@@ -231,7 +232,7 @@ impl Plan {
         }
     }
 
-    /// The nodes that have started and are not to be removed for good by then, in a random order.
+    /// The nodes that have started and are not permanently removed by `at`, in random order.
     fn likely_members(&self, at: Span, rng: &mut Rng) -> Vec<usize> {
         let is_gone = |node: usize| {
             let removes = |operation: &Operation| operation.leaving().contains(&node) && operation.lasting().is_none();
@@ -265,7 +266,7 @@ impl Plan {
             }
             let undo = (!shrinks_to_one && rng.below(3) == 0).then(|| rng.exponential(Span::seconds(2)));
             for node in &nodes {
-                // An undo may come too late.
+                // An undo may come after the removal has finished, so the node must be able to rejoin.
                 if undo.is_some() || !shrinks_to_one && rng.coin() {
                     self.nodes[*node].returns = Some(rng.span(Span::ZERO, Span::seconds(8)));
                 }
@@ -305,7 +306,7 @@ impl Plan {
         }
     }
 
-    /// Bursts of entries about one partition: later ones meet the move of earlier ones at any of its steps.
+    /// Draws bursts of operations on one partition, so that later ones interrupt a move at any step.
     fn draw_reassignments(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan reassignments", 0, 0);
         if rng.below(4) == 0 {
@@ -342,7 +343,7 @@ impl Plan {
         }
     }
 
-    /// Faults that come while the moves of an entry are under way. Most moves take about a second.
+    /// Draws faults that hit replica moves in progress. Most moves take about a second.
     fn draw_interruptions(&mut self) {
         let mut rng = Rng::new(self.seed, "plan interruptions", 0, 0);
         let percent = *rng.pick(&[0, 10, 30]);
@@ -381,7 +382,7 @@ impl Plan {
             let (node, position) = (*rng.pick(&nodes), rng.index(installs.len() + 1).max(nodes.len() - 1));
             installs.splice(position..position, [(node, true), (node, false)]);
         }
-        // Mostly too late.
+        // A last downgrade, usually after the feature level was finalized.
         installs.extend(rng.coin().then(|| (*rng.pick(&nodes), true)));
         let (mut at, mean) = (rng.span(QUIET_START, Span::seconds(30)), Span::seconds(*rng.pick(&[1, 4])));
         for (node, is_old) in installs {
@@ -389,7 +390,7 @@ impl Plan {
             self.add(at, Fault::Operator(Operation::Install { nodes: nodes.clone(), is_old }));
             let restart = [Fault::Shutdown { node, down }, Fault::Crash { nodes, kind: CrashKind::Power, down }];
             self.add(at, rng.pick(&restart).clone());
-            // While the node is down, and around its registration.
+            // Try to finalize while the node is down and around its registration.
             for _ in 0..rng.below(3) {
                 self.add(at + rng.span(Span::ZERO, down + Span::seconds(1)), Fault::Operator(Operation::Finalize));
             }
@@ -408,8 +409,8 @@ impl Plan {
         }
     }
 
-    /// A node is cut off from all others and its replicas move away, while a consumer in its rack still reaches it. That
-    /// needs racks, and a node whose process goes on meanwhile.
+    /// A node is cut off from all others and its replicas move away, while a consumer in its rack still reaches it.
+    /// That needs racks, and a node that keeps running meanwhile.
     pub(super) fn draw_unheard_removal(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan unheard removal", 0, 0);
         let lasting = Span::seconds(45);

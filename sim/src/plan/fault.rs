@@ -24,41 +24,41 @@ impl fmt::Display for TimedFault {
 }
 
 named_enum! {
-    /// How a process ends against its will.
+    /// How a node crashes.
     pub enum CrashKind {
         /// kill -9: the page cache survives.
         Process = "process",
-        /// The machine loses power, as its disk's mode says.
+        /// The machine loses power. The disk's power mode decides which unsynced data survives.
         Power = "power",
     }
 }
 
 named_enum! {
-    /// A moment around an operation of the disk, at which a crash is worth aiming.
+    /// A point in a disk operation at which a crash can be triggered.
     pub enum Moment {
-        /// A write to a WAL file is done, and its sync is not.
+        /// A WAL write has completed, but its sync has not.
         WalWritten = "wal-written",
-        /// The sync of a WAL file is done, and the core does not know yet.
+        /// A WAL sync has completed, but the core has not seen the result.
         WalSynced = "wal-synced",
-        /// As [`Moment::WalWritten`], of a write that records a new term or vote.
+        /// Like [`Moment::WalWritten`], for a write that records a new term or vote.
         VoteWritten = "vote-written",
-        /// As [`Moment::WalSynced`], of a write that records a new term or vote.
+        /// Like [`Moment::WalSynced`], for a write that records a new term or vote.
         VoteSynced = "vote-synced",
         /// Any other operation that changes the disk is done.
         OtherDone = "other-done",
-        /// Whichever operation that changes the disk is done.
+        /// Any operation that changes the disk has completed.
         AnyDone = "any-done",
-        /// Whichever operation that changes the disk is under way: some of it may be done.
+        /// Any operation that changes the disk is in flight, and may be partly done.
         AnyBegun = "any-begun",
     }
 }
 
 plan_entries! {
-    /// One fault with its end.
+    /// One fault, including its duration.
     pub enum Fault {
         /// Some nodes crash at once and start again after `down`.
         Crash = "crash" { nodes: Vec<usize>, kind: CrashKind, down: Span },
-        /// A node crashes at the `count`-th such moment of its disk from now on, if that comes `within` a time.
+        /// A node crashes at the `count`-th occurrence of `moment`, unless `within` elapses first.
         Aimed = "aimed" {
             node: usize,
             moment: Moment,
@@ -67,7 +67,7 @@ plan_entries! {
             down: Span,
             within: Span,
         },
-        /// A node is asked to stop, and starts again `down` after it did.
+        /// A node shuts down gracefully, and restarts `down` after it has exited.
         Shutdown = "shutdown" { node: usize, down: Span },
         /// A process does nothing for a while.
         Pause = "pause" { node: usize, lasting: Span as "for" },
@@ -75,30 +75,30 @@ plan_entries! {
         SlowNode = "slow-node" { node: usize, factor: u64 [FACTORS], lasting: Span as "for" },
         SlowDisk = "slow-disk" { node: usize, factor: u64 [FACTORS], lasting: Span as "for" },
         DiskStall = "disk-stall" { node: usize, lasting: Span as "for" },
-        /// Nothing passes in these directions.
+        /// These one-way paths are cut.
         Cut = "cut" { ways: Vec<(usize, usize)>, lasting: Span as "for" },
-        /// Everything waits in these directions, and comes out in this order, one after the other.
+        /// Traffic on these one-way paths is delayed. The paths reopen one at a time, in this order.
         Clog = "clog" { ways: Vec<(usize, usize)>, lasting: Span as "for" },
-        /// More segments are lost in these directions.
+        /// These one-way paths lose more TCP segments.
         Loss = "loss" { ways: Vec<(usize, usize)>, loss: Chance as "ppm", lasting: Span as "for" },
         /// All connections between two sites are reset.
         Reset = "reset" { a: usize, b: usize },
-        /// Some nodes are started anew with a build that cannot apply the records with this number, and at the end with one
-        /// that can.
+        /// Some nodes restart with a build that cannot apply records with this number, and later with one that can.
         Poison = "poison" { nodes: Vec<usize>, number: u32, lasting: Span as "for" },
-        /// All nodes lose their power at once, and the disks of all but these are gone for good. `kauri recover` goes on with
-        /// what is left, and the others start with empty disks.
+        /// All nodes lose power at once, and all disks except `left` are lost. `kauri recover` runs on the surviving
+        /// disks, and the other nodes start empty.
         Disaster = "disaster" { left: Vec<usize> },
-        /// The disks of `copied` are copied in this order, `apart` from each other. As much later all nodes lose their power, and the
-        /// copies replace the disks. The nodes start in the order of `started`, each `late` after the one before.
+        /// The disks of `copied` are copied in this order, at intervals of `apart`. One interval later, all nodes lose
+        /// power, and the copies replace the disks. The nodes start in the order of `started`, each `late` after the
+        /// one before.
         Restore = "restore" { copied: Vec<usize>, apart: Span, started: Vec<usize>, late: Span },
         /// A wall clock jumps.
         ClockJump = "clock-jump" { node: usize, milliseconds: i64 [CLOCK_MILLISECONDS] },
-        /// A file system reports so many free bytes at most, as if something else filled it. Writes still succeed.
+        /// A file system reports at most `free` free bytes, as if something else filled it. Writes still succeed.
         LowDisk = "low-disk" { node: usize, free: u64 [0..=DISK_BYTES_MAX], lasting: Span as "for" },
     }
     nested {
-        /// Something else is wrong with a disk.
+        /// A disk fault other than slowness.
         Disk { node: usize, fault: DiskFault },
         /// The operator of an elastic cluster sends a request.
         Operator(Operation),
@@ -106,7 +106,7 @@ plan_entries! {
 }
 
 impl Fault {
-    /// From when it begins to when all of it is over.
+    /// The fault's total duration.
     pub fn lasting(&self) -> Span {
         match self {
             Self::Crash { down, .. } | Self::Shutdown { down, .. } => *down,
@@ -134,7 +134,7 @@ impl Fault {
         matches!(self, Self::Disaster { .. } | Self::Restore { .. })
     }
 
-    /// Nodes and clients that it is about.
+    /// The nodes and clients that the fault affects.
     pub fn sites(&self) -> Vec<usize> {
         let sites = RefCell::new(Vec::new());
         self.renumbered(|site| {
@@ -144,7 +144,7 @@ impl Fault {
         sites.into_inner()
     }
 
-    /// The same fault of sites that have other numbers now. None if no site is left to be hit.
+    /// The same fault with renumbered sites. `None` if it has no target left.
     pub(super) fn renumbered(&self, number: impl Fn(usize) -> Option<usize>) -> Option<Self> {
         let mut fault = self.clone();
         let all = |sites: &mut Vec<usize>| {

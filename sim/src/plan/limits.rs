@@ -1,7 +1,7 @@
 //! The limits that several lines of a plan share, and the check of all limits.
 //!
-//! Invariant: a plan within its limits runs without an overflow, in the time and memory that a machine has. The limits lie
-//! far beyond what seeds draw. [`Plan::check`] checks how the lines fit together.
+//! Invariant: a plan within its limits runs without an overflow, in the time and memory that a machine has. The limits
+//! lie far beyond what seeds draw. [`Plan::check`] checks how the lines fit together.
 
 use std::{fmt, ops::RangeInclusive};
 
@@ -11,26 +11,26 @@ use super::{
 };
 use crate::{rng::Chance, time::Span};
 
-/// The chaos, the time to heal, and the end of every fault.
+/// The limit of the chaos, of the healing time and of every fault's end time.
 pub(crate) const TIME_MAX: Span = Span::seconds(3_600);
 pub(crate) const NODES_MAX: usize = 32;
 const CLIENTS_MAX: usize = 256;
-/// Of all topics together.
+/// The limit across all topics.
 pub(crate) const PARTITIONS_MAX: u32 = 1_000;
-/// What a client does again and again is worth nothing if it hardly ever comes to it.
+/// The allowed client pauses. With longer ones, a client would test almost nothing.
 pub(crate) const PAUSES: RangeInclusive<Span> = Span::milliseconds(1)..=Span::seconds(60);
-/// What all clients ask and write in the chaos, if nothing holds them up. All of it stays in memory, on each replica.
+/// The limit on the bytes that all clients may send during the chaos. Every replica keeps them in memory.
 const SENT_BYTES_MAX: u64 = 1 << 30;
-/// What a request has besides values, roughly.
+/// The approximate size of a request without its values.
 pub(crate) const REQUEST_BYTES: u64 = 100;
-/// A little less than a batch may have.
+/// Slightly below the broker's batch size limit.
 pub(crate) const BATCH_BYTES_MAX: u64 = 1_000_000;
-/// Mean of an operation or a sync.
+/// The limit on the mean latency of a disk operation or sync.
 pub(crate) const DISK_TIME_MAX: Span = Span::milliseconds(100);
-/// What most segments of a path may take, and what a few may.
+/// The limits on a path's typical delay and on its outliers.
 pub(crate) const DELAY_MAX: Span = Span::milliseconds(100);
 pub(crate) const LATE_DELAY_MAX: Span = Span::seconds(10);
-/// Faults may lose all of them; with more than this at all times no cluster could do anything.
+/// The limit on permanent segment loss, above which no cluster could work. Temporary faults may reach 100%.
 pub(crate) const USUAL_LOSS_MAX: Chance = Chance::percent(10);
 pub(crate) const SPEED_MAX: u64 = 1_000_000;
 pub(crate) const TURN_MAX: Span = Span::milliseconds(1);
@@ -44,7 +44,7 @@ pub(crate) const DAMAGED_MAX: u32 = 1_000;
 pub(crate) const FILE_BYTES_MAX: u64 = 1 << 30;
 pub(crate) const DISK_BYTES_MAX: u64 = 1 << 36;
 
-/// The first number that lies beyond its limits, if one does.
+/// Fails at the first number outside its allowed range.
 pub(super) fn check(plan: &Plan) -> Result<(), PlanError> {
     let of = |part: &dyn fmt::Display, error| PlanError::OutOfRange { part: part.to_string(), error };
     for (word, number, line) in plan.lines() {
@@ -80,7 +80,7 @@ fn check_fault(TimedFault { at, fault }: &TimedFault) -> Result<(), OutOfRange> 
 mod tests {
     use super::*;
 
-    /// A plan with such a line in the place of the first one that begins so.
+    /// The parse error after replacing the first line that starts with `begins` by `line`.
     #[track_caller]
     fn refused(begins: &str, line: &str) -> String {
         let text = include_str!("../../scenarios/bridge.plan");
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_says_what_is_wrong_and_where() {
+    fn range_errors_name_the_line_key_and_limits() {
         assert_eq!(
             refused("chaos", "chaos 18446744073s"),
             "the plan: chaos is 18446744073s, and must be from 0s to 3600s"
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_that_no_run_could_get_over_are_refused() {
+    fn extreme_numbers_are_refused() {
         for (begins, line) in [
             ("heal", "heal 18446744073s"),
             ("topic", "topic name=orders partitions=4294967295 replicas=3"),

@@ -4,12 +4,12 @@
 //! name: Type as "key" [least..=most] = Default(value),
 //! ```
 //!
-//! Everything behind the type is optional, and the key is the name unless one is given. Limits and defaults may use earlier
-//! fields. Fields are printed in the order of their rows. Invariant: a printed line parses to an equal value.
+//! Everything behind the type is optional, and the key is the name unless one is given. Limits and defaults may use
+//! earlier fields. Fields are printed in the order of their rows. Invariant: a printed line parses to an equal value.
 
 use std::{collections::BTreeMap, fmt, ops::RangeInclusive};
 
-/// What is wrong with a line.
+/// An error in one line of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
     #[error("\"{0}\" is not KEY=VALUE")]
@@ -28,7 +28,7 @@ pub enum LineError {
     Short,
 }
 
-/// A number that lies beyond its limits.
+/// A number outside its allowed range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct OutOfRange(String);

@@ -1,9 +1,9 @@
-//! Kinds of fault that damage what a disk holds, or lie about it, and which of them a seed may draw; and builds that
-//! cannot apply what others can, which are switched on and off as they are.
+//! The kinds of fault that `--media` selects: disk damage, silent disk errors, and builds that cannot apply some
+//! entries.
 //!
-//! They are kept apart from the other kinds because they need copies: how many nodes may lose how much is the plan's
-//! [`DiskBudget`]. Invariant: a kind that is switched on or off leaves everything else of a plan as it was, except that
-//! topics of plans with such faults have copies enough.
+//! These are separate from other faults because surviving them takes redundancy, which the plan's [`DiskBudget`]
+//! accounts for. Invariant: enabling or disabling a kind changes nothing else in a plan, except that damage raises
+//! replication factors.
 
 use std::{collections::BTreeSet, str::FromStr};
 
@@ -16,13 +16,13 @@ use super::{
 use crate::{rng::Rng, time::Span};
 
 named_enum! {
-    /// One kind.
+    /// A kind of fault that `--media` can select.
     pub enum MediaKind {
         LateSyncError = "late-sync-error",
         FullDisk = "full-disk",
         SectorError = "sector-error",
         BitRot = "bit-rot",
-        /// Bits flip in payloads of the write-ahead log, or sectors of them cannot be read, and the node starts anew.
+        /// WAL payloads get flipped bits or unreadable sectors, and the node restarts.
         EntryRot = "entry-rot",
         MisdirectedWrite = "misdirected-write",
         MisdirectedRead = "misdirected-read",
@@ -30,31 +30,32 @@ named_enum! {
         StaleRead = "stale-read",
         Wipe = "wipe",
         Rollback = "rollback",
-        /// Bit rot in segments and their side files, and nowhere else.
+        /// Bit rot only in segments and their checksum files.
         SegmentRot = "segment-rot",
-        /// Nodes run a build for a while that cannot apply some records.
+        /// For a while, some nodes run a build that cannot apply certain records.
         Poison = "poison",
         /// Bit rot in segments, at the same place on two nodes.
         TwinRot = "twin-rot",
-        /// Bit rot in the last finished chunks of segments, so late that hardly anything is written or read there any more.
+        /// Bit rot in the last finished chunks of segments, so late that hardly anything is written or read there any
+        /// more.
         LateRot = "late-rot",
-        /// A node is cut off from all others, so that its log and theirs go on with different entries, and some of these are
-        /// damaged when it comes back.
+        /// A node is isolated until its log conflicts with the others', and some conflicting entries are damaged before
+        /// it returns.
         ForkRot = "fork-rot",
-        /// A node starts anew and cannot know any more what it had promised.
+        /// WAL headers are damaged and the node restarts, possibly having lost votes or acknowledgements.
         HeadRot = "head-rot",
-        /// Most disks are gone for good, at once.
+        /// A majority of the disks is lost at once.
         Disaster = "disaster",
-        /// Bit rot in what compaction left, and nowhere else.
+        /// Bit rot only in compacted files.
         CompactedRot = "compacted-rot",
-        /// Several disks are put back from copies during a full stop.
+        /// Several disks are restored from backups while all nodes are stopped.
         Restore = "restore",
     }
 }
 
 impl MediaKind {
-    /// Kinds that the product is to survive today. Add one here when it does. The others make a disk lose what was safe
-    /// without a trace: that is noticed only if a node that remembers it says so in time.
+    /// The default kinds, which Kauri must survive. Add a kind here once it does. The others lose durable data
+    /// silently, which is detected only if a peer that remembers the data reports it in time.
     pub const DRAWN: [Self; 14] = [
         Self::FullDisk,
         Self::SectorError,
@@ -74,21 +75,21 @@ impl MediaKind {
 }
 
 plan_line! {
-    /// What disks may do in a run.
+    /// The limit on disk damage in a run.
     #[derive(Copy, Default)]
     pub struct DiskBudget {
-        /// Nodes whose disk may lose or hide how far the node got, all at once and over the whole run.
+        /// How many nodes may lose votes or acknowledgements, in total over the run.
         pub disks: u32 [0..=NODES_MAX as u32],
-        /// Damage is dealt whatever it breaks: then some partitions may stop, and none may answer wrongly.
+        /// Whether damage may exceed the budget. Some partitions may then stop, but none may return wrong data.
         pub over: bool,
     }
 }
 
-/// Which kinds a seed may draw at all.
+/// The kinds of media fault that seeds may draw.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Swarm {
     pub media: BTreeSet<MediaKind>,
-    /// One of so many seeds with such a fault is over budget; zero: none is.
+    /// One in this many seeds with disk damage is over budget; zero means none.
     pub one_over_budget_in: u64,
 }
 
@@ -98,7 +99,7 @@ impl Default for Swarm {
     }
 }
 
-/// A name that is no kind of fault.
+/// An unknown name of a kind of fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("there is no kind of fault \"{0}\"; there are: {known}", known = MediaKind::ALL.map(MediaKind::name).join(", "))]
 pub struct UnknownKind(String);
@@ -106,8 +107,8 @@ pub struct UnknownKind(String);
 impl FromStr for Swarm {
     type Err = UnknownKind;
 
-    /// `all`, `none`, `default`, or names with commas between them; with `+over` behind it all seeds are over budget,
-    /// with `+within` none.
+    /// Parses `all`, `none`, `default` or comma-separated names. The suffix `+over` puts all seeds over budget, and
+    /// `+within` none.
     fn from_str(text: &str) -> Result<Self, UnknownKind> {
         let (kinds, one_over_budget_in) = match (text.strip_suffix("+over"), text.strip_suffix("+within")) {
             (Some(kinds), _) => (kinds, 1),
@@ -128,13 +129,13 @@ impl FromStr for Swarm {
 }
 
 impl Plan {
-    /// Draws the faults of these kinds and what they need.
+    /// Draws the media faults, and sets the replication factors and damage budget that they need.
     pub(super) fn add_media_faults(&mut self, swarm: &Swarm) {
         let mut faults = Vec::new();
         for kind in &swarm.media {
             faults.extend(self.draw_media_faults(*kind));
         }
-        // A full disk damages nothing, nor does a build.
+        // Full disks and poisoned builds damage no data.
         let is_damage: fn(&TimedFault) -> bool = |fault| {
             !matches!(
                 fault.fault,
@@ -158,8 +159,7 @@ impl Plan {
         let voters = u32::try_from(self.nodes.iter().filter(|node| node.voter).count()).expect("few nodes");
         let fewest = self.workload.topics.iter().map(|topic| topic.replicas).fold(voters, u32::min);
         let mut rng = Rng::new(self.seed, "plan disk budget", 0, 0);
-        // A cluster of which most nodes do not know themselves any more can say nothing about its partitions: it is broken
-        // only on demand.
+        // If most nodes lose their state, the cluster cannot report on its partitions, so allow that only with `+over`.
         let loses_nodes = self
             .faults
             .iter()
@@ -200,13 +200,13 @@ impl Plan {
             let node = rng.index(self.nodes.len());
             let fault = draw_fault(kind, &mut rng, CHAOS - LAST_END - at);
             if kind == MediaKind::FullDisk && rng.coin() {
-                // Disks of one size that hold the same are full at the same time.
+                // Equal disks with the same data fill up at the same time.
                 let others = (0..self.nodes.len()).filter(|other| *other != node);
                 faults.extend(others.map(|node| TimedFault { at, fault: Fault::Disk { node, fault: fault.clone() } }));
             }
             faults.push(TimedFault { at, fault: Fault::Disk { node, fault } });
             if matches!(kind, MediaKind::EntryRot | MediaKind::HeadRot) {
-                // What is in memory hides what became of the disk.
+                // Restart the node, or its caches would hide the damage.
                 let down = rng.exponential(Span::milliseconds(800)).min(CHAOS - LAST_END - at);
                 let crash = Fault::Crash { nodes: vec![node], kind: CrashKind::Process, down };
                 faults.push(TimedFault { at, fault: crash });
@@ -216,7 +216,7 @@ impl Plan {
         faults
     }
 
-    /// On each node once.
+    /// Draws one late bit rot fault per node.
     fn draw_late_rot(&self, rng: &mut Rng) -> Vec<TimedFault> {
         let draw = |node| {
             let bits = u32::try_from(rng.range(1, 3)).expect("few");
@@ -227,8 +227,8 @@ impl Plan {
     }
 }
 
-/// What a node appends while it is cut off from the others is replaced by what they appended meanwhile. Either it, or all
-/// others, start again just before the cut ends, and then miss payloads of which somebody has another version.
+/// Isolates a node, so that its new entries conflict with the majority's. Just before the cut ends, one side restarts
+/// with some of the conflicting payloads damaged.
 fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
     let node = rng.index(nodes);
     let others: Vec<usize> = (0..nodes).filter(|other| *other != node).collect();
@@ -236,7 +236,7 @@ fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
         return Vec::new();
     }
     let ways = others.iter().flat_map(|other| [(node, *other), (*other, node)]).collect();
-    // Long enough for another leader, and short enough that most of what was appended is not in a checkpoint yet.
+    // Long enough to elect a new leader, and short enough that most new entries are not checkpointed yet.
     let lasting = rng.span(Span::seconds(2), Span::seconds(6));
     let crashed = if rng.coin() { vec![node] } else { others };
     let damaged = *rng.pick(&crashed);
@@ -251,13 +251,13 @@ fn draw_fork(rng: &mut Rng, nodes: usize, at: Span) -> Vec<TimedFault> {
     ]
 }
 
-/// Some, one or all nodes cannot apply records whose turn is about now.
+/// Makes one, two or all nodes unable to apply the records produced around `at`.
 fn draw_poison(rng: &mut Rng, nodes: usize, at: Span) -> Fault {
     let lasting = rng.heavy_tail(Span::seconds(2), Span::seconds(40)).min(CHAOS - LAST_END - at);
     let first = rng.index(nodes);
     let count = *rng.pick(&[1, 1, 2, nodes]);
     let nodes = (0..count.min(nodes)).map(|next| (first + next) % nodes).collect();
-    // The first producer is there by now, or a little behind.
+    // Approximately the first producer's record number at that time.
     let about_now = at.0 / FIRST_PAUSE.0 * FIRST_RECORDS * 9 / 10;
     let number = u32::try_from(about_now + rng.below(300)).expect("a run lasts minutes");
     Fault::Poison { nodes, number, lasting }
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn late_rot_hits_what_is_finished_when_the_chaos_is_almost_over() {
+    fn late_rot_hits_finished_chunks_near_the_end_of_the_chaos() {
         let swarm: Swarm = "late-rot+within".parse().unwrap();
         let mut drawn = 0;
         for seed in 0..60 {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn forks_rot_before_the_cut_that_made_them_is_over() {
+    fn conflicting_entries_are_damaged_before_the_cut_ends() {
         let swarm: Swarm = "fork-rot+within".parse().unwrap();
         let mut crashed = BTreeSet::new();
         for seed in 0..100 {

@@ -1,7 +1,7 @@
 //! A run as data: topology, configuration, workload and every fault, drawn from a seed or read from a text.
 //!
-//! Invariant: a plan and its seed decide a run completely, and the text of a plan read back is the same plan. Each fault
-//! is one entry that both begins and ends it, so that an entry can be removed and the rest still makes sense.
+//! Invariant: a plan and its seed fully determine a run, and a plan round-trips through its text. Each fault is one
+//! entry that both begins and ends it, so any entry can be removed on its own.
 
 mod check;
 mod clocks;
@@ -47,7 +47,7 @@ pub use fault::{CrashKind, Fault, Moment, TimedFault};
 pub use line::{LineError, OutOfRange};
 pub use media::{DiskBudget, MediaKind, Swarm, UnknownKind};
 
-/// Everything that decides a run.
+/// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub seed: u64,
@@ -57,7 +57,7 @@ pub struct Plan {
     pub network: NetworkPlan,
     pub workload: Workload,
     pub budget: DiskBudget,
-    /// Branches of the core that are hardly ever taken, and are in this run.
+    /// Rarely taken branches of the core that this run enables.
     pub rare: RareSites,
     /// Faults begin within this time.
     pub chaos: Span,
@@ -78,9 +78,9 @@ plan_line! {
         pub wall_drift_ppm: i64 as "drift" [CLOCK_PPM],
         pub monotonic_rate_ppm: i64 as "rate" [CLOCK_PPM],
         pub turns: TurnCost,
-        /// It does not form the cluster: it starts at this time, and joins.
+        /// If set, the node is not in the initial cluster; it starts at this time and joins.
         pub joins: Option<Span>,
-        /// If it is removed, it joins again with an empty disk so long after its process has ended.
+        /// If set, a removed node rejoins with an empty disk, this long after its process exits.
         pub returns: Option<Span>,
     }
 }
@@ -91,16 +91,16 @@ plan_line! {
         /// Never zero: turns could repeat for ever at one instant.
         pub turn: Span [Span::microseconds(1)..=TURN_MAX],
         pub input: Span [Span::ZERO..=TURN_MAX],
-        /// Inputs of one turn: some turns take only a few, so that what is left must wait.
+        /// The maximum inputs per turn. Some turns take only a few, so that the rest must wait.
         pub inputs_max: u64 [1..=1_000_000],
     }
 }
 
 plan_line! {
-    /// What all nodes are configured with.
+    /// The settings shared by all nodes.
     pub struct Configuration {
         pub wal_file_bytes: u64 [0..=FILE_BYTES_MAX],
-        /// What all WAL files may take.
+        /// The limit on the total size of the WAL files.
         pub wal_budget_bytes: u64 [0..=DISK_BYTES_MAX],
         /// A checkpoint is taken after this time if anything changed.
         pub checkpoint_interval: Span [Span::milliseconds(10)..=TIME_MAX],
@@ -116,13 +116,15 @@ plan_line! {
         /// Partitions forget idempotent producers that are idle for so long. `None`: nobody is within a run.
         /// The lower limit is the longest time that a batch is in flight.
         pub producers_expire: Option<Span> [Span::seconds(30)..=TIME_MAX],
-        /// The SDK and the coordinators keep their default timeouts and intervals. Short ones hide waits on dead connections.
+        /// The SDK and the coordinators keep their default timeouts and intervals. Short ones hide waits on dead
+        /// connections.
         pub default_timeouts: bool = Implied(false),
-        /// Consumer groups without members lose offsets that are so old. `None`: none is within a run.
+        /// The offset retention of empty consumer groups. `None`: no offset expires within a run.
         pub offsets_expire: Option<Span> [Span::seconds(1)..=TIME_MAX],
         /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
         pub security: bool = Implied(false),
-        /// Nodes are in so many racks, in turn, and readers fetch from followers in theirs. 0: nobody has a rack.
+        /// The number of racks, assigned to nodes round-robin. Consumers fetch from followers in their rack. 0 disables
+        /// racks.
         pub racks: usize = Implied(0),
     }
 }
@@ -144,15 +146,15 @@ plan_line! {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkPlan {
-    /// Between nodes, and between nodes and clients.
+    /// The default quality of all paths.
     pub quality: PathQuality,
-    /// Paths that differ, one direction each; sites are nodes first, then clients.
+    /// One-way paths with their own delay. Sites are numbered nodes first, then clients.
     pub delays: Vec<SlowPath>,
     pub sockets: SocketLimits,
 }
 
 impl NetworkPlan {
-    /// Whether two late messages in a row can make a healthy node count as down. Delays go on after the chaos.
+    /// Whether two late messages in a row can make a healthy node count as down. Delays continue after the chaos.
     pub(crate) fn may_silence_nodes(&self) -> bool {
         let silence = kauri_core::limits::PEER_DOWN_AFTER - kauri_core::limits::PING_INTERVAL;
         let is_long = |delay: Delay| match delay {
@@ -170,7 +172,7 @@ plan_line! {
         pub name: String,
         pub partitions: u32 [1..=PARTITIONS_MAX],
         pub replicas: u32 [1..=REPLICAS_MAX as u32],
-        /// So many of them come with the topic, and the others are added to it.
+        /// The number of partitions at creation. The rest are added later.
         pub first: u32 [1..=partitions] = Implied(partitions),
     }
 }
@@ -178,9 +180,9 @@ plan_line! {
 named_enum! {
     /// Which code a client runs.
     pub enum ClientKind {
-        /// Kauri's SDK, with the newest versions of everything.
+        /// Kauri's SDK, with the newest API versions.
         Sdk = "sdk",
-        /// The simulator's own, in versions drawn from all there are.
+        /// The simulator's own client, with randomly chosen API versions.
         Plain = "plain",
     }
 }
@@ -191,13 +193,12 @@ impl Plan {
     }
 
     pub fn clients(&self) -> usize {
-        // One that creates the topics, and the operator.
+        // The client that creates the topics, and the operator.
         let administrators = 1 + usize::from(self.elastic.is_some());
         administrators + self.workload.lines().count()
     }
 
-    /// Whether it is as large as what seeds draw: smaller ones were written or cut down by somebody, and prove what they are
-    /// for.
+    /// Whether the plan is as large as a generated one. Handwritten and shrunk plans need not do the minimum of work.
     pub fn is_full(&self) -> bool {
         u64::from(self.partitions()) + 1 >= draw::GROUPS_MIN
             && self.workload.producers.len() >= 2

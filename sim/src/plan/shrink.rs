@@ -1,8 +1,8 @@
 //! Looks for the smallest plan that still fails as a given one does.
 //!
-//! Delta debugging (Zeller and Hildebrandt 2002) over the faults of a plan, then nodes, clients, topics and partitions, as
-//! long as something can go. Invariant: the result failed when it was tried last, by the same property, and which plan it is
-//! does not depend on how many are tried at a time. Does not measure time: whoever asks says when it is enough.
+//! Delta debugging (Zeller and Hildebrandt 2002) removes faults, then nodes, clients, topics and partitions, until
+//! nothing more can be removed. Invariant: the result fails the same check, and does not depend on the number of jobs.
+//! The caller enforces the time limit.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use kauri_core::marks::RareSites;
 
 use crate::{failure::Failure, plan::Plan, time::Span};
 
-/// A run that failed goes on so long behind its failure at most: what was found right then may be told later.
+/// How long a shortened run continues after the time of the failure, which may be reported slightly later.
 const MARGIN: Span = Span::seconds(1);
 
 /// A plan that fails, and how.
@@ -32,9 +32,9 @@ pub struct Shrinker<'a> {
     pub run: &'a (dyn Fn(&Plan) -> Option<Failure> + Sync),
     /// How many plans are run at a time.
     pub jobs: usize,
-    /// Whether there is time for more. Asked before each run.
+    /// Whether time remains. Called before each run.
     pub goes_on: &'a (dyn Fn() -> bool + Sync),
-    /// Told of each smaller plan that still fails.
+    /// Called with each smaller plan that still fails.
     pub progress: &'a mut dyn FnMut(&Failing),
 }
 
@@ -46,7 +46,7 @@ impl Shrinker<'_> {
         loop {
             let before = failing.plan.clone();
             self.remove_faults(&mut failing);
-            // Too little was done: with fewer clients or less time that is no failure any more.
+            // The check for minimum work does not apply to reduced plans, so keep all parts.
             if failing.failure.checker != "floor" {
                 self.remove_parts(&mut failing);
             }
@@ -55,12 +55,12 @@ impl Shrinker<'_> {
             }
             self.cut_short(&mut failing);
         }
-        // What fails while it runs fails before any of this matters.
+        // Restore the healing phase. This does not affect a failure that occurs earlier.
         let plan = failing.plan.with_a_fair_end(heal);
         Failing { plan, ..failing }
     }
 
-    /// Takes away what comes after the failure, or the end of a run that is judged when it is over.
+    /// Ends the plan just after the failure. If the failure is found only after the run, tries a shorter chaos.
     fn cut_short(&mut self, failing: &mut Failing) {
         let Failing { plan, failure } = &*failing;
         let part = |parts: u64| {
@@ -78,7 +78,7 @@ impl Shrinker<'_> {
         self.take_first(failing, candidates);
     }
 
-    /// One after the other, in ever smaller parts.
+    /// Removes faults in chunks of decreasing size.
     fn remove_faults(&mut self, failing: &mut Failing) {
         let mut size = failing.plan.faults.len();
         while size > 1 {
@@ -90,7 +90,7 @@ impl Shrinker<'_> {
                     failing.plan.with_faults(|place| !gone.contains(&place))
                 });
                 let candidates = without.collect();
-                // Those before the one that could go were needed a moment ago.
+                // Skip the earlier chunks, which were just found to be necessary.
                 match self.take_first(failing, candidates) {
                     Some(place) => from += place * size,
                     None => break,
@@ -103,7 +103,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Rare branches, nodes, clients, topics and partitions, as many as can go.
+    /// Removes as many rare branches, nodes, clients, topics and partitions as possible.
     fn remove_parts(&mut self, failing: &mut Failing) {
         let smaller: [fn(&Plan) -> Vec<Plan>; 5] = [
             |plan| vec![Plan { rare: RareSites::default(), ..plan.clone() }],
@@ -122,7 +122,7 @@ impl Shrinker<'_> {
         }
     }
 
-    /// Goes on with the first of these plans that fails by the same property, if one does; which one that was.
+    /// Adopts the first candidate that fails the same check, if any, and returns its index.
     fn take_first(&mut self, failing: &mut Failing, mut candidates: Vec<Plan>) -> Option<usize> {
         let next = AtomicUsize::new(0);
         let first: Mutex<Option<(usize, Failure)>> = Mutex::new(None);
@@ -130,7 +130,7 @@ impl Shrinker<'_> {
         let work = || {
             loop {
                 let place = next.fetch_add(1, Ordering::Relaxed);
-                // Plans before one that failed are run all the same: one of them may be the first.
+                // Candidates before a failing one still run, because the lowest index wins.
                 let is_beaten = |first: &(usize, Failure)| first.0 < place;
                 if place >= candidates.len() || lock().as_ref().is_some_and(is_beaten) || !(self.goes_on)() {
                     return;
@@ -175,7 +175,7 @@ mod tests {
         plan.faults.iter().filter_map(jump).collect()
     }
 
-    /// A plan with a hundred faults, of which these two together break something at 40 seconds.
+    /// A fake run in which faults 17 and 71 together cause a failure at 40 seconds.
     fn run(plan: &Plan) -> Option<Failure> {
         let jumps = jumps(plan);
         let checker = match (jumps.contains(&17), jumps.contains(&71)) {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_what_it_takes() {
+    fn only_the_parts_needed_for_the_failure_remain() {
         let Failing { plan, failure } = shrunk(1, &|| true);
         assert_eq!(jumps(&plan), [17, 71]);
         assert_eq!((plan.nodes.len(), plan.partitions(), plan.clients()), (2, 1, 3));
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn when_time_is_up_what_was_found_still_fails() {
+    fn the_result_still_fails_when_time_runs_out() {
         let runs = AtomicUsize::new(0);
         let Failing { plan, failure } = shrunk(1, &|| runs.fetch_add(1, Ordering::Relaxed) < 9);
         assert_eq!(run(&plan), Some(failure));

@@ -1,19 +1,19 @@
-//! Plans with less in them, for whoever looks for the smallest one that still fails.
+//! Reductions of a plan, for the shrinker.
 //!
-//! Invariant: what is taken out takes along whatever was about nothing else, and the rest still makes sense: sites are
-//! numbered anew in every entry, every topic has nodes enough, and somebody writes and reads.
+//! Invariant: a reduced plan is still valid. Faults that only affected the removed part are dropped, sites are
+//! renumbered, replication factors fit the nodes, and a producer and a consumer remain.
 
 use super::{NodePlan, Plan, SlowPath, TimedFault};
 use crate::time::Span;
 
 impl Plan {
-    /// With those faults alone whose place in the list is wanted.
+    /// A copy with only the faults whose index `is_wanted` selects.
     pub fn with_faults(&self, is_wanted: impl Fn(usize) -> bool) -> Self {
         let faults = self.faults.iter().enumerate().filter(|(place, _)| is_wanted(*place));
         Self { faults: faults.map(|(_, fault)| fault.clone()).collect(), ..self.clone() }
     }
 
-    /// Ending so early, without the faults that would begin later.
+    /// A copy with shorter chaos and healing phases, without the faults that would begin later.
     pub fn ending_at(&self, chaos: Span, heal: Span) -> Self {
         let faults = self.faults.iter().filter(|fault| fault.at < chaos).cloned().collect();
         let start = |node: &NodePlan| NodePlan { joins: node.joins.map(|at| at.min(chaos)), ..node.clone() };
@@ -21,15 +21,15 @@ impl Plan {
         Self { chaos: chaos.min(self.chaos), heal: heal.min(self.heal), nodes, faults, ..self.clone() }
     }
 
-    /// As it is, with time for all of its faults to end, and for the cluster to recover.
+    /// A copy that leaves time for all faults to end and for the cluster to recover.
     pub fn with_a_fair_end(&self, heal: Span) -> Self {
         let over = self.faults.iter().map(|TimedFault { at, fault }| *at + fault.lasting()).max();
         Self { chaos: over.unwrap_or_default().max(self.chaos), heal, ..self.clone() }
     }
 
-    /// Without a node. None if nothing would be left that forms a cluster.
+    /// A copy without `node`. `None` if no voter would remain or the plan has a disaster.
     pub fn without_node(&self, node: usize) -> Option<Self> {
-        // Which disks a disaster leaves was chosen for all of them.
+        // A disaster's surviving disks were chosen for the original set of nodes.
         let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         let mut plan = self.without_site(node)?;
         plan.nodes.remove(node);
@@ -40,8 +40,7 @@ impl Plan {
         (plan.nodes.iter().any(|node| node.voter) && !self.faults.iter().any(is_disaster)).then_some(plan)
     }
 
-    /// Without one of the clients that [`Plan::clients`] counts. None if it is the one that creates the topics, the
-    /// operator, or the last that writes or reads.
+    /// A copy without one client. `None` for the topic creator, the operator, and the last producer or consumer.
     pub fn without_client(&self, client: usize) -> Option<Self> {
         if self.elastic.is_some() && client + 1 == self.clients() {
             return None;
@@ -50,14 +49,14 @@ impl Plan {
         plan.workload.remove_client(client.checked_sub(1)?).then_some(plan)
     }
 
-    /// Without a topic. None if it is the last one.
+    /// A copy without `topic`. `None` if it is the only topic.
     pub fn without_topic(&self, topic: usize) -> Option<Self> {
         let mut plan = self.clone();
         plan.workload.topics.remove(topic);
         (!plan.workload.topics.is_empty()).then_some(plan)
     }
 
-    /// With one partition in a topic that has several.
+    /// A copy in which `topic` has one partition. `None` if it already has only one.
     pub fn with_one_partition(&self, topic: usize) -> Option<Self> {
         let mut plan = self.clone();
         let topic = &mut plan.workload.topics[topic];
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
     use crate::plan::Fault;
 
-    /// Whether a plan could have been written by a person: it reads back, and names no site that it does not have.
+    /// Asserts that a plan round-trips and refers only to sites that exist.
     #[track_caller]
     fn makes_sense(plan: &Plan) {
         assert_eq!(plan.to_string().parse().as_ref(), Ok(plan));
@@ -103,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_taken_out_the_rest_makes_sense() {
+    fn every_reduction_leaves_a_valid_plan() {
         for seed in kauri_core::testing::sample(0..60, 7) {
             let plan = Plan::draw(seed);
             for node in 0..plan.nodes.len() {
@@ -122,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_keep_the_sites_they_were_about() {
+    fn faults_keep_their_targets_when_sites_are_renumbered() {
         let mut plan = Plan::draw(0);
         while plan.nodes.len() < 4 {
             plan = Plan::draw(plan.seed + 1);
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_always_writes_and_reads() {
+    fn one_producer_and_one_consumer_always_remain() {
         let mut plan = Plan::draw(3);
         while let Some(smaller) = (0..plan.clients()).find_map(|client| plan.without_client(client)) {
             plan = smaller;

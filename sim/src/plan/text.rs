@@ -45,7 +45,7 @@ impl fmt::Display for Plan {
     }
 }
 
-/// A plan of which not every line was read.
+/// A partly parsed plan.
 #[derive(Default)]
 struct Parts {
     seed: Option<u64>,
@@ -97,7 +97,7 @@ impl Parts {
     }
 }
 
-/// Of two lines that can both be meant, neither is taken for the right one.
+/// Sets a part that may occur only once, and refuses a duplicate.
 fn once<T>(part: &mut Option<T>, name: &str, value: T) -> Result<(), LineError> {
     match part.replace(value) {
         None => Ok(()),
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn an_error_names_its_line() {
         let text = Plan::draw(1).to_string();
         let broken = text.replace("seed 1\n", "seed 1\n\n# a comment\nat 3s pause node=0\n");
         let error = broken.parse::<Plan>().unwrap_err();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_there_once_is_refused_the_second_time() {
+    fn duplicate_lines_and_keys_are_refused() {
         let text = include_str!("../../scenarios/bridge.plan");
         let is_single = |line: &&str| {
             ["seed", "chaos", "heal", "configuration", "network", "sockets", "budget"].contains(&first_word(line))

@@ -1,7 +1,7 @@
 //! The clients of a plan, each with real connections.
 //!
-//! One thread polls them all, as the simulated world does, and tasks carry their bytes. Invariant: a client is told once of
-//! each socket that it is down, and hears nothing of it afterwards.
+//! One thread polls them all, as the simulated world does, and tasks carry their bytes. Invariant: each socket ends
+//! with exactly one `Down` input.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -32,10 +32,10 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// A client is polled again after this at the earliest, unless something happens to it.
+/// The minimum interval between polls of a client without input.
 const POLL: Span = Span::microseconds(200);
 const DIAL_PATIENCE: Duration = Duration::from_secs(5);
-/// Between a client and the path it sends on.
+/// The buffer size between a client and its network path.
 const PIPE_BYTES: usize = 256 << 10;
 const FRAMES: FrameLimits = FrameLimits::Fixed { bytes_max: 128 << 20 };
 
@@ -86,13 +86,13 @@ impl Clients {
         self.sites.iter().all(|site| site.client.has_healed(&self.history))
     }
 
-    /// What the clients that did not heal wait for.
+    /// Describes what each unfinished client is waiting for.
     pub(super) fn wait_for(&self) -> Vec<String> {
         let waiting = self.sites.iter().filter(|site| !site.client.has_healed(&self.history));
         waiting.map(|site| site.client.waits_for(&self.history)).collect()
     }
 
-    /// The chaos is over.
+    /// Tells all clients that the chaos is over.
     pub(super) fn heal(&mut self) {
         for site in 0..self.sites.len() {
             self.hear(site, ClientInput::Heal);
@@ -149,7 +149,7 @@ impl Clients {
         }
         for (socket, slices) in effects.sends.drain(..) {
             if let Some(sends) = site.sockets.get(&socket) {
-                // The other end is gone when the connection is; the client is about to hear of it.
+                // This fails only on a closed connection, and the client will get `Down`.
                 drop(sends.send(slices));
             }
         }
@@ -167,13 +167,13 @@ struct Connection {
     names: Names,
     network: Arc<Network>,
     tell: Sender<Heard>,
-    /// The requests on it that every broker answers, in their order.
+    /// The API key and version of each request that awaits a response, in order.
     unanswered: Mutex<VecDeque<(ApiKey, i16)>>,
 }
 
 impl Connection {
     fn say(&self, input: ClientInput) {
-        // Nobody listens any more when the run is over.
+        // The receiver is gone once the run is over.
         drop(self.tell.send((self.site, input)));
     }
 
@@ -213,7 +213,7 @@ impl Connection {
 
     /// Ends when the client closes the connection.
     async fn write(&self, mut to: WriteHalf<DuplexStream>, mut outgoing: UnboundedReceiver<Vec<Bytes>>) {
-        // None once something was sent that is no request: nobody knows where the next one would begin.
+        // `None` after a malformed frame, because later frame boundaries are unknown.
         let mut requests = Some(FrameSplitter::new(FRAMES));
         while let Some(slices) = outgoing.recv().await {
             for slice in slices {
@@ -227,7 +227,7 @@ impl Connection {
         }
     }
 
-    /// Remembers what is asked, because an answer does not say what it answers.
+    /// Records each request's API key and version, which its response does not contain.
     fn note_requests(&self, requests: &mut FrameSplitter, bytes: &[u8]) -> Result<(), FrameError> {
         let mut frames = Vec::new();
         requests.push(bytes, &mut frames)?;

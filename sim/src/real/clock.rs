@@ -1,7 +1,7 @@
-//! Real time, as clients of the simulator know it.
+//! Real time, expressed in the simulator's time types.
 //!
-//! It begins at 1970 and not with the run: clients put it into their records, and brokers that are not ours may remove what
-//! is old.
+//! It counts from 1970, not from the start of the run: clients use it for record timestamps, and other brokers may
+//! delete records that look old.
 
 use std::time::{Duration, Instant as Real, SystemTime, UNIX_EPOCH};
 
@@ -32,7 +32,7 @@ impl Clock {
         self.began + self.elapsed()
     }
 
-    /// How long it takes until then.
+    /// The time remaining until `at`.
     pub(super) fn until(self, at: Instant) -> Duration {
         Duration::from_nanos(at.since(self.now()).0)
     }

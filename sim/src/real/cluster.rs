@@ -1,7 +1,7 @@
 //! A cluster of processes under the faults of a plan, for clients that are not the simulator's.
 //!
-//! Every node advertises an address behind which the path between clients and that node lies, so that any client meets the
-//! plan's delays, losses, cuts and resets, on the same paths as all others. Invariant: no process outlives this value.
+//! Every node advertises the address of a proxy, so any client is subject to the plan's delays, losses, cuts and
+//! resets. All clients share the same paths. Invariant: no process outlives this value.
 
 use std::{
     net::SocketAddr,
@@ -28,7 +28,7 @@ pub struct FaultyCluster {
     clock: Clock,
     advertised: Vec<SocketAddr>,
     listening: Vec<SocketAddr>,
-    /// Ends last: it carries what the processes say.
+    /// Dropped last, because it runs the proxies.
     _runtime: Runtime,
 }
 
@@ -52,12 +52,12 @@ impl FaultyCluster {
         Ok(Self { nemesis, clock, advertised, listening, _runtime: runtime })
     }
 
-    /// Where clients reach the nodes, on paths that faults hit.
+    /// The nodes' proxy addresses, which are subject to network faults.
     pub fn advertised(&self) -> &[SocketAddr] {
         &self.advertised
     }
 
-    /// Where the nodes listen, past all faults of the network.
+    /// The nodes' own addresses, which bypass network faults.
     pub fn listening(&self) -> &[SocketAddr] {
         &self.listening
     }
@@ -66,12 +66,12 @@ impl FaultyCluster {
         Duration::from_nanos(self.clock.elapsed().0)
     }
 
-    /// Carries out the faults that are due, and fails if a process ended that should not. To be called all the time.
+    /// Injects the faults that are due, and fails if a process exited unexpectedly. Call this in a loop.
     pub fn act(&mut self) -> Result<Result<(), Failure>, RealError> {
         self.nemesis.act()
     }
 
-    /// How long nothing is due, `most` at most.
+    /// The time until the next action is due, capped at `most`.
     pub fn pause(&self, most: Duration) -> Duration {
         self.clock.until(self.nemesis.next().min(self.clock.now() + Span(most.as_nanos() as u64)))
     }
@@ -86,7 +86,7 @@ impl FaultyCluster {
         self.nemesis.has_majority()
     }
 
-    /// For each kind of fault how many began.
+    /// The number of injected faults of each kind.
     pub fn faults(&self) -> Vec<(String, u32)> {
         self.nemesis.faults().into_iter().map(|(kind, (began, _))| (kind, began)).filter(|(_, n)| *n > 0).collect()
     }

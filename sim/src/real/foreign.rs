@@ -1,6 +1,7 @@
-//! A cluster that somebody else started, as far as a run must know it.
+//! An external cluster, which the simulator did not start.
 //!
-//! Others use it, and so did earlier runs. Invariant: whatever a run creates there has a name that nothing had before.
+//! The cluster may be shared with other users and earlier runs. Invariant: a run gives its topics and groups unique
+//! names.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -23,9 +24,9 @@ use crate::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Every broker in use answers it, and it creates no topics.
+/// All current brokers support this version, and it can disable topic auto-creation.
 const METADATA_VERSION: i16 = 4;
-/// An answer about brokers alone is short.
+/// A response that lists only brokers is small.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Foreign {
@@ -33,18 +34,18 @@ pub(super) struct Foreign {
 }
 
 impl Foreign {
-    /// Asks one broker for all of them.
+    /// Fetches the list of brokers from `bootstrap`.
     pub(super) fn look(bootstrap: &str) -> Result<Self, RealError> {
         let nodes = ask(bootstrap).map_err(|error| RealError::NoCluster(bootstrap.to_owned(), error.to_string()))?;
         Ok(Self { names: Names::new(nodes) })
     }
 
-    /// What stands behind the names of all topics and groups of a run.
+    /// The unique suffix of a run's topic and group names.
     pub(super) fn suffix(clock: Clock) -> String {
         format!("-{}", clock.began().0 / 1_000_000)
     }
 
-    /// Makes a plan one for this cluster, and says which kinds of its clients are left out.
+    /// Adapts a plan to this cluster. Returns the kinds of clients that it removed.
     pub(super) fn adapt(&self, plan: &mut Plan, suffix: &str) -> Result<Vec<&'static str>, RealError> {
         let (brokers, nodes) = (self.names.len(), plan.nodes.len());
         if brokers != nodes {
@@ -54,22 +55,22 @@ impl Foreign {
             topic.name += suffix;
         }
         let Workload { keepers, trimmers, hostiles, .. } = &mut plan.workload;
-        // Old records go when somebody looks for them: Kafka does every five minutes.
+        // Kafka checks retention only every five minutes, which is longer than a run.
         trimmers.iter_mut().for_each(|trimmer| trimmer.dated = Dated::Never);
         let mut left_out = Vec::new();
-        // They demand that every broker knows of a topic when its creation was answered. Kafka does not promise that.
+        // These clients require every broker to know a topic once CreateTopics returns. Kafka does not guarantee that.
         if !std::mem::take(keepers).is_empty() {
             left_out.push("keeper");
         }
-        // What they do to somebody else's cluster is nobody's to try.
+        // Never send hostile traffic to an external cluster.
         if !std::mem::take(hostiles).is_empty() {
             left_out.push("hostile");
         }
         Ok(left_out)
     }
 
-    /// Apache Kafka 4.3 says that there is no latest record (KIP-734) while the latest one is not committed yet. Whoever asks
-    /// for it has to ask again, and so it is not held against a cluster.
+    /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while that record is
+    /// uncommitted, and clients must retry.
     pub(super) fn tolerate(history: &mut History) {
         history.disregard(|search| search.sought == Sought::Latest && matches!(search.answer, Some((_, None))));
     }
@@ -110,7 +111,7 @@ mod tests {
     use crate::workload::keeper::KeeperPlan;
 
     #[test]
-    fn a_plan_loses_what_only_our_nodes_can_be_asked_for() {
+    fn adapting_a_plan_removes_clients_that_need_kauri() {
         let address = (("localhost".to_owned(), 9092), ([127, 0, 0, 1], 9092).into());
         let cluster = Foreign { names: Names::new(vec![address; 3]) };
         let mut plan = Plan::draw_real(0, Some(3));

@@ -1,10 +1,10 @@
 //! The clients, faults and checks of a plan, on real processes.
 //!
-//! What a plan says of clients, networks and crashes is carried out on sockets and with signals: the same clients speak
-//! to `kauri server` processes, or to any other cluster that speaks Kafka's protocol, and the same checks judge what they
-//! saw. Invariant: nothing here is deterministic, so nothing here decides what is right; that is [`crate::check`].
+//! Faults are injected through sockets and signals. The simulator's clients talk to `kauri server` processes or any
+//! Kafka-compatible cluster. Invariant: this module is not deterministic, so it leaves the checks of the history to
+//! [`crate::check`].
 //!
-//! Real disks and clocks are left alone, and real machines do not lose their power: those faults are for simulated ones.
+//! Disk faults, clock faults and power losses exist only in simulation.
 
 mod clients;
 mod clock;
@@ -44,22 +44,22 @@ use crate::{
     workload,
 };
 
-/// How often processes are looked at, and whoever waits is told.
+/// The interval between process checks and progress callbacks.
 const STEP: Span = Span::milliseconds(200);
-/// A machine has other things to do than to elect leaders.
+/// The minimum time limit for healing, generous because a real machine may be under load.
 const HEAL_MIN: Span = Span::seconds(120);
 
-/// Whom the clients speak to.
+/// The cluster that the clients connect to.
 #[derive(Clone, Debug)]
 pub enum Target {
-    /// Processes of their own, of this binary, with their data below this directory. `command` is how one is started:
-    /// `Command::new`, or what sees to it that it ends whatever becomes of this process.
+    /// New processes of `binary`, with their data below `directory`. `command` is `Command::new`, or a wrapper that
+    /// kills the child when this process exits.
     Kauri { binary: PathBuf, directory: PathBuf, command: fn(&Path) -> Command },
-    /// A cluster that runs already: one of its addresses.
+    /// A running cluster, given by one of its addresses.
     Cluster { bootstrap: String },
 }
 
-/// What became of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
     pub seed: u64,
@@ -68,20 +68,20 @@ pub struct Report {
     pub acknowledged: u64,
     pub failed: u64,
     pub unknown: u64,
-    /// How often a member of a group was told what it is to work on.
+    /// How many assignments the members of consumer groups received.
     pub assignments: usize,
     pub healed: bool,
-    /// Faults by kind: how many began, and how many cannot be had here.
+    /// Per kind of fault, how many were injected and how many were skipped as unsupported.
     pub faults: BTreeMap<String, (u32, u32)>,
-    /// The kinds of client that this cluster cannot be held to, as plans name them.
+    /// The kinds of clients that were removed for this cluster, by their names in plans.
     pub left_out: Vec<&'static str>,
     pub fault_effects: FaultEffects,
 }
 
-/// Says how far a run is, in so many seconds.
+/// A progress callback, which receives the elapsed time and the history.
 pub type Tell<'a> = &'a mut dyn FnMut(Span, &History);
 
-/// Why a run could not begin or go on. It says nothing about the cluster.
+/// A failure of the test harness, not of a check.
 #[derive(Debug, thiserror::Error)]
 pub enum RealError {
     #[error("{what}: {error}")]
@@ -96,7 +96,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> RealError {
     |error| RealError::Io { what: what.into(), error }
 }
 
-/// Runs a plan and judges it.
+/// Runs a plan and checks the result.
 pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.map_err(failed("threads for the network cannot be started"))?;
@@ -161,13 +161,13 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
     Ok(report)
 }
 
-/// Clients excuse what comes of clocks that are wrong in the plan. Those of real machines are right.
+/// Removes the plan's clock errors. Real clocks are correct, so clients must not tolerate the effects of wrong ones.
 fn trust_clocks(plan: &mut Plan) {
     plan.nodes.iter_mut().for_each(|node| node.wall_offset_milliseconds = 0);
     plan.faults.retain(|timed| !matches!(timed.fault, Fault::ClockJump { .. }));
 }
 
-/// The chaos, and what comes after it; fails if a process ends that should not.
+/// Runs the chaos and the healing phase. Fails if a process exits unexpectedly.
 fn live(
     plan: &Plan,
     clock: Clock,
@@ -197,7 +197,7 @@ fn live(
     Ok(Ok(()))
 }
 
-/// The binary beside this one.
+/// The path of `kauri` in the same directory as `program`.
 pub fn binary_beside(program: &Path) -> PathBuf {
     program.with_file_name("kauri")
 }

@@ -1,8 +1,7 @@
-//! What clients call the nodes of a real cluster.
+//! Translates between real broker addresses and the simulator's host names.
 //!
-//! Clients of the simulator know nodes by the names that [`host`] gives, and dial them so. Real brokers tell their clients
-//! where they listen, in answers about the cluster, about coordinators, and about where a partition is led now; here that is
-//! put back into names, and nothing else of an answer changes.
+//! The simulator's clients dial nodes by the names that [`host`] gives. This module replaces the hosts in Metadata,
+//! FindCoordinator, Produce and Fetch responses with those names, and changes nothing else.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -15,7 +14,7 @@ use kauri_protocol::{
 
 use crate::client::{host, node_of};
 
-/// Where each node listens for clients: as the cluster says it, and as it can be dialled.
+/// Each node's advertised host and port, and the resolved address.
 #[derive(Clone, Debug)]
 pub(super) struct Names(Arc<Vec<((String, i32), SocketAddr)>>);
 
@@ -28,13 +27,13 @@ impl Names {
         self.0.len()
     }
 
-    /// The node that a client means, and its address.
+    /// The index and address of the node with this host name.
     pub(super) fn address(&self, name: &str) -> Option<(usize, SocketAddr)> {
         let node = node_of(name)?;
         Some((node, self.0.get(node)?.1))
     }
 
-    /// An answer as clients expect it. What cannot be read is left to them.
+    /// Rewrites the hosts in a response. A malformed response passes unchanged.
     pub(super) fn put_into(&self, answer: Bytes, api: ApiKey, version: i16) -> Bytes {
         let named = match api {
             ApiKey::Metadata => self.named::<MetadataResponse>(answer.clone(), version),
@@ -67,7 +66,7 @@ impl Names {
     }
 }
 
-/// An answer that says where nodes are to be found.
+/// A response that contains broker addresses.
 trait NamesNodes: Message {
     /// Hosts and ports.
     fn addresses(&mut self) -> Vec<(&mut Str, i32)>;
@@ -113,7 +112,7 @@ mod tests {
         ])
     }
 
-    /// The hosts that a client reads in an answer.
+    /// The hosts that a client sees in a rewritten response.
     #[track_caller]
     fn told<M: NamesNodes>(answer: &M, version: i16) -> Vec<String> {
         let frame = Bytes::from(response_frame(answer, version, 5).unwrap().concat()).slice(4..);
@@ -123,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_are_called_by_the_names_of_their_sites() {
+    fn broker_hosts_are_rewritten() {
         let broker = |port| MetadataResponseBroker { host: "localhost".into(), port, ..Default::default() };
         let answer = MetadataResponse { brokers: vec![broker(9093), broker(7)], ..Default::default() };
         for version in [0, 12] {
@@ -134,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn so_are_coordinators_and_new_leaders() {
+    fn coordinator_and_new_leader_hosts_are_rewritten() {
         let one = FindCoordinatorResponse { host: "localhost".into(), port: 9092, ..Default::default() };
         assert_eq!(told(&one, 3), ["node-0"]);
         let coordinator = Coordinator { host: "localhost".into(), port: 9093, ..Default::default() };

@@ -1,4 +1,4 @@
-//! Carries out the faults of a plan when their time comes, and undoes them when it is over.
+//! Injects a plan's faults at their scheduled times, and reverts them when they end.
 //!
 //! Invariant: after the chaos every node runs and every path is open, because plans let no fault last longer.
 
@@ -17,10 +17,10 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// A node must have stopped by then after it was asked to.
+/// The time limit for a graceful shutdown.
 const STOP_PATIENCE: Span = Span::seconds(60);
 
-/// What is to be done at some time.
+/// A scheduled action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Begin {
@@ -29,7 +29,7 @@ enum Step {
     End {
         entry: usize,
     },
-    /// One way of a clog opens again.
+    /// One path of a clog reopens.
     Unclog {
         entry: usize,
         way: usize,
@@ -45,7 +45,7 @@ enum Step {
 pub(super) struct Nemesis {
     clock: Clock,
     network: Arc<Network>,
-    /// None if the cluster is somebody else's.
+    /// `None` for an external cluster.
     nodes: Option<Nodes>,
     plan: Vec<TimedFault>,
     due: BTreeSet<(Instant, Step)>,
@@ -71,17 +71,17 @@ impl Nemesis {
         }
     }
 
-    /// For each kind how many faults began, and how many cannot be had here.
+    /// Per kind of fault, how many were injected and how many were skipped as unsupported.
     pub(super) fn faults(&self) -> BTreeMap<String, (u32, u32)> {
         self.faults.clone()
     }
 
-    /// When something is to be done next.
+    /// When the next action is due.
     pub(super) fn next(&self) -> Instant {
         self.due.first().map_or(Instant(u64::MAX), |(at, _)| *at)
     }
 
-    /// Whether nothing is left to be begun or undone, and every process runs.
+    /// Whether all faults have ended and every process is running.
     pub(super) fn is_over(&self) -> bool {
         let runs = |nodes: &Nodes| (0..nodes.len()).all(|index| nodes.runs(index));
         self.due.is_empty() && self.stopping.is_empty() && self.nodes.as_ref().is_none_or(runs)
@@ -98,7 +98,7 @@ impl Nemesis {
                 && self.network.is_clear(client, index)
         };
         let serving: Vec<usize> = (0..nodes.len()).filter(|index| serves(*index)).collect();
-        // Nodes are few, and so are the sets of them.
+        // There are few nodes, so try every subset.
         (0_u32..1 << serving.len()).any(|set| {
             let members =
                 || serving.iter().enumerate().filter(move |(bit, _)| set & (1 << bit) != 0).map(|(_, node)| *node);
@@ -111,7 +111,7 @@ impl Nemesis {
         self.due.insert((self.clock.now() + span, step));
     }
 
-    /// Does what is due, and looks after the processes. A process that ended by itself is a failure.
+    /// Runs the due actions and checks the processes. An unexpected exit is a failure.
     pub(super) fn act(&mut self) -> Result<Result<(), Failure>, RealError> {
         while self.next() <= self.clock.now() {
             let (_, step) = self.due.pop_first().expect("there is a next one");
@@ -166,10 +166,10 @@ impl Nemesis {
         Ok(())
     }
 
-    /// Returns false if there is no such fault here.
+    /// Starts a fault. Returns false if this cluster does not support it.
     fn begin(&mut self, entry: usize, fault: Fault) -> bool {
         match fault {
-            // A real machine cannot be switched off from here, nor its disk be watched.
+            // Power losses and crashes aimed at disk operations become plain kills.
             Fault::Crash { nodes, down, .. } => nodes.into_iter().fold(false, |hit, node| self.crash(node, down) | hit),
             Fault::Aimed { node, down, .. } => self.crash(node, down),
             Fault::Shutdown { node, down } => {
@@ -229,7 +229,7 @@ impl Nemesis {
         }
     }
 
-    /// The ways that lead through our paths: what the nodes of somebody else's cluster say to each other does not.
+    /// Keeps the paths that pass through the proxies. Traffic between the nodes of an external cluster does not.
     fn own(&self, ways: Vec<(usize, usize)>) -> Vec<(usize, usize)> {
         let is_client = |site: usize| site >= self.network.client(0);
         ways.into_iter().filter(|(from, to)| self.nodes.is_some() || is_client(*from) || is_client(*to)).collect()
@@ -265,7 +265,7 @@ impl Nemesis {
         }
     }
 
-    /// Stops the nodes, and reads their files.
+    /// Stops the nodes and runs `kauri log verify` on their files.
     pub(super) fn verify_logs(&mut self) -> Result<Result<(), Failure>, RealError> {
         let Some(nodes) = &mut self.nodes else { return Ok(Ok(())) };
         for index in 0..nodes.len() {

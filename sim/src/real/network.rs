@@ -1,8 +1,8 @@
-//! The paths between real processes: every connection passes here, and is delayed, held back or reset.
+//! A proxy between real processes that delays, blocks or resets their connections.
 //!
-//! Each way between two sites is the [`Path`] of the simulated network, with its delays, losses, cuts and clogs. Invariant:
-//! the bytes of a connection arrive unchanged and in their order, as TCP has it; what a cut holds back arrives when it is
-//! over, unless one of the ends has given up by then.
+//! Each direction between two sites uses the simulated network's [`Path`], with its delays, losses, cuts and clogs.
+//! Invariant: bytes arrive unchanged and in order. Bytes that a cut blocks arrive when it ends, unless an endpoint has
+//! timed out.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +26,7 @@ use crate::{
 };
 
 const CHUNK_BYTES: usize = 64 << 10;
-/// Chunks of one direction that are on their way.
+/// The maximum number of chunks in flight per direction.
 const CHUNKS_MAX: usize = 16;
 
 pub(super) struct Network {
@@ -41,7 +41,7 @@ pub(super) struct Network {
 /// One direction between two sites.
 struct Way {
     path: Mutex<Path>,
-    /// Whether something passes.
+    /// Whether the path is neither cut nor clogged.
     open: watch::Sender<bool>,
     /// Counts resets.
     resets: watch::Sender<u32>,
@@ -90,7 +90,7 @@ impl Network {
         &self.ways[from * self.sites + to]
     }
 
-    /// Changes what lies between two sites.
+    /// Modifies the path from one site to another.
     pub(super) fn change(&self, (from, to): (usize, usize), change: impl FnOnce(&mut Path)) {
         let way = self.way(from, to);
         let mut path = lock(&way.path);
@@ -98,7 +98,7 @@ impl Network {
         way.open.send_replace(path.is_open());
     }
 
-    /// Whether no fault disturbs what lies between two sites.
+    /// Whether both paths between two sites are free of faults.
     pub(super) fn is_clear(&self, a: usize, b: usize) -> bool {
         [(a, b), (b, a)].into_iter().all(|(from, to)| {
             let path = lock(&self.way(from, to).path);
@@ -117,20 +117,20 @@ impl Network {
         }
     }
 
-    /// Accepts what site `from` dials in order to reach site `to`, which listens at `address`.
+    /// Proxies connections from site `from` to site `to`, which listens at `address`.
     pub(super) async fn accept(self: Arc<Self>, from: usize, to: usize, listener: TcpListener, address: SocketAddr) {
         loop {
             let Ok((mut near, _)) = listener.accept().await else {
-                // The process has too many files open: a node that dials gets no answer and tries again.
+                // Too many open files. The dialling node will retry.
                 tokio::task::yield_now().await;
                 continue;
             };
             let network = Arc::clone(&self);
             tokio::spawn(async move {
-                // Whoever dials a node that is down sees the connection close.
+                // If the target is down, the dialler sees its connection close.
                 let Ok(far) = TcpStream::connect(address).await else { return };
                 if network.join(from, to, &mut near, far).await == End::Reset {
-                    // If this fails the other end sees a connection that was closed.
+                    // If this fails, the peer sees a normal close instead of a reset.
                     drop(near.set_zero_linger());
                 }
             });
@@ -147,14 +147,14 @@ impl Network {
         mut far: TcpStream,
     ) -> End {
         let mut resets = self.way(from, to).resets.subscribe();
-        // A node that must answer at once does not wait for more bytes to send; neither does what lies between.
+        // Disable Nagle's algorithm, as the nodes do.
         if far.set_nodelay(true).is_err() {
             return End::Closed;
         }
         let (near_reads, near_writes) = split(near);
         let (far_reads, far_writes) = far.split();
         let end = tokio::select! {
-            // No client and no node closes one half and goes on with the other.
+            // No client or node uses half-closed connections.
             _ = self.carry(self.way(from, to), near_reads, far_writes) => End::Closed,
             _ = self.carry(self.way(to, from), far_reads, near_writes) => End::Closed,
             _ = resets.changed() => End::Reset,

@@ -1,8 +1,7 @@
-//! Ports for processes that listen.
+//! Allocates listening ports for processes.
 //!
-//! They lie below the range from which systems take the ports of outgoing connections, so that a node that was killed
-//! finds its port free when it starts again. Somebody else may still take one between the choice and the use: a cluster
-//! that does not start for that reason is started again with others.
+//! The ports are below the ephemeral range, so a killed node finds its port free when it restarts. Another process may
+//! still take a port before it is used; a cluster that fails to start for that reason is restarted with other ports.
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +13,7 @@ use std::{
 const FIRST: u16 = 12_000;
 const COUNT: u16 = 20_000;
 
-/// Where the search of this process goes on.
+/// Where this process continues its search for free ports.
 static NEXT: AtomicU16 = AtomicU16::new(0);
 
 /// Ports that are free now, all different.

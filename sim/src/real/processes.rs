@@ -1,7 +1,7 @@
 //! The nodes of a plan as `kauri server` processes.
 //!
-//! Each has a directory with its configuration, its data and its log. A node dials every other one at an address of its
-//! own, behind which the path between these two lies. Invariant: no process outlives this value.
+//! Each has a directory with its configuration, its data and its log. A node reaches each peer through a separate proxy
+//! address. Invariant: no process outlives this value.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -20,14 +20,14 @@ use tokio::{net::TcpListener, runtime::Handle};
 use super::{RealError, failed, names::Names, network::Network, ports};
 use crate::plan::Plan;
 
-/// The least that a node takes.
+/// The smallest size that a node accepts.
 const WAL_FILE_BYTES: u64 = 40 << 20;
 
 pub(super) struct Nodes {
     nodes: Vec<Node>,
 }
 
-/// What nodes run, and how it is started.
+/// The node binary, and how to start it.
 #[derive(Clone, Debug)]
 pub(super) struct Program {
     pub(super) binary: PathBuf,
@@ -40,14 +40,14 @@ pub(super) struct Node {
     data: PathBuf,
     log: PathBuf,
     address: SocketAddr,
-    /// What it tells clients; differs from where it listens if their paths lie between.
+    /// The address given to clients. It differs from `address` if they connect through a proxy.
     advertised: SocketAddr,
     process: Option<Child>,
 }
 
 impl Nodes {
-    /// Starts all nodes, for clients that find the paths to them by themselves. Their ports were free a moment ago; who finds
-    /// one taken ends, and the run says so.
+    /// Starts all nodes for the simulator's clients, which need no proxy address. If a port was taken meanwhile, its
+    /// node exits and the run reports that.
     pub(super) fn start(
         plan: &Plan,
         program: &Program,
@@ -58,8 +58,8 @@ impl Nodes {
         Self::start_with(plan, program, directory, network, runtime, "", |_, address| Ok(address))
     }
 
-    /// The same for clients that know nothing of such paths: they dial what nodes advertise, and are led through the path of
-    /// the plan's first client.
+    /// Starts all nodes for external clients. The nodes advertise proxies that use the paths of the plan's first
+    /// client.
     pub(super) fn start_for_others(
         plan: &Plan,
         program: &Program,
@@ -68,7 +68,7 @@ impl Nodes {
         runtime: &Handle,
     ) -> Result<Self, RealError> {
         let advertise = |node, address| path(network, runtime, network.client(0), node, address);
-        // A topic that somebody deletes would be there again as soon as a producer asks for it.
+        // Otherwise a producer's next request would recreate a deleted topic.
         let configuration = "auto_create_topics = false\n";
         Self::start_with(plan, program, directory, network, runtime, configuration, advertise)
     }
@@ -96,7 +96,7 @@ impl Nodes {
                 clients[node],
                 peers[node],
                 8 * WAL_FILE_BYTES,
-                // A server takes no smaller ones than Kafka does.
+                // A server enforces Kafka's minimum segment size.
                 plan.configuration.segment_bytes.max(NodeConfig::SEGMENT_BYTES_MIN),
             );
             for (other, peer) in peers.iter().enumerate() {
@@ -147,7 +147,7 @@ impl Nodes {
     }
 }
 
-/// An address behind which the path from one node to another lies.
+/// Starts a proxy for the path from one site to another, and returns its address.
 fn path(
     network: &Arc<Network>,
     runtime: &Handle,
@@ -179,7 +179,7 @@ impl Node {
         let mut command = self.program.command();
         command.args(["server", "--config"]).arg(&self.config);
         command.stdin(Stdio::null()).stdout(out).stderr(errors);
-        // In a group of its own: who shares one with a shell that ends gets SIGHUP from the kernel if it is stopped just then.
+        // Use a new process group: a stopped process gets SIGHUP if it shares a group with a shell that exits.
         command.process_group(0);
         self.process = Some(command.spawn().map_err(failed(self.program.binary.display().to_string()))?);
         Ok(())
@@ -189,7 +189,7 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Whether the process is so young that SIGTERM would kill it: it has no handler yet.
+    /// Whether the process has not installed its SIGTERM handler yet.
     pub(super) fn lacks_signal_handler(&self) -> bool {
         let caught = self.process.as_ref().and_then(|process| {
             let status = fs::read_to_string(format!("/proc/{}/status", process.id())).ok()?;
@@ -198,7 +198,7 @@ impl Node {
         caught.is_some_and(|signals| signals & (1 << (Signal::TERM.as_raw() - 1)) == 0)
     }
 
-    /// How the process ended by itself, if it did.
+    /// The exit status, if the process has exited.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
         let status = self.process.as_mut()?.try_wait().expect("a child can be waited for")?;
         self.process = None;
@@ -208,7 +208,7 @@ impl Node {
     /// SIGKILL. Nothing happens to a node that is down.
     pub(super) fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // Whoever ended a moment ago needs no signal.
+            // The process may have just exited.
             drop(process.kill());
             process.wait().expect("a child can be waited for");
         }
@@ -216,12 +216,12 @@ impl Node {
 
     pub(super) fn signal(&self, signal: Signal) {
         if let Some(process) = &self.process {
-            // Whoever ended a moment ago needs no signal.
+            // The process may have just exited.
             kill_process(Pid::from_child(process), signal).ok();
         }
     }
 
-    /// The last things that it logged.
+    /// The last lines of the node's log.
     pub(super) fn last_words(&self) -> String {
         const LINES: usize = 3;
         let text = String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
@@ -229,7 +229,7 @@ impl Node {
         lines[lines.len().saturating_sub(LINES)..].join("\n")
     }
 
-    /// What `kauri log verify` finds in the directory of a node that is down.
+    /// Runs `kauri log verify` on the directory of a stopped node.
     pub(super) fn verify_log(&self) -> io::Result<Result<(), String>> {
         let output = self.program.command().args(["log", "verify", "--data-dir"]).arg(&self.data).output()?;
         let said = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);

@@ -8,9 +8,9 @@ use crate::failure::Failure;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Case {
     pub seed: u64,
-    /// Of real time.
+    /// The real time that the seed took.
     pub seconds: f64,
-    /// And the command that replays it.
+    /// The failure, and the command that reproduces it.
     pub failure: Option<(Failure, String)>,
 }
 

@@ -1,6 +1,6 @@
-//! Tells the trace what goes on inside nodes and between them: messages, entries on disk, replicas that get on.
+//! Emits trace events for peer messages, durable entries and replica progress.
 //!
-//! Invariant: nothing here is done unless the trace wants it, and nothing changes by it.
+//! Invariant: this does work only for enabled kinds of events, and never affects the run.
 
 use std::collections::BTreeMap;
 
@@ -23,16 +23,16 @@ use crate::{
     },
 };
 
-/// What names a frame: sender, receiver, the sender's process, lane and number.
+/// Identifies a frame: sender, receiver, the sender's process, lane and number.
 type FrameName = (i32, i32, u64, usize, u64);
 
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
-    /// When frames that did not arrive yet were sent.
+    /// The send times of frames in flight.
     sent: BTreeMap<FrameName, Instant>,
-    /// Up to where the log of each node was read.
+    /// The read position in each node's WAL.
     logs: BTreeMap<usize, Follower>,
-    /// What was told last of each replica.
+    /// The last traced state of each replica.
     replicas: BTreeMap<(usize, GroupId), Replica>,
 }
 
@@ -49,7 +49,7 @@ impl From<&GroupView> for Replica {
 }
 
 impl<C: Core> World<C> {
-    /// A node gives these to its sockets.
+    /// Records the send times of a node's outgoing frames.
     pub(crate) fn watch_sends(&mut self, sends: &[PeerSend]) {
         if !self.trace.wants(Kind::Message) {
             return;
@@ -60,7 +60,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// A frame of a peer arrives at a node.
+    /// Traces the messages in a frame that arrived from a peer.
     pub(crate) fn watch_frame(&mut self, node: usize, frame: &Bytes) {
         if !self.trace.wants(Kind::Message) {
             return;
@@ -75,7 +75,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// A sync of a node's log is done.
+    /// Traces the entries that a WAL sync made durable.
     pub(crate) fn watch_log(&mut self, node: usize) {
         if self.trace.wants(Kind::Disk) {
             let entries = self.watch.logs.entry(node).or_default().follow(self.nodes[node].queue.disk());
@@ -85,7 +85,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// A node has taken a turn.
+    /// Traces the replicas that changed in a node's turn.
     pub(crate) fn watch_replicas(&mut self, node: usize) {
         if !self.trace.wants(Kind::Replica) {
             return;

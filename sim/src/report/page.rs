@@ -1,7 +1,6 @@
-//! A run as one page for a browser: lanes for the nodes, what went wrong above them, messages between them.
+//! Renders a run as an HTML timeline: a lane per node, faults above the lanes, and messages between them.
 //!
-//! Invariant: the page needs nothing but itself, and every word in it is an event of the run. Does not choose what of a
-//! run is shown: whoever asks says from when to when.
+//! Invariant: the page is self-contained and shows only events of the run. The caller chooses the time range.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,10 +20,10 @@ use crate::{
 const PAGE: &str = include_str!("page.html");
 const PLACE: &str = "/*RUN*/null";
 
-/// What a run must be asked for.
+/// The kinds of events that a run must record for the page.
 pub const KINDS: &[Kind] = &Kind::ALL;
 
-/// The page, and what it shows.
+/// The time range and group that the page shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
     pub from: Instant,
@@ -34,10 +33,10 @@ pub struct Window {
 }
 
 impl Window {
-    /// Unless more is asked for.
+    /// The default length.
     pub const LENGTH: Span = Span::seconds(15);
 
-    /// What explains a run best: the time before its failure, or its beginning.
+    /// The default window: the time before the failure, or else the start of the run.
     pub fn of(outcome: &Outcome) -> Self {
         const BEHIND: Span = Span::milliseconds(500);
         let end = Instant::default() + outcome.simulated;
@@ -53,14 +52,14 @@ impl Window {
     }
 }
 
-/// The first group that an explanation speaks of.
+/// The first group that a failure message mentions.
 fn named_group(explanation: &str) -> Option<GroupId> {
     let (_, rest) = explanation.split_once("group ")?;
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     rest[..digits].parse().ok().map(GroupId)
 }
 
-/// Arrays of objects, as JavaScript reads them.
+/// Named JavaScript arrays of objects.
 #[derive(Default)]
 struct Lists(BTreeMap<&'static str, String>);
 
@@ -72,7 +71,7 @@ impl Lists {
     }
 }
 
-/// The page of a run whose events are these.
+/// Renders the page for a run's events.
 pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window: Window) -> String {
     let mut lists = Lists::default();
     let mut groups = BTreeSet::from([window.group.0]);
@@ -103,7 +102,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
             Event::Replica { replica, .. } => {
                 lists.add("list", format_args!("at:{at},group:{},text:{text}", replica.group.0));
             }
-            // Of several groups: told of each.
+            // One write may cover several groups, so list it under each.
             Event::Durable { entries, .. } => {
                 for group in entries.iter().map(|entry| entry.group.0).collect::<BTreeSet<_>>() {
                     lists.add("list", format_args!("at:{at},group:{group},text:{text}"));
@@ -197,7 +196,7 @@ fn faults(lists: &mut Lists, events: &[(Instant, Event)], end: Instant, window: 
     }
 }
 
-/// The partition of each group: the one whose records lie in its log.
+/// Maps each group to its partition, inferred from the records in its log.
 fn partitions(events: &[(Instant, Event)]) -> BTreeMap<u64, Partition> {
     let sent = events.iter().filter_map(|(_, event)| match event {
         Event::Sent { partition, value } => Some((*value, *partition)),
@@ -212,7 +211,7 @@ fn partitions(events: &[(Instant, Event)]) -> BTreeMap<u64, Partition> {
     groups.collect()
 }
 
-/// Who led when, and how far each replica had committed.
+/// Adds the leadership periods and each replica's commit index over time.
 fn replicas(lists: &mut Lists, groups: &mut BTreeSet<u64>, events: &[(Instant, Event)], window: Window) {
     let mut leads: BTreeMap<(usize, GroupId), (Instant, u64)> = BTreeMap::new();
     let ended = |lists: &mut Lists, (node, group): (usize, GroupId), (since, term): (Instant, u64), at: Instant| {

@@ -1,4 +1,4 @@
-//! What many runs add up to.
+//! Aggregates the results of many runs.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -27,7 +27,7 @@ pub struct Summary {
     pub events: u64,
     pub turns: u64,
     pub fault_effects: FaultEffects,
-    /// How many runs came to each of these.
+    /// How many runs reached each coverage mark.
     pub marks: BTreeMap<Mark, u64>,
 }
 
@@ -48,7 +48,7 @@ impl Summary {
         }
     }
 
-    /// For people, several lines.
+    /// The summary as several lines of text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let Self { seeds, failures, simulated_seconds, acknowledged, failed, unknown, healed, repeated, .. } = self;
@@ -69,12 +69,12 @@ impl Summary {
         text
     }
 
-    /// States that no run came to although some should.
+    /// The coverage marks that no run reached.
     pub fn unreached(&self) -> Vec<Mark> {
         Mark::ALL.iter().copied().filter(|mark| !self.marks.contains_key(mark)).collect()
     }
 
-    /// For programs, one object.
+    /// The summary as a JSON object.
     pub fn json(&self) -> Json {
         let effects = FaultEffect::ALL.map(|effect| (effect.name(), self.fault_effects.of(effect)));
         let marks = Mark::ALL.iter().map(|mark| (mark.name(), self.marks.get(mark).copied().unwrap_or_default()));
@@ -98,7 +98,7 @@ pub fn failure_json(failure: &Failure) -> Json {
     json!({ "checker": failure.checker, "explanation": failure.explanation, "at": failure.at.map(|at| at.0) })
 }
 
-/// One outcome as an object, for programs.
+/// One outcome as a JSON object.
 pub fn outcome_json(outcome: &Outcome) -> Json {
     with_schema(json!({
         "seed": outcome.seed,

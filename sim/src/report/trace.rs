@@ -1,6 +1,6 @@
-//! What happens in a run, as data: for traces, for the page of a run, for the story of one record.
+//! The events of a run, for the commands `trace`, `html` and `why`.
 //!
-//! Invariant: looking changes nothing, and what nobody wants is not made.
+//! Invariant: tracing does not affect the run, and only events of enabled kinds are built.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,15 +22,15 @@ use crate::{
 };
 
 named_enum! {
-    /// What an event is about.
+    /// The category of an event.
     pub enum Kind {
-        /// Processes begin, get on and end.
+        /// Process starts, startup progress and exits.
         Process = "process",
-        /// Faults of the plan begin and end, and what damage did.
+        /// The start and end of faults, and the damage that they did.
         Fault = "fault",
-        /// Clients send, are answered, read.
+        /// Client requests and responses.
         Client = "client",
-        /// Replicas get other roles and terms, commit and apply.
+        /// Changes of a replica's role, term, commit index or applied index.
         Replica = "replica",
         /// Raft messages arrive.
         Message = "message",
@@ -39,15 +39,15 @@ named_enum! {
     }
 }
 
-/// Something that happened.
+/// One event of a trace.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// A process began: the how manieth of its node.
+    /// A process started. `start` counts the node's starts.
     Started {
         node: usize,
         start: u32,
     },
-    /// It "recovered", is "serving" or "begins a new incarnation".
+    /// A process reached a stage: "recovered", "serving" or "begins a new incarnation".
     Reached {
         node: usize,
         what: &'static str,
@@ -57,7 +57,7 @@ pub enum Event {
         kind: CrashKind,
         down: Span,
     },
-    /// It ended by itself.
+    /// A process exited on its own.
     Exited {
         node: usize,
         why: String,
@@ -72,7 +72,7 @@ pub enum Event {
     },
     /// The chaos is over.
     Healed,
-    /// What a fault did, or why it did not.
+    /// The effect of a fault, or why it was skipped.
     Note {
         node: Option<usize>,
         text: String,
@@ -97,31 +97,31 @@ pub enum Event {
         high_watermark: Option<Offset>,
         source: Source,
     },
-    /// An answer to the question where a partition ends.
+    /// A ListOffsets response with the latest offset.
     EndTold {
         partition: Partition,
         asked: Instant,
         end: Offset,
     },
-    /// An answer to the question which record is the first of a time, or the latest.
+    /// A ListOffsets response to a query by timestamp or for the maximum timestamp.
     RecordTold {
         partition: Partition,
         asked: Instant,
         sought: Sought,
         found: Option<Found>,
     },
-    /// A member of a group did or heard something.
+    /// An event of a consumer group member.
     Group(GroupEvent),
-    /// A client was told something that no correct client should be told.
+    /// A client got a response that a correct client should never get.
     Refused {
         what: String,
     },
-    /// After a disaster. Of what was acknowledged or read before, these records must still be where they were; all others count
-    /// as sent, and as if nobody had heard of them since.
+    /// The history restarts after a disaster. The records in `kept` must keep their offsets; all other sent records now
+    /// have an unknown outcome.
     BeganAgain {
         kept: Vec<(Partition, Offset, Value)>,
     },
-    /// Something else that a client has to say. No check judges it.
+    /// A free-form note from a client. The checks ignore it.
     Said {
         text: String,
     },
@@ -142,7 +142,7 @@ pub enum Event {
     },
 }
 
-/// Where a replica is.
+/// A replica's role and progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Replica {
     pub group: GroupId,
@@ -183,7 +183,7 @@ impl Event {
         }
     }
 
-    /// Whether it happened on a node, or between it and another one.
+    /// Whether the event involves this node.
     pub fn is_of_node(&self, wanted: usize) -> bool {
         match self {
             Self::Started { node, .. }
@@ -210,7 +210,7 @@ impl Event {
         }
     }
 
-    /// Whether it is about a Raft group; what is about none in particular is about all.
+    /// Whether the event concerns this Raft group. Events without a group match every group.
     pub fn is_of_group(&self, wanted: GroupId) -> bool {
         match self {
             Self::Replica { replica, .. } => replica.group == wanted,
@@ -308,11 +308,11 @@ impl fmt::Display for Event {
 
 type Sink = Box<dyn FnMut(Instant, Event)>;
 
-/// What happened, in order.
+/// Timestamped events, in order.
 pub type Events = Vec<(Instant, Event)>;
 
 thread_local! {
-    /// The time of the world that this thread drives, for lines that nodes log.
+    /// The simulated time of this thread's run, for the nodes' log lines.
     static NOW: Cell<Instant> = const { Cell::new(Instant(0)) };
 }
 
@@ -326,7 +326,7 @@ impl Trace {
         Self(Some((kinds.to_vec(), Box::new(sink))))
     }
 
-    /// Events of these kinds are kept.
+    /// A trace that records events of these kinds.
     pub fn recording(kinds: &[Kind]) -> (Self, Rc<RefCell<Events>>) {
         let events = Rc::<RefCell<Vec<_>>>::default();
         let sink = Rc::clone(&events);
@@ -337,7 +337,7 @@ impl Trace {
         self.0.as_ref().is_some_and(|(kinds, _)| kinds.contains(&kind))
     }
 
-    /// The event is made only if somebody wants its kind.
+    /// Emits an event. `event` is called only if `kind` is enabled.
     pub(crate) fn event(&mut self, at: Instant, kind: Kind, event: impl FnOnce() -> Event) {
         if let Some((kinds, sink)) = &mut self.0
             && kinds.contains(&kind)

@@ -1,6 +1,6 @@
-//! What members of groups do and hear, as events of a trace.
+//! Trace events of consumer group members.
 //!
-//! Invariant: whatever the checks judge about groups is here, in parts of its own and not only in words.
+//! Invariant: all data that the consumer group checks use is here as structured fields, not only as text.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -17,24 +17,24 @@ use crate::{
 pub enum GroupEvent {
     /// A member sends a commit.
     CommitSent { partition: Partition, position: i64 },
-    /// The commit that was sent then was taken.
+    /// The commit sent at `asked` was accepted.
     Committed { partition: Partition, position: i64, asked: Instant },
-    /// What the group has committed, as a member was told; -1: nothing.
+    /// A member fetched the committed offset; -1 if there was none.
     CommitTold { partition: Partition, position: i64, asked: Instant },
-    /// A member was told what belongs to it.
+    /// A member received its assignment.
     Owned { group: String, generation: i32, member: String, partitions: BTreeSet<Partition> },
-    /// A member says that it leaves its group.
+    /// A member asked to leave its consumer group.
     Left { member: String },
-    /// For the first time somebody knows that something is committed in a group.
+    /// A consumer group was first seen to have committed offsets.
     Lasts { group: String },
-    /// The first commit of a member was taken.
+    /// A member's first commit was accepted.
     HasCommitted { group: String, member: String },
-    /// A member has done what it does with a record.
+    /// A member processed a record.
     Processed { partition: Partition, offset: Offset, value: Value },
 }
 
 impl GroupEvent {
-    /// As programs know it.
+    /// The event's name in JSON.
     pub fn name(&self) -> &'static str {
         match self {
             Self::CommitSent { .. } => "commit-sent",
@@ -48,7 +48,7 @@ impl GroupEvent {
         }
     }
 
-    /// Its parts, behind those that every event has.
+    /// The event's own JSON fields, which follow the common ones.
     pub(crate) fn fields(&self) -> Json {
         match self {
             Self::CommitSent { partition, position } => json!({ "partition": partition.0, "position": position }),

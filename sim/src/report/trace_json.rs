@@ -1,4 +1,4 @@
-//! Events, and so histories, as JSON: one object for each, with the sentence that people read and its parts.
+//! Serializes trace events as JSON: one object each, with structured fields and a readable text.
 
 use kauri_core::ids::Offset;
 use serde_json::{Value as Json, json};
@@ -135,7 +135,7 @@ mod tests {
     use crate::report::trace_groups::GroupEvent;
 
     #[test]
-    fn an_event_has_its_parts_and_its_sentence() {
+    fn an_event_has_fields_and_a_text() {
         let records = vec![(Offset(4), Value { producer: 1, number: 2 })];
         let (high_watermark, source) = (Some(Offset(9)), Source::Leader { epoch: 6 });
         let read = Event::Read { consumer: 0, partition: Partition(3), records, high_watermark, source };
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_hear_has_parts_of_its_own() {
+    fn client_responses_have_structured_fields() {
         let partition = Partition(3);
         let has = |event: Event, parts: Json| {
             let json = event.json(Instant(5));

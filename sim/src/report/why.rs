@@ -1,8 +1,7 @@
-//! The story of one record: how it got where it is, or how far it got.
+//! Reconstructs the path of one record through the cluster from a trace.
 //!
-//! A record is known by what its producer made of it, so every step of it is found again in what a run did: batches on
-//! their way through Raft logs, messages that carry them, disks that hold them. Invariant: every line of a story is an
-//! event of the run, and each node and client says each thing once.
+//! A record's unique value identifies it in Raft logs, in messages and on disks. Invariant: every step is an event of
+//! the run, and repeated steps appear only once.
 
 use std::collections::BTreeSet;
 
@@ -14,17 +13,17 @@ use crate::{
     time::Instant,
 };
 
-/// What a run must be asked for.
+/// The kinds of events that a run must record for this.
 pub const KINDS: &[Kind] = &Kind::ALL;
 
-/// One step.
+/// One step in a record's path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
     pub at: Instant,
     pub text: String,
 }
 
-/// The records that somebody was told to be at a place: one, unless something went wrong, or a disaster made room.
+/// The values acknowledged or read at an offset. There are several only after a bug or a disaster.
 pub fn values_at(events: &[(Instant, Event)], wanted: Partition, at: Offset) -> Vec<Value> {
     let mut values = Vec::new();
     for (_, event) in events {
@@ -44,7 +43,7 @@ pub fn values_at(events: &[(Instant, Event)], wanted: Partition, at: Offset) -> 
 pub fn story(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
     let entries = entries_of(events, value);
     let groups: BTreeSet<GroupId> = entries.iter().map(|(group, ..)| *group).collect();
-    // Without those in whose place another entry stands by now.
+    // The record's entries that have not been overwritten so far.
     let mut standing = entries.clone();
     let mut told = BTreeSet::new();
     let mut steps = Vec::new();
@@ -64,7 +63,7 @@ pub fn story(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
             }
         }
     }
-    // What happened to nodes behind the last step of the record itself is another story.
+    // Drop node events after the record's own last step.
     let last = steps.iter().rposition(|step| !is_context(&step.text)).map_or(0, |last| last + 1);
     steps.truncate(last);
     steps
@@ -72,7 +71,7 @@ pub fn story(events: &[(Instant, Event)], value: Value) -> Vec<Step> {
 
 type Entries = BTreeSet<(GroupId, LogIndex, Term)>;
 
-/// Where the record was in Raft logs: more than once if its producer tried again.
+/// The Raft entries that hold the record; several if its producer retried.
 fn entries_of(events: &[(Instant, Event)], value: Value) -> Entries {
     let durable = events.iter().filter_map(|(_, event)| match event {
         Event::Durable { entries, .. } => Some(entries),
@@ -82,7 +81,7 @@ fn entries_of(events: &[(Instant, Event)], value: Value) -> Entries {
     holding.map(|Durable { group, index, term, .. }| (*group, *index, *term)).collect()
 }
 
-/// What an event says about the record.
+/// The steps of the record that an event shows.
 fn about(
     event: &Event,
     value: Value,
@@ -149,7 +148,7 @@ fn about(
     }
 }
 
-/// In front of what is not about the record itself.
+/// The indentation of steps that only give context.
 const CONTEXT: &str = "  ";
 
 fn is_context(text: &str) -> bool {

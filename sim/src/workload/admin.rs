@@ -23,7 +23,7 @@ use crate::{
 
 const RETRY: Span = Span::milliseconds(250);
 
-/// For records whose timestamps are no times that any clock shows.
+/// Disables time-based retention, for records with artificial timestamps.
 pub(super) fn keep_forever() -> CreatableTopicConfig {
     CreatableTopicConfig { name: Str::from_static("retention.ms"), value: Some(Str::from_static("-1")) }
 }
@@ -34,7 +34,7 @@ enum What {
     Partitions,
 }
 
-/// Asks until all topics exist, with all their partitions.
+/// Retries until all topics exist with all their partitions.
 pub(super) struct Admin {
     kafka: Kafka<What>,
     missing: Vec<TopicPlan>,
@@ -80,7 +80,7 @@ impl Admin {
     fn grew(&mut self, answer: &CreatePartitionsResponse) {
         for topic in &answer.results {
             match topic.error_code {
-                // An earlier request that got no answer may have done it.
+                // An earlier request whose response was lost may have added them.
                 ErrorCode::None | ErrorCode::InvalidPartitions => {
                     self.growing.retain(|growing| growing.name != topic.name.as_str());
                 }

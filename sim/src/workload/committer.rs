@@ -1,8 +1,8 @@
-//! A client that keeps its place in a group without members: it commits a number that grows, and asks for it again.
+//! A client that commits increasing offsets to a consumer group without members, and fetches them back.
 //!
-//! It asks any node that ever coordinated the group, as a client does that has not heard of the newest coordinator. Whoever
-//! answers must know of the last commit that was acknowledged before it was asked, and nothing may let go of it: offsets
-//! are kept for longer than any run takes, whatever the clocks of some nodes show.
+//! Like a client with stale metadata, it queries any node that ever coordinated the group. A successful response must
+//! reflect the last commit acknowledged before the request. Offsets must not expire, even if a minority of the clocks
+//! is wrong.
 
 use std::collections::BTreeSet;
 
@@ -37,12 +37,12 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// What stands for no offset.
+/// The protocol's value for "no committed offset".
 const NONE: i64 = -1;
 
 plan_line! {
     pub struct CommitterPlan {
-        /// Between two requests on average.
+        /// The mean pause between requests.
         pub pause: Span [PAUSES],
     }
 }
@@ -60,7 +60,7 @@ impl ClientPlan for CommitterPlan {
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
-        // What was committed is old then, and rightly forgotten.
+        // Committed offsets may legitimately expire then, so drop the clients that rely on them.
         if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
             plan.workload.committers.clear();
         }
@@ -92,16 +92,16 @@ struct Committer {
     find_version: i16,
     commit_version: i16,
     fetch_version: i16,
-    /// Most clocks may leap so far that what was committed seems old.
+    /// Whether a majority of the clocks may jump far enough to expire offsets.
     may_expire: bool,
     coordinator: Option<usize>,
     coordinators: BTreeSet<usize>,
     next: i64,
-    /// The last one that was acknowledged.
+    /// The last acknowledged offset.
     committed: i64,
-    /// Those of which nobody knows what became: they may still come.
+    /// Commits with an unknown outcome, which may still take effect.
     open: BTreeSet<i64>,
-    /// Since the chaos is over: whether it has committed, and whether it was told so.
+    /// After the chaos: whether a commit succeeded, and whether a later fetch did.
     done_since_heal: Option<(bool, bool)>,
     last_error: Option<ErrorCode>,
 }
@@ -117,7 +117,7 @@ impl Committer {
             find_version,
             commit_version,
             fetch_version,
-            // Version 4 asks to keep the offset for ever.
+            // With version 4, this client requests unlimited retention.
             may_expire: commit_version != 4 && plan.agreed_time().may_leap(OFFSETS_RETENTION),
             coordinator: None,
             coordinators: BTreeSet::new(),
@@ -191,7 +191,7 @@ impl Errand for Committer {
         let group = Str::from(self.kafka.name.clone());
         let (name, index) = self.kafka.partitions.name(Partition(0));
         let name = name.clone();
-        // Version 10 needs the id, which only newer versions of Metadata tell.
+        // Version 10 needs the topic id, which only newer Metadata versions return.
         let (topic_id, newest) = self.kafka.id(&name).map_or((Default::default(), 9), |id| (id, i16::MAX));
         match step {
             Step::Find => {

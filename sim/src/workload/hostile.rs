@@ -1,7 +1,7 @@
-//! A client that breaks the protocol in every way it knows.
+//! A client that sends malformed and abusive requests.
 //!
-//! Nobody judges what it is told. It is there for the others: whatever it sends, nodes go on, their memory stays bounded,
-//! and nothing of it gets into a log. Invariant: it sends nothing that a correct broker would carry out to anybody's loss.
+//! Its responses are not checked. The other checks verify that nodes keep running, memory stays bounded, and none of
+//! its data reaches a log. Invariant: it sends no request that would do harm if a correct broker executed it.
 
 use std::collections::VecDeque;
 
@@ -35,16 +35,16 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// Connections that it leaves open behind it.
+/// How many connections the client leaves open.
 const SOCKETS_MAX: usize = 8;
-/// Where the part of a batch begins that its checksum covers.
+/// The position in a batch where the checksummed range starts.
 const COVERED_FROM: usize = 21;
-/// Values of hostile clients, beside those of producers.
+/// The first producer number of hostile clients, outside the range of real producers.
 const FIRST_ID: u32 = 900_000_000;
 
 plan_line! {
     pub struct HostilePlan {
-        /// Between two attacks on average.
+        /// The mean pause between attacks.
         pub pause: Span [PAUSES],
     }
 }
@@ -54,7 +54,7 @@ impl ClientPlan for HostilePlan {
         WorkloadKind { survives_disaster: true, ..WorkloadKind::named("hostile") }
     }
 
-    /// They come last, behind all sites that faults name.
+    /// Hostile clients are numbered after all sites that faults refer to.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan hostile clients", 0, 0);
         let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];
@@ -81,12 +81,12 @@ struct Hostile {
     attack_at: Instant,
     /// Whether some of its fetches get records.
     reads: bool,
-    /// Not if traffic is balanced: the balancer follows random fetches, so the placement could not come to rest.
+    /// False if traffic is balanced: random fetches would keep the placement from converging.
     reads_after_chaos: bool,
     next_socket: u64,
-    /// What is sent once a connection stands.
+    /// The bytes to send on each socket once it connects.
     dialled: Vec<(ClientSocket, Vec<Bytes>)>,
-    /// Oldest first.
+    /// The open sockets, oldest first.
     open: VecDeque<ClientSocket>,
     sends: Vec<(ClientSocket, Vec<Bytes>)>,
 }
@@ -118,7 +118,7 @@ impl Hostile {
             1 => vec![self.wrong_length()],
             2 => vec![self.damaged_request()],
             3 => {
-                // The rest never comes.
+                // A truncated frame whose rest is never sent.
                 let frame = self.request();
                 vec![frame.slice(..self.rng.index(frame.len()))]
             }
@@ -131,7 +131,7 @@ impl Hostile {
         let length = self.rng.range(0, 3_000);
         let mut frame = u32::try_from(length).expect("short").to_be_bytes().to_vec();
         frame.extend((0..length).map(|_| self.byte()));
-        // One that is no request: whatever follows, nothing is carried out.
+        // Use an invalid API key, so that the random bytes are never executed.
         if let Some(key) = frame.get_mut(4..6) {
             key.copy_from_slice(&self.rng.pick(&[i16::MIN, -1, 4_711, i16::MAX]).to_be_bytes());
         }
@@ -145,7 +145,7 @@ impl Hostile {
         Bytes::from(bytes)
     }
 
-    /// A request that reads, with a few other bytes behind its kind and version.
+    /// A read-only request with a few corrupted bytes after its API key and version.
     fn damaged_request(&mut self) -> Bytes {
         let mut frame = self.request().to_vec();
         for _ in 0..self.rng.range(1, 4) {
@@ -155,7 +155,7 @@ impl Hostile {
         Bytes::from(frame)
     }
 
-    /// A batch that somebody else might have sent, but for one bit.
+    /// A Produce request whose batch has one flipped bit.
     fn damaged_batch(&mut self, now: Instant, history: &mut History) -> Bytes {
         let partition = self.partition();
         let value = Value { producer: self.id, number: self.next_number };
@@ -208,7 +208,7 @@ impl Hostile {
     fn frame<M: RequestMessage>(&mut self, request: &M) -> Bytes {
         let version = version(&mut self.rng, M::API);
         let name = Str::from(self.name.clone());
-        // What a version does not have is left to the others.
+        // If this version cannot encode the request, send an invalid frame instead.
         let frame = request_frame(request, version, i32::MAX, Some(name));
         frame.map_or_else(|_| Bytes::from_static(&[0, 0, 0, 2, 0xff, 0xff]), |frame| Bytes::from(frame.concat()))
     }

@@ -1,7 +1,8 @@
-//! A client that creates a topic, writes its first record, perhaps changes its configuration, and deletes it, again and again.
+//! A client that creates a topic, writes its first record, perhaps changes its configuration, and deletes it, again and
+//! again.
 //!
-//! Nobody else uses its names, and it gives one up as soon as it does not know what became of a request about it. So it
-//! always knows whether its topic exists, and holds every answer that says otherwise against the cluster.
+//! No other client uses its topic names, and it abandons a name once a request's outcome is unknown. So it always knows
+//! whether its topic exists, and reports any response that disagrees.
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -40,7 +41,7 @@ const RETRY: Span = Span::milliseconds(200);
 
 plan_line! {
     pub struct KeeperPlan {
-        /// Between two topics on average.
+        /// The mean pause between topics.
         pub pause: Span [PAUSES],
     }
 }
@@ -65,16 +66,16 @@ impl ClientPlan for KeeperPlan {
     }
 }
 
-/// What is to be done next, or was asked for.
+/// The next request, or the one in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
-    /// Who leads its first partition?
+    /// Looks up the leader of the topic's first partition.
     Find,
     Write {
         leader: usize,
     },
-    /// From now on no record is small enough.
+    /// Sets `max.message.bytes` so low that every record is refused.
     Limit,
     Delete,
 }
@@ -88,19 +89,19 @@ struct Keeper {
     metadata_version: i16,
     produce_version: i16,
     alter_version: i16,
-    /// Counts its topics.
+    /// The number in the current topic's name.
     number: u32,
     /// Nothing can have been written to a topic of this name.
     is_fresh: bool,
-    /// The topic takes no records any more, as soon as its leader has heard of that.
+    /// Whether the size limit may be set. The leader refuses records once it has applied the change.
     is_limited: bool,
     step: Step,
     asked: bool,
     act_at: Instant,
     healing: bool,
-    /// What it has may be beyond repair: it is deleted, whatever was to be done with it.
+    /// Delete the current topic next, because the chaos may have damaged it beyond repair.
     gives_up: bool,
-    /// The topic was created after the chaos, so everything must be possible with it.
+    /// Whether the topic was created after the chaos, so that every step must succeed.
     counts: bool,
     healed: bool,
     last_error: Option<ErrorCode>,
@@ -118,7 +119,7 @@ impl Keeper {
         Self {
             kafka: Kafka::new(format!("keeper-{number}"), plan, rng),
             pause: keeper.pause,
-            // A topic with fewer may be gone with a disk.
+            // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
             create_version,
             delete_version,
@@ -143,7 +144,7 @@ impl Keeper {
         Str::from(format!("{}-{}", self.kafka.name, self.number))
     }
 
-    /// Goes on with a name that was never used. Of one whose fate is not known there may be a topic for ever.
+    /// Switches to an unused name. A topic with an unknown outcome may be left behind.
     fn take_new_name(&mut self) {
         self.number += 1;
         self.is_fresh = true;
@@ -166,7 +167,7 @@ impl Keeper {
             }
             Step::Write { leader } => {
                 let mut builder = BatchBuilder::new(Compression::None);
-                // Older than what any broker's clock shows, however wrong it is.
+                // Earlier than any broker's clock, however wrong that is.
                 builder.append(0, None, Some(&Bytes::from_static(b"first")), &[]).expect("a small record fits");
                 let records = Some(builder.build(Producer::default()).expect("a small batch can be built"));
                 let request = requests::produce(name, 0, records);
@@ -197,7 +198,7 @@ impl Keeper {
         self.kafka.request(now, node, request, version, self.step);
     }
 
-    /// The answer to a request about the topic.
+    /// Handles the response to the current step.
     fn answered(&mut self, now: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
         let name = self.topic();
         match self.step {
@@ -251,7 +252,7 @@ impl Keeper {
                     return Err(format!("the first record of {name} has offset {}", partition.base_offset));
                 }
                 self.step = match self.is_limited {
-                    // The leader has yet to hear of it, and does when everything is well again.
+                    // The leader has not applied the limit yet. After the chaos it must, so retry.
                     true if self.counts => Step::Find,
                     false if self.kafka.rng.coin() => Step::Limit,
                     true | false => Step::Delete,
@@ -271,7 +272,7 @@ impl Keeper {
                     }
                     _ if error.is_retriable() && error != ErrorCode::UnknownTopicOrPartition => {
                         self.last_error = Some(error);
-                        // It may have happened, which deleting does not mind.
+                        // The change may have been applied, which does not affect the deletion.
                         self.is_limited = true;
                         self.step = if self.counts { Step::Limit } else { Step::Delete };
                     }
@@ -285,7 +286,8 @@ impl Keeper {
                     ErrorCode::None => {
                         self.healed |= self.counts;
                         self.step = Step::Create;
-                        // A node that has not heard of the deletion would refuse records for the next topic of this name.
+                        // A node that has not applied the deletion would refuse records for the next topic of this
+                        // name.
                         let was_limited = std::mem::take(&mut self.is_limited);
                         if self.kafka.rng.coin() || was_limited {
                             self.take_new_name();
@@ -304,11 +306,11 @@ impl Keeper {
         Ok(())
     }
 
-    /// An error of a request that changes topics.
+    /// Handles an error from CreateTopics or DeleteTopics.
     fn changed_nothing_or_unknown(&mut self, error: ErrorCode) -> Result<(), String> {
         self.last_error = Some(error);
         match error {
-            // There are too few nodes just now, or nobody to decide: nothing was done.
+            // Too few nodes or no controller: the request had no effect.
             ErrorCode::InvalidReplicationFactor | ErrorCode::NotController => Ok(()),
             _ if error.is_retriable() => {
                 self.take_new_name();

@@ -1,9 +1,8 @@
-//! The clients of a plan: one that creates the topics, idempotent producers, consumers, probes, keepers of topics, trimmers
-//! of logs, keepers of values, members of a group, producers that conclude what client libraries do, transactional
-//! producers, clients that break the protocol, an auditor of security, and the operator of an elastic cluster.
+//! The clients of a plan: producers, consumers, consumer groups, transactions, topic administration, retention,
+//! compaction, protocol violations, security, and the operator of an elastic cluster.
 //!
-//! Some are Kauri's SDK, the very state machines that applications run; some speak the protocol directly. All write down
-//! what they did and saw. Invariant: no client looks into a node.
+//! Some run the same SDK state machines as applications; others speak the protocol directly. All record their
+//! operations in the history. Invariant: no client inspects a node's internal state.
 
 mod admin;
 pub mod auditor;
@@ -43,14 +42,14 @@ pub fn clients(plan: &Plan) -> Vec<Box<dyn Client>> {
     clients_with_names(plan, "")
 }
 
-/// The same on a cluster that others use, too: what they create for themselves, topics and groups, has this behind its name.
+/// All clients of a plan, with `suffix` appended to the names of their own topics and groups, for a shared cluster.
 pub(crate) fn clients_with_names(plan: &Plan, suffix: &str) -> Vec<Box<dyn Client>> {
     numbered_from(plan, 0, suffix)
 }
 
-/// Who goes on after a disaster, in the order of their sites. Consumers and probes begin anew, because what they saw may
-/// be gone; and so do producers that know no way on when a partition has forgotten their last batches. `None`: the client
-/// that is there repeats what was not answered, as Kauri's SDK does.
+/// The replacement clients after a disaster, in site order. Consumers and probes restart, because records that they saw
+/// may be lost. So do producers that cannot continue once a partition has lost their last batches. `None` keeps the
+/// existing client: the SDK's producer just retries.
 pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>> {
     let goes_on = |site: usize| {
         let producer = site.checked_sub(1).and_then(|producer| plan.workload.producers.get(producer));
@@ -60,21 +59,21 @@ pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>
     clients.map(|(site, client)| (!goes_on(site)).then_some(client)).collect()
 }
 
-/// What a consumer that reads everything again after the chaos requests of each partition at least. With one batch in each
-/// response, that can take more round trips than fit into the time after the chaos.
+/// The minimum fetch size per partition for the final re-read. With one batch per response, it could outlast the
+/// healing phase.
 const AGAIN_BYTES_MIN: u32 = 4 << 10;
 
-/// Whether the client with this number is the first of its kind, or goes on in its place after a disaster.
+/// Whether the client with this number is the first of its kind, or its replacement after a disaster.
 fn is_first(plan: &Plan, number: usize) -> bool {
     number.is_multiple_of(plan.clients())
 }
 
-/// Whether this producer makes up for what the chaos did not let anybody write.
+/// Whether this producer writes extra records after the chaos to reach the run's minimum.
 fn makes_up(plan: &Plan, number: usize) -> bool {
     is_first(plan, number) && plan.is_full()
 }
 
-/// Clients with the same number are the same to whoever judges them.
+/// Creates the clients, numbering each kind from `first`. The checks identify clients by these numbers.
 fn numbered_from(plan: &Plan, first: usize, suffix: &str) -> Vec<Box<dyn Client>> {
     let mut clients: Vec<Box<dyn Client>> = vec![Box::new(admin::Admin::new(plan))];
     clients.extend(plan.workload.lines().map(|(_, number, line)| line.client(plan, first + number, suffix)));

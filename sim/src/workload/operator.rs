@@ -1,8 +1,9 @@
-//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments, cancellations and finalizations.
+//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments, cancellations and
+//! finalizations.
 //!
-//! Intents of nodes are sent in order, each until it is answered. A reassignment is sent once, whatever became of the one
-//! before it. The cluster may refuse any of them with the error that Kafka has for the reason. Invariant: after the chaos
-//! every node that is not to leave is active.
+//! Node intents are sent in order, and each is retried until it gets a result. A reassignment is sent once, without
+//! waiting for the previous one. The cluster may refuse any of them with the matching Kafka error. Invariant: after the
+//! chaos every node that is not to leave is active.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -33,7 +34,7 @@ use crate::{
 };
 
 const RETRY: Span = Span::milliseconds(200);
-/// Between two looks at the topics and the nodes.
+/// The interval between Metadata requests.
 const LOOK: Span = Span::seconds(2);
 
 #[derive(Clone, Copy, Debug)]
@@ -58,18 +59,19 @@ struct Intent {
 
 pub(super) struct Operator {
     kafka: Kafka<What>,
-    /// In the order of their times.
+    /// The pending node intents, sorted by time.
     intents: VecDeque<Intent>,
     moves: VecDeque<(Instant, Operation)>,
-    /// Nodes whose last intent is to be active. A request that got no response may have overtaken that one.
+    /// Nodes that should end up active. They are activated again after the chaos, in case an older request arrived
+    /// late.
     active: BTreeSet<usize>,
-    /// `None` while the first intent is under way.
+    /// The earliest time of the next intent. `None` while one is in flight.
     intent_at: Option<Instant>,
     look_at: Option<Instant>,
     /// From the last Metadata response.
     brokers: Vec<usize>,
     partitions: Vec<(Str, i32)>,
-    /// The topics of the plan exist. Until then the cluster has to keep nodes enough for them.
+    /// Whether the plan's topics exist. Intents wait until then, so that enough nodes remain to create them.
     has_topics: bool,
     is_healing: bool,
     last_error: Option<ErrorCode>,
@@ -91,7 +93,7 @@ impl Operator {
                     }
                     continue;
                 }
-                // The machine does that.
+                // Installs need no request: the world applies them when the node starts.
                 Operation::Install { .. } => continue,
                 Operation::Reassign { .. } | Operation::Cancel { .. } | Operation::Unpin | Operation::Finalize => {
                     moves.push_back((at, operation.clone()));
@@ -120,7 +122,7 @@ impl Operator {
         }
     }
 
-    /// Mostly one that was up a moment ago.
+    /// Picks a node for a request, usually from the last Metadata response.
     fn node(&mut self) -> usize {
         match self.brokers.is_empty() || self.kafka.rng.below(8) == 0 {
             true => self.kafka.any_node(),
@@ -250,7 +252,7 @@ impl Client for Operator {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
             self.is_healing = true;
-            // Of the intents that are late by now, only those that make nodes active are still sent.
+            // Of the overdue intents, keep only the activations.
             let late = self.intents.split_off(usize::from(self.intent_at.is_none()));
             self.intents.extend(late.into_iter().filter(|intent| intent.wanted == NodeIntent::Active));
             self.intents.extend(self.active.iter().map(|node| Intent::activate(now, *node)));

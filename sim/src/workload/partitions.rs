@@ -1,11 +1,11 @@
-//! Which topic and index each partition of the workload is.
+//! Maps the workload's partition numbers to topics and indexes.
 
 use kauri_protocol::Str;
 
 use super::Workload;
 use crate::history::Partition;
 
-/// All partitions of a workload, counted over its topics.
+/// All partitions of a workload, numbered across its topics.
 #[derive(Clone, Debug)]
 pub(super) struct Partitions {
     /// Name of the topic, and the number of its first partition.
@@ -38,7 +38,7 @@ impl Partitions {
         self.topics.iter().map(|(name, _)| name)
     }
 
-    /// Whether the topic has so many partitions at some time. Topics of others may have any number.
+    /// Whether the topic ever has `count` partitions. Always true for topics outside the plan.
     pub(super) fn may_have(&self, topic: &str, count: usize) -> bool {
         let place = self.topics().position(|name| name.as_str() == topic);
         place.is_none_or(|place| self.sizes[place].iter().any(|size| *size as usize == count))

@@ -1,4 +1,4 @@
-//! A client that asks where logs end, which record is the first of a time, and whether what it knows of is still there.
+//! A client that queries latest offsets, offsets by timestamp, and the end offsets of leader epochs.
 
 use std::collections::BTreeMap;
 
@@ -34,10 +34,10 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// Since this version a record can be asked for than which none is later.
+/// The first ListOffsets version that supports the maximum timestamp.
 const LATEST_RECORD: i16 = 7;
 
-/// Between two questions at most, once the chaos is over.
+/// The longest pause between requests after the chaos.
 const HEAL_PAUSE: Span = Span::milliseconds(500);
 
 plan_line! {
@@ -68,16 +68,16 @@ impl ClientPlan for ProbePlan {
     }
 }
 
-/// What a request asks for.
+/// The query in a request.
 #[derive(Clone, Copy, Debug)]
 enum Question {
     End(Partition, ProbeNumber),
     Record(SearchNumber),
-    /// Whether the log still has what is before a position, as consumers ask when a leader changes (KIP-320).
+    /// Checks that the log was not truncated below a position, as consumers do after a leader change (KIP-320).
     Kept(Partition, Position),
 }
 
-/// Where a log ended once, and the leader's epoch then.
+/// An observed end offset, with the leader epoch at that time.
 #[derive(Clone, Copy, Debug)]
 struct Position {
     offset: Offset,
@@ -101,7 +101,7 @@ impl Prober {
     fn new(plan: &Plan, number: usize, probe: &ProbePlan) -> Self {
         let mut rng = Rng::new(plan.seed, "probe", number, 0);
         let ProbePlan { pause } = *probe;
-        // Version 0 answers with a list of offsets, which is another question.
+        // Version 0 has different semantics: it returns a list of offsets.
         let list_version = version(&mut rng, ListOffsetsRequest::API).max(1);
         let epoch_version = version(&mut rng, OffsetForLeaderEpochRequest::API);
         Self {
@@ -135,7 +135,7 @@ impl Prober {
         } else if self.version >= LATEST_RECORD && self.kafka.rng.below(4) == 0 {
             (MAX_TIMESTAMP, Question::Record(history.search(partition, Sought::Latest, now)))
         } else {
-            // Up to a little later than anything can be.
+            // Up to 100 ms in the future, so that some searches find no record.
             let age = self.kafka.rng.exponential(Span::seconds(10)).0 / 1_000_000;
             let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age)).expect("runs are short");
             (timestamp, Question::Record(history.search(partition, Sought::Since(timestamp), now)))
@@ -221,7 +221,7 @@ impl Client for Prober {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
             self.healing = true;
-            // In some runs leaderships go on moving: what was learnt is not true for long.
+            // In some runs leaders keep moving, so query often, before the metadata is stale.
             self.pause = self.pause.min(HEAL_PAUSE);
             self.ask_at = now;
         }

@@ -1,4 +1,4 @@
-//! Where readers are, in a plan whose nodes have racks (KIP-392).
+//! Assigns racks to consumers, for fetching from followers (KIP-392).
 //!
 //! Invariant: it draws from a stream of its own, so racks change nothing else about a client.
 
@@ -19,7 +19,7 @@ pub(super) struct Racks {
 }
 
 impl Racks {
-    /// `number`: of the client.
+    /// `kind` and `number` identify the client.
     pub(super) fn new(plan: &Plan, kind: &str, number: usize) -> Self {
         let rng = Rng::new(plan.seed, &format!("racks of {kind}"), number, 0);
         Self { configuration: plan.configuration.clone(), nodes: plan.nodes.len(), rng }
@@ -29,13 +29,13 @@ impl Racks {
         self.configuration.rack_of(node)
     }
 
-    /// The rack of some node; now and then none.
+    /// A random node's rack, or sometimes none.
     pub(super) fn draw(&mut self) -> Option<String> {
         let node = self.rng.index(self.nodes);
         self.of_node(node).filter(|_| self.rng.below(4) > 0)
     }
 
-    /// Whether a reader moves to another rack now. Moves take it from one replica to another that may be behind.
+    /// Whether the consumer changes its rack now, which may take it to a replica that lags.
     pub(super) fn moves(&mut self) -> bool {
         self.configuration.racks > 0 && self.rng.below(30) == 0
     }

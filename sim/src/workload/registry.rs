@@ -18,7 +18,8 @@ pub(crate) trait ClientPlan: Field {
     where
         Self: Sized;
 
-    /// The lines of a seed. A new workload draws from a stream of its own: a draw from `shared` changes the lines of others.
+    /// The lines of a seed. A new workload draws from a stream of its own: a draw from `shared` changes the lines of
+    /// others.
     fn draw(seed: u64, shared: &mut Rng) -> Vec<Self>
     where
         Self: Sized;
@@ -146,19 +147,19 @@ macro_rules! workloads {
 workloads! {
     producers: producer::ProducerPlan,
     consumers: consumer::ConsumerPlan,
-    /// Clients that ask where partitions end, and for records by their time.
+    /// Clients that send ListOffsets requests for the latest offset and by timestamp.
     probes: probe::ProbePlan,
     /// Clients that create, use and delete topics of their own.
     keepers: keeper::KeeperPlan,
-    /// Clients that have the oldest records of topics of their own deleted.
+    /// Clients that delete the oldest records of their own topics.
     trimmers: trimmer::TrimmerPlan,
-    /// Clients that keep values by their keys in compacted topics of their own.
+    /// Clients that update keys in their own compacted topics.
     updaters: updater::UpdaterPlan,
-    /// Clients that share the partitions as a group, one for each kind of client, and commit up to where they have come.
+    /// Consumer group members that commit offsets. Each kind of client forms its own group.
     members: member::MemberPlan,
-    /// Clients that keep their places in groups of their own, without being members.
+    /// Clients that commit offsets to their own consumer groups without joining them.
     committers: committer::CommitterPlan,
-    /// Producers that conclude from responses what real client libraries do, and whose topics change while they write.
+    /// Producers that interpret responses like real client libraries, and whose topics change while they write.
     pipelined: pipelined::PipelinedPlan,
     /// Clients that write to topics of their own in transactions, and read them as read_committed consumers.
     transactors: transactor::TransactorPlan,
@@ -169,7 +170,7 @@ workloads! {
 }
 
 impl Workload {
-    /// Whether a client takes an expired offset for a lost one.
+    /// Whether any client would report an expired offset as lost.
     pub(crate) fn relies_on_offsets(&self) -> bool {
         self.lines().any(|(_, _, line)| line.relies_on_offsets())
     }

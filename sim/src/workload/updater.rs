@@ -1,10 +1,9 @@
-//! A client that keeps the values of some keys in a compacted topic of its own, changes and deletes them, and reads what is
-//! left.
+//! A client that updates and deletes keys in its own compacted topic, and reads the topic back.
 //!
-//! Nobody else writes there, so it knows the newest value of every key, but for what was lost on the way. It holds against
-//! the cluster a value that is gone, an older one in its place, that nothing says any more that a key was deleted before its
-//! time is over, and a key that comes back for good after it was deleted. Where that time is short, a reader may miss that a
-//! key was deleted while records are compacted; so that counts only once everything is well.
+//! No other client writes there, so it knows each key's newest value, except for writes with an unknown outcome. It
+//! reports missing or stale values, tombstones removed too early, and deleted keys that reappear. With a short
+//! tombstone retention, a read concurrent with compaction may miss a deletion, so an exact read is required only after
+//! the chaos.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,19 +41,19 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// How long it is remembered that a key was deleted, if it is at all.
+/// The `delete.retention.ms` of topics that keep tombstones.
 const DELETED_RETENTION: Duration = Duration::from_secs(86_400);
 
-/// The number of a value, each used once; none deletes the key.
+/// The unique number of a value. `None` is a tombstone.
 type Value = Option<u64>;
 
 plan_line! {
     pub struct UpdaterPlan {
-        /// Between two requests on average.
+        /// The mean pause between requests.
         pub pause: Span [PAUSES],
         pub keys: u64 [1..=255],
         pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
-        /// That a key was deleted stays in the log for as long as the run lasts.
+        /// Whether tombstones are retained for the whole run.
         pub remembers_deleted: bool,
     }
 }
@@ -92,17 +91,17 @@ impl ClientPlan for UpdaterPlan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
-    /// Who leads the partition?
+    /// Looks up the partition's leader.
     Find,
     Write,
     Read,
 }
 
-/// A look at everything from the first offset on.
+/// A scan of the whole log in progress.
 #[derive(Debug, Default)]
 struct Reading {
     next: i64,
-    /// Behind the last record that was acknowledged when it began.
+    /// The offset after the last record that was acknowledged when the read began.
     until: i64,
     /// The last record of each key.
     seen: BTreeMap<u8, (i64, Value)>,
@@ -115,7 +114,7 @@ struct Updater {
     value_bytes: usize,
     replicas: i16,
     remembers_deleted: bool,
-    /// So many nodes have wrong clocks that they may agree that a day has passed.
+    /// Whether tombstones may be removed: their retention is zero, or a majority of the clocks may jump past it.
     may_forget: bool,
     create_version: i16,
     metadata_version: i16,
@@ -124,19 +123,19 @@ struct Updater {
     exists: bool,
     topic_id: Uuid,
     leader: Option<usize>,
-    /// Of the next value.
+    /// The counter for unique values.
     number: u64,
-    /// The time of the next record: later than the one before in a segment of its own.
+    /// The next record's timestamp. Raising it rolls the segment.
     time: i64,
-    /// What was asked last, in the order of its records.
+    /// The records of the Produce request in flight.
     writing: Vec<(u8, Value)>,
     /// The newest record of each key that was acknowledged.
     newest: BTreeMap<u8, (i64, Value)>,
-    /// Those of which nobody knows what became: they may still come.
+    /// Writes with an unknown outcome, which may still take effect.
     open: BTreeSet<(u8, Value)>,
     end: i64,
     reading: Option<Reading>,
-    /// Since the chaos is over: how many writes and exact looks at everything there were.
+    /// After the chaos, the numbers of writes and of scans that matched exactly.
     done_since_heal: Option<(u32, u32)>,
     last_error: Option<ErrorCode>,
 }
@@ -154,7 +153,7 @@ impl Updater {
             racks: Racks::new(plan, "updater", number),
             keys: updater.keys,
             value_bytes: usize::try_from(updater.value_bytes).expect("small"),
-            // A topic with fewer may be gone with a disk.
+            // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
             remembers_deleted: updater.remembers_deleted,
             may_forget: !updater.remembers_deleted || plan.agreed_time().may_leap(DELETED_RETENTION),
@@ -185,7 +184,7 @@ impl Updater {
             return Step::Find;
         }
         let reads = match self.done_since_heal {
-            // Enough for another compaction.
+            // Write enough to trigger another compaction first.
             Some((writes, _)) => writes >= 30,
             None => self.kafka.rng.below(12) == 0,
         };
@@ -211,7 +210,7 @@ impl Updater {
     }
 
     fn write(&mut self) -> ProduceRequest {
-        // Older than what any broker's clock shows, however wrong it is.
+        // Earlier than any broker's clock, however wrong that is.
         self.time += if self.kafka.rng.below(3) == 0 { 10 } else { 0 };
         // Zstandard came with these versions.
         let has_zstd = self.produce_version >= 7 && self.fetch_version >= 10;
@@ -248,7 +247,7 @@ impl Updater {
         if told.error_code != ErrorCode::None {
             return self.failed(told.error_code);
         }
-        // A look that began before the chaos was over does not count any more.
+        // Ignore a scan that began before the chaos ended.
         let Some(mut reading) = self.reading.take() else { return Ok(()) };
         let bytes = told.records.as_ref().map(kauri_protocol::wire::Records::to_bytes).unwrap_or_default();
         for batch in Batches::new(bytes) {
@@ -274,7 +273,7 @@ impl Updater {
         self.judge(&reading)
     }
 
-    /// What a whole look shows. Nothing was written meanwhile but what was lost on the way.
+    /// Checks a finished scan. Only writes with an unknown outcome can have been stored during it.
     fn judge(&mut self, reading: &Reading) -> Result<(), String> {
         let mut is_exact = true;
         for key in 0..u8::try_from(self.keys).expect("few keys") {
@@ -285,7 +284,7 @@ impl Updater {
                 (_, None) => !may_be_deleted || newest.is_some() && !self.may_forget,
                 (Some((offset, value)), Some((at, found))) if at == offset => found != value,
                 (Some((offset, _)), Some((at, _))) if at < offset => {
-                    // That it was deleted may have gone while this was read.
+                    // Compaction may have removed the key's tombstone during the scan.
                     is_exact = false;
                     !may_be_deleted || !self.may_forget
                 }
@@ -310,19 +309,19 @@ impl Updater {
         self.last_error = Some(error);
         self.leader = None;
         self.open.extend(self.writing.drain(..));
-        // There are too few nodes just now, or nobody to decide: nothing was done.
+        // Too few nodes or no controller: the request had no effect.
         let passes = matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController);
         if passes || error.is_retriable() || error == ErrorCode::None { Ok(()) } else { Err(format!("it got {error}")) }
     }
 }
 
-/// The number and the time of a value, over and over.
+/// Builds a value by repeating its number and timestamp.
 fn encode(number: u64, time: i64, bytes: usize) -> Bytes {
     let pattern = number.to_le_bytes().into_iter().chain(time.to_le_bytes());
     pattern.cycle().take(bytes.max(8)).collect()
 }
 
-/// Key and number of a record that is as it was written.
+/// Decodes a record's key and number. `None` if the record is corrupt.
 fn decode(record: &Record, value_bytes: usize) -> Option<(u8, Value)> {
     let &[key] = record.key.as_deref()? else { return None };
     let Some(value) = &record.value else { return Some((key, None)) };
@@ -363,7 +362,7 @@ impl Errand for Updater {
                 let mut request = requests::fetch(self.topic(), self.topic_id, fetch_offset);
                 let by_id = self.topic_id != Uuid::ZERO;
                 let version = if by_id { self.fetch_version } else { self.fetch_version.min(BY_NAME_MAX) };
-                // Replicas compact at different times.
+                // Read from followers too, because replicas compact at different times.
                 let mut node = self.leader.expect("it was looked for first");
                 if self.done_since_heal.is_none() {
                     node = self.racks.divert(&mut request, version, node);
@@ -379,7 +378,7 @@ impl Errand for Updater {
             Step::Create => {
                 let answer: CreateTopicsResponse = wire::read(body, version)?;
                 let error = answer.topics.first().ok_or("it names no topic")?.error_code;
-                // An earlier attempt may have done it.
+                // An earlier attempt may have created the topic.
                 self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
                 if self.exists { Ok(()) } else { self.failed(error) }
             }

@@ -1,4 +1,4 @@
-//! The machine of one client: the client and the sockets it named.
+//! A client's machine: the client, and the mapping of its socket ids to network sockets.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ impl ClientSite {
         Self { client, sockets: BTreeMap::new(), names: BTreeMap::new() }
     }
 
-    /// Another client takes its place; returns the sockets that the old one leaves open.
+    /// Replaces the client. Returns the sockets that the old one left open.
     pub(crate) fn replace(&mut self, client: Box<dyn Client>) -> impl Iterator<Item = Socket> + use<> {
         std::mem::replace(self, Self::new(client)).sockets.into_values()
     }
@@ -38,7 +38,7 @@ impl ClientSite {
         Some(socket)
     }
 
-    /// What an arrival is to the client, if it is anything.
+    /// Converts a network event to the client's input, if it has one.
     pub(crate) fn translate(&mut self, arrival: Arrival) -> Option<ClientInput> {
         match arrival {
             Arrival::Connected { socket, .. } => Some(ClientInput::Connected { socket: *self.names.get(&socket)? }),
@@ -51,7 +51,7 @@ impl ClientSite {
                 Some(ClientInput::Down { socket: name })
             }
             Arrival::Accepted { .. } | Arrival::Credit { .. } => unreachable!("nobody dials a client"),
-            // A client waits for answers, not for its socket.
+            // Clients wait for responses, not for write completions.
             Arrival::Written { .. } => None,
         }
     }

@@ -1,7 +1,7 @@
-//! Clients hear what happens to them, and do what follows.
+//! Delivers inputs to clients and carries out their effects.
 //!
-//! Invariant: a client is polled after everything that it heard, and when it wanted to be. Does not know what clients are
-//! for: [`crate::workload`] does.
+//! Invariant: a client is polled after each input and at its deadline. The clients themselves are in
+//! [`crate::workload`].
 
 use super::World;
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// A client is polled again after this at the earliest, unless something happens to it.
+/// The minimum interval between polls of a client without input.
 const CLIENT_POLL: Span = Span::microseconds(10);
 
 impl<C: Core> World<C> {
@@ -24,7 +24,7 @@ impl<C: Core> World<C> {
         self.clients.iter().all(|site| site.client.has_healed(&self.history))
     }
 
-    /// What the clients that did not heal wait for.
+    /// Describes what each unfinished client is waiting for.
     pub fn clients_wait_for(&self) -> Vec<String> {
         self.clients
             .iter()
@@ -33,14 +33,14 @@ impl<C: Core> World<C> {
             .collect()
     }
 
-    /// For each client that did not heal the partitions that it waits for.
+    /// The partitions that block each unfinished client.
     pub(crate) fn clients_are_stuck_at(&self) -> Vec<Vec<Partition>> {
         let history = &self.history;
         let waiting = self.clients.iter().filter(|site| !site.client.has_healed(history));
         waiting.map(|site| site.client.stuck(history)).collect()
     }
 
-    /// Clients that do not outlive a disaster are gone, and others begin in their place.
+    /// Replaces the clients that cannot continue after a disaster.
     pub(crate) fn replace_clients(&mut self) {
         for (client, successor) in workload::clients_after_disaster(&self.plan).into_iter().enumerate() {
             let Some(successor) = successor else { continue };

@@ -1,7 +1,7 @@
 //! The two clocks of one node, which may be wrong.
 //!
-//! Invariant: the monotonic clock never goes backwards within a process and runs at a constant rate from start to
-//! start; the wall clock may be anything.
+//! Invariant: the monotonic clock never goes backwards within a process and runs at a constant rate between restarts;
+//! the wall clock may be anything.
 
 use kauri_core::time::{Monotonic, Now, Wall};
 
@@ -10,8 +10,8 @@ use crate::time::Instant;
 /// The true wall clock when a run begins: 2025-01-01 00:00 UTC, in milliseconds.
 pub const EPOCH_MILLISECONDS: i64 = 1_735_689_600_000;
 
-/// What a wall clock shows that is right, in milliseconds since 1970. Clients of a simulated cluster count from when the run
-/// begins, those of a real one from 1970.
+/// The correct wall time in milliseconds since 1970. `now` counts from the start of the run in a simulated cluster, and
+/// from 1970 in a real one.
 pub fn true_wall(now: Instant) -> i64 {
     let milliseconds = i64::try_from(now.0 / 1_000_000).expect("nanoseconds in milliseconds");
     if milliseconds < EPOCH_MILLISECONDS { EPOCH_MILLISECONDS + milliseconds } else { milliseconds }
@@ -20,9 +20,9 @@ pub fn true_wall(now: Instant) -> i64 {
 /// The clocks of one node.
 #[derive(Clone, Debug)]
 pub struct Clock {
-    /// What the wall clock is ahead of the truth.
+    /// How far the wall clock is ahead of true time.
     offset_milliseconds: i64,
-    /// What the wall clock gains in addition, in parts per million.
+    /// The wall clock's drift, in parts per million.
     drift_ppm: i64,
     /// How much faster than true time the monotonic clock runs, in parts per million.
     rate_ppm: i64,
@@ -78,7 +78,7 @@ mod tests {
     use crate::time::Span;
 
     #[test]
-    fn a_deadline_is_reached_when_it_says() {
+    fn a_deadline_converts_to_the_first_true_time_that_reaches_it() {
         for rate in [-300_000, -7, 0, 13, 250_000] {
             let mut clock = Clock::new(0, 0, rate);
             clock.restart(Instant(1_000_003), 77);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wall_clock_jumps_by_years_and_the_monotonic_one_does_not_notice() {
+    fn a_wall_clock_jump_does_not_affect_the_monotonic_clock() {
         let mut clock = Clock::new(0, 0, 0);
         let now = Instant::default() + Span::seconds(10);
         let before = clock.read(now);

@@ -1,6 +1,6 @@
-//! What the simulator drives, and what it may look at from the inside.
+//! The interface through which the simulator drives and inspects a broker.
 //!
-//! Invariant: a core is reached through the same four calls that the real driver makes, and looking changes nothing.
+//! Invariant: the simulator drives a core through the same four calls as the real driver, and inspection is read-only.
 
 use std::collections::BTreeSet;
 
@@ -17,18 +17,18 @@ use slog::Logger;
 /// A broker as a state machine: [`kauri_core::shard::Shard`], or something smaller in a test of the simulator itself.
 pub trait Core: Sized {
     fn start(config: NodeConfig, logger: Logger) -> Self;
-    /// Whether a poll has to follow.
+    /// Handles an input. Returns whether a poll must follow.
     fn handle(&mut self, now: Now, input: Input) -> Urgency;
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// What the checks see, into a value that is used again and again. A shallow look is taken after many turns, so it
-    /// must cost less than a turn; a deep one may hash whole states.
+    /// Fills the reusable `view` for the checks. Shallow views are frequent and must cost less than a turn; deep ones
+    /// may hash whole states.
     fn view(&self, depth: Depth, view: &mut NodeView);
-    /// [`NodeView::states_received`] alone, for a look after every turn.
+    /// Only [`NodeView::states_received`], cheap enough to read after every turn.
     fn states_received(&self) -> u64;
     /// Topic, index and group of each partition that the node knows.
     fn partitions(&self) -> Vec<(String, i32, GroupId)>;
-    /// The replicas of the node, and who belongs to their groups as far as they know.
+    /// The node's replicas, each with its view of the group's membership.
     fn members(&self) -> Vec<Members>;
     /// What the node responds to a readiness probe.
     fn readiness(&self) -> Result<(), NotReady> {
@@ -38,7 +38,7 @@ pub trait Core: Sized {
     fn image(&self) -> Option<&MetadataImage> {
         None
     }
-    /// For a look after every turn: [`Core::placement`] shows something new when they change.
+    /// Counters that change whenever [`Core::placement`] does, cheap enough to read after every turn.
     fn placement_counts(&self) -> PlacementCounts {
         PlacementCounts::default()
     }
@@ -48,66 +48,66 @@ pub trait Core: Sized {
     }
 }
 
-/// What a replica knows of its group.
+/// A replica's view of its group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     pub group: GroupId,
     pub replica: ReplicaId,
     pub voters: BTreeSet<ReplicaId>,
     pub learners: BTreeSet<ReplicaId>,
-    /// A change of the voters has not ended.
+    /// Whether the group is in a joint configuration.
     pub is_joint: bool,
 }
 
-/// How closely a check looks.
+/// The level of detail of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
-    /// Without hashes of states.
+    /// Without state hashes.
     Shallow,
     Deep,
 }
 
-/// One node from the inside.
+/// A node's internal state, for the checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeView {
     /// Sorted by group.
     pub groups: Vec<GroupView>,
-    /// Bytes in buffers and caches, by the node's own account.
+    /// Bytes in buffers and caches, as the node reports them.
     pub buffered_bytes: usize,
-    /// Replicas that fetched a state which they missed, since the start of the process.
+    /// Snapshots installed since the process started.
     pub states_received: u64,
-    /// Entries that were lost on its disk and replaced by another node's, since the start of the process.
+    /// Damaged entries repaired from other nodes since the process started.
     pub entries_repaired: u64,
-    /// Replicas that are held before an entry that the build cannot apply.
+    /// Replicas that are stopped at an entry that this build cannot apply.
     pub held: u64,
-    /// Groups of which the node says that an entry is nowhere any more.
+    /// Groups for which the node reports an entry with no intact copy on any replica.
     pub lost: Vec<GroupId>,
-    /// Groups in which the node has given up a replica, or that have stopped, because histories differ.
+    /// Groups that have stopped, or whose local replica was abandoned, because logs diverged.
     pub diverged: Vec<GroupId>,
-    /// Partitions whose segments are damaged, as far as it knows: whoever reads what is gone gets an error.
+    /// Partitions with known segment damage. Fetches of the damaged range fail.
     pub damaged: usize,
     /// Segments whose files were gone when the process started.
     pub missing_segments: usize,
     /// Groups that the node leads.
     pub led: Vec<Led>,
-    /// Markers that only this node has to act on.
+    /// Pending transaction markers whose coordinator and partition this node both leads.
     pub awaited_markers: Vec<AwaitedMarker>,
 }
 
-/// One replica from the inside.
+/// A replica's internal state, for the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GroupView {
     pub group: GroupId,
     pub replica: ReplicaId,
     pub term: Term,
     pub is_leader: bool,
-    /// A leader that answers clients.
+    /// Whether the replica is a leader that serves clients.
     pub serves: bool,
     pub commit: LogIndex,
     pub applied: LogIndex,
-    /// Where the log ends.
+    /// The last index of the log.
     pub last: LogIndex,
-    /// The first entry that was lost on the disk and is not repaired.
+    /// The first damaged entry that is not repaired yet.
     pub faulty: Option<LogIndex>,
     /// Equal on all replicas that applied the same index.
     pub state_hash: Option<u64>,
@@ -115,21 +115,21 @@ pub struct GroupView {
     pub partition: Option<PartitionView>,
 }
 
-/// What the leader of a group knows of its members.
+/// A leader's view of its group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Led {
     pub group: GroupId,
-    /// As of what it applied.
+    /// The voters as of the leader's applied index.
     pub voters: BTreeSet<ReplicaId>,
-    /// A change is proposed and not in force, or joint.
+    /// Whether a membership change is pending or the configuration is joint.
     pub is_changing: bool,
 }
 
-/// What a replica of a partition holds.
+/// The offsets of a partition replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionView {
     pub log_start: Offset,
-    /// Everything before is compacted.
+    /// All records before this offset are compacted.
     pub compacted_until: Offset,
     pub next_offset: Offset,
 }

@@ -1,14 +1,14 @@
-//! The hash over every event of a run: two runs of one plan must end with the same.
+//! A hash of every event of a run. Two runs of one plan must produce the same hash.
 //!
-//! Invariant: everything that crosses the border of a core goes in, payloads by their CRC-32C. Nothing else does: no
-//! address, no log line, no real time.
+//! Invariant: it covers all inputs and effects of every core, with payloads as their CRC-32C. It never covers
+//! addresses, log lines or real time.
 
 use std::hash::{Hash as _, Hasher};
 
 use bytes::Bytes;
 use kauri_core::io::{DiskAction, DiskOperation, Input};
 
-/// A running 64-bit hash. Not cryptographic: it detects accidents.
+/// A running 64-bit hash. It is not cryptographic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(u64);
 
@@ -20,7 +20,7 @@ impl Default for Digest {
 
 impl Digest {
     pub fn number(&mut self, number: u64) {
-        // The finalizer of splitmix64 over the running value: each bit of both reaches all others.
+        // The splitmix64 finalizer: every input bit affects every output bit.
         let mut mixed = self.0.rotate_left(23) ^ number;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -47,7 +47,7 @@ impl Digest {
         self.number(u64::from(crc32c::crc32c(bytes)) << 32 ^ bytes.len() as u64);
     }
 
-    /// What a core asks of its disk.
+    /// Adds a disk operation to the hash.
     pub fn operation(&mut self, operation: &DiskOperation) {
         self.number(operation.id.0);
         match &operation.action {
@@ -96,7 +96,7 @@ impl Digest {
         }
     }
 
-    /// What a core is told.
+    /// Adds a core's input to the hash.
     pub fn input(&mut self, input: &Input) {
         match input {
             Input::ClientConnected { connection, .. } => self.numbers([10, connection.0]),
@@ -128,7 +128,7 @@ impl Digest {
     }
 }
 
-/// For names that are made of numbers, so that none of them has to be written out.
+/// Lets file and directory names be hashed without formatting them.
 impl Hasher for Digest {
     fn write(&mut self, bytes: &[u8]) {
         self.bytes(bytes);
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn order_and_content_count() {
+    fn the_hash_depends_on_order_and_content() {
         let of = |numbers: &[u64]| {
             let mut digest = Digest::default();
             numbers.iter().for_each(|number| digest.number(*number));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn how_bytes_are_cut_into_slices_does_not_count() {
+    fn the_hash_ignores_slice_boundaries() {
         let mut whole = Digest::default();
         whole.bytes(b"abcdef");
         let mut cut = Digest::default();

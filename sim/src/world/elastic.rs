@@ -1,7 +1,7 @@
 //! The machines of an elastic cluster: they start late, report their disks, and are switched off when they are removed.
 //!
-//! Also feeds the checks of moves. Invariant: nothing here happens in a plan that is not elastic. Does not ask the cluster
-//! for anything: the operator, a client, does.
+//! Also feeds the checks of moves. Invariant: nothing here happens in a plan that is not elastic. Admin requests come
+//! from the operator, which is a client.
 
 use kauri_core::{
     config::BalanceMode,
@@ -33,22 +33,22 @@ use crate::{
     },
 };
 
-/// Between two reports of a disk's space.
+/// The interval between disk space reports.
 pub(crate) const DISK_REPORT: Span = Span::seconds(2);
 /// A cluster is at rest when no target has changed for this long. An idle balancer plans every ten seconds.
 pub(crate) const REST: Span = Span::seconds(15);
-/// A supervisor starts a removed node again after this.
+/// The supervisor's restart delay for a removed node.
 const RESTART: Span = Span::seconds(2);
 const NEVER: Instant = Instant(u64::MAX);
 
-/// What the world knows of an elastic cluster.
+/// The simulator's state for an elastic cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Elasticity {
     pub(crate) moves: Moves,
     removed_replica_stops: RemovedReplicaStops,
     /// When a target or the set of nodes last changed.
     changed_at: Instant,
-    /// Of each node's process, at its last turn.
+    /// Each node's placement counters at its last turn.
     counts: Vec<PlacementCounts>,
     /// The data directory of each node's last process.
     directories: Vec<Option<DirectoryId>>,
@@ -66,7 +66,7 @@ impl Elasticity {
 }
 
 impl<C: Core> World<C> {
-    /// To be called after each turn.
+    /// Passes a node's metadata and memberships to the checks of moves. Call after each turn.
     pub(crate) fn follow_moves(&mut self, index: usize) -> Result<(), Failure> {
         let Some(process) = self.nodes[index].process.as_ref().filter(|_| self.plan.elastic.is_some()) else {
             return Ok(());
@@ -101,7 +101,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Every node hears the space of its disk, as from its driver.
+    /// Reports disk space to every node, as the real driver does.
     pub(crate) fn report_disks(&mut self) {
         let elastic = self.plan.elastic.expect("only elastic plans have this event");
         for index in 0..self.nodes.len() {
@@ -125,7 +125,7 @@ impl<C: Core> World<C> {
         self.schedule.after(DISK_REPORT, Event::DiskReport);
     }
 
-    /// To be called with each report of the disks.
+    /// Checks that removed replicas stop serving. Call at each disk space report.
     pub(crate) fn look_at_followers(&mut self) -> Result<(), Failure> {
         let Elasticity { moves, removed_replica_stops, .. } = &mut self.elasticity;
         for topic in moves.image().topics() {
@@ -146,7 +146,7 @@ impl<C: Core> World<C> {
         self.elasticity.directories[index].is_some_and(|directory| removed.contains_key(&directory))
     }
 
-    /// A removed node cannot hear of its removal if all nodes that it knows have been removed as well.
+    /// Whether a removed node cannot learn of its removal, because all nodes that it knows were removed too.
     fn is_stranded(&self, index: usize) -> bool {
         let node = &self.nodes[index];
         let Some(own) = node.process.as_ref().and_then(|process| process.core.image()) else { return false };
@@ -155,7 +155,7 @@ impl<C: Core> World<C> {
         self.is_removed(index) && known.all(|id| self.elasticity.moves.image().node(id).is_none())
     }
 
-    /// Whether a process ends because its node was removed. Then the machine is switched off, or it tries once more.
+    /// Returns whether the process exited because its node was removed. If so, switches the machine off or restarts it.
     pub(crate) fn ends_removed(&mut self, index: usize, exit: &Exit) -> bool {
         if !matches!(exit, Exit::Refused(_)) || !self.is_removed(index) {
             return false;
@@ -168,7 +168,7 @@ impl<C: Core> World<C> {
         true
     }
 
-    /// The machine of a removed node loses its disk. It joins again if the plan says so.
+    /// Switches off a removed node and wipes its disk. It rejoins if the plan says so.
     fn switch_off(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.end(CrashKind::Power, &mut self.fault_effects);
@@ -184,7 +184,8 @@ impl<C: Core> World<C> {
         self.elasticity.directories[index] = None;
     }
 
-    /// A node has lost its data directory. Its first configuration finds the cluster only while other founders stay.
+    /// Handles a lost data directory. If founding nodes may be removed, the node must rejoin instead of using its
+    /// initial peers.
     pub(crate) fn directory_lost(&mut self, index: usize) {
         self.elasticity.directories[index] = None;
         let founders = || (0..self.plan.nodes.len()).filter(|node| self.plan.nodes[*node].joins.is_none());
@@ -211,7 +212,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Where the entries lie that groups have applied, counting only the disks of their voters.
+    /// Counts the durable copies, on voters only, of each group's last applied entries.
     pub(crate) fn find_applied(&mut self, entries: u64) -> Result<Vec<committed_is_durable::Found>, Failure> {
         for inspection in self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()) {
             self.elasticity.moves.follow_memberships(&inspection)?;
@@ -221,11 +222,11 @@ impl<C: Core> World<C> {
         let mut found = Vec::new();
         for group in image.partitions().map(|partition| partition.group).chain([GroupId::METADATA]) {
             let Some((applied, membership)) = moves.membership(group) else { continue };
-            // While a change is joint, the outgoing voters have committed what the incoming ones may still lack.
+            // In a joint configuration, the incoming voters may still lack entries that the outgoing ones committed.
             let voters = if membership.is_joint() { &membership.voters_outgoing } else { &membership.voters };
             let has_vote =
                 |index: usize| voters.iter().any(|voter| moves.node_of(group, *voter) == Some(node_id(index)));
-            // One voter more or less overlaps with the majority that committed an entry, and need not contain it.
+            // After one voter was added or removed, an older entry may be on exactly half of an even number of voters.
             let is_even_after_change = voters.len().is_multiple_of(2) && membership.assignment.0 > 0;
             let oldest = applied.0.saturating_sub(entries).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
             found.extend((oldest..=applied.0).map(LogIndex).map(|index| committed_is_durable::Found {
@@ -238,7 +239,7 @@ impl<C: Core> World<C> {
         Ok(found)
     }
 
-    /// The nodes whose copies of each group's entries stay: they vote, and the target names them.
+    /// Tells the damage budget which copies will remain: those of voters that are in the target assignment.
     pub(crate) fn update_keepers(&mut self) {
         if self.plan.elastic.is_none() {
             return;

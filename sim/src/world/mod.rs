@@ -1,7 +1,7 @@
 //! A whole cluster with its clients, network and disks, driven by one heap of events.
 //!
-//! Invariant: nothing happens but by an event of the heap, and every event goes into the digest. Does not own what is
-//! checked ([`crate::check`]) nor what goes wrong when ([`crate::plan`]).
+//! Invariant: only scheduled events change the world, and every event goes into the digest. The checks are in
+//! [`crate::check`], and the fault schedule in [`crate::plan`].
 
 mod client_site;
 mod clients;
@@ -52,10 +52,10 @@ use crate::{
     },
 };
 
-/// Disks are compared with what is committed this often.
+/// The interval between checks that committed entries are durable.
 const AUDIT: Span = Span::seconds(10);
 
-/// What the heap holds.
+/// A scheduled event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
     Network(Wake),
@@ -87,19 +87,19 @@ pub(crate) enum Event {
     Client {
         client: usize,
     },
-    /// An entry of the plan begins, or ends.
+    /// The plan's fault at index `entry` begins.
     FaultBegins {
         entry: usize,
     },
     FaultEnds {
         entry: usize,
     },
-    /// One way of a clog opens again.
+    /// One path of a clog reopens.
     Unclog {
         entry: usize,
         way: usize,
     },
-    /// An entry of the plan is a disaster, and it may come now.
+    /// Attempts the plan's disaster at index `entry`.
     Disaster {
         entry: usize,
     },
@@ -107,13 +107,13 @@ pub(crate) enum Event {
     Restore {
         entry: usize,
     },
-    /// Something may be left to do after a disaster.
+    /// Runs the next recovery step after a disaster.
     Aftermath,
     /// The chaos is over.
     Heal,
-    /// What is committed is compared with what is durable.
+    /// Checks that committed entries are durable.
     Audit,
-    /// The nodes of an elastic cluster hear the space of their disks.
+    /// Reports disk space to the nodes of an elastic cluster.
     DiskReport,
 }
 
@@ -137,18 +137,18 @@ pub struct World<C> {
     pub(crate) digest: Digest,
     pub(crate) inside: Inside,
     pub(crate) copies: Copies,
-    /// Replicas that lay on disks that were wiped.
+    /// The replicas that were on wiped disks.
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) aftermath: Aftermath,
     pub(crate) restore: Restore,
     pub(crate) elasticity: Elasticity,
     pub(crate) builds: Builds,
-    /// Entries of the plan that have begun and will end.
+    /// The indexes of the active faults that must be ended explicitly.
     pub(crate) in_force: BTreeSet<usize>,
     pub(crate) trace: Trace,
     pub(crate) watch: Watch,
     pub(crate) logger: Logger,
-    /// Reused by every event.
+    /// Buffers reused by every event.
     effects: Effects,
     client_effects: ClientEffects,
     arrivals: Vec<Arrival>,
@@ -157,15 +157,15 @@ pub struct World<C> {
 }
 
 impl<C: Core> World<C> {
-    /// The cluster of a plan, about to start, with one client for each of the plan's (see [`Plan::clients`]).
+    /// Creates a plan's cluster, ready to start. The length of `clients` must equal [`Plan::clients`].
     pub fn new(plan: Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Self {
         assert_eq!(plan.check(), Ok(()), "a plan that cannot be run is refused before");
         assert_eq!(clients.len(), plan.clients(), "the plan says how many clients there are");
         Self::assemble(plan, clients, logger, trace)
     }
 
-    /// The cluster of a [plan for services](Plan::draw_for_services), with any number of clients. Its nodes create missing
-    /// topics, as a server does by default.
+    /// The cluster of a [plan for services](Plan::draw_for_services), with any number of clients. Its nodes create
+    /// missing topics, as a server does by default.
     pub fn for_services(plan: Plan, clients: Vec<Box<dyn Client>>, trace: Trace) -> Self {
         let mut world = Self::assemble(plan, clients, Logger::root(slog::Discard, slog::o!()), trace);
         for node in &mut world.nodes {
@@ -247,7 +247,7 @@ impl<C: Core> World<C> {
         self.nodes[node].queue.disk()
     }
 
-    /// Whether a node has let go of everything of a partition before an offset, or of all that there is.
+    /// Whether a node has deleted or compacted a partition's segments up to `before` (`None`: up to the log's end).
     pub(crate) fn is_let_go(&self, node: usize, group: GroupId, before: Option<Offset>) -> bool {
         let mut groups = self.nodes[node].view.groups.iter();
         let view = groups.find(|view| view.group == group).and_then(|view| view.partition);
@@ -262,7 +262,7 @@ impl<C: Core> World<C> {
         self.digest.value()
     }
 
-    /// Events so far, and turns of cores among them.
+    /// The number of events so far, and how many of them were turns.
     pub fn events(&self) -> (u64, u64) {
         (self.schedule.scheduled(), self.turns)
     }
@@ -275,14 +275,14 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// A fault that no plan has begins now, and ends as it would in one.
+    /// Injects a fault now, as if the plan had scheduled it.
     pub fn inject(&mut self, fault: Fault) {
         let at = self.now().since(Instant::default());
         self.plan.faults.push(TimedFault { at, fault });
         self.fault_begins(self.plan.faults.len() - 1);
     }
 
-    /// A deep look into every node that runs.
+    /// Checks the internal state of every running node, including state hashes.
     pub fn look_into_all(&mut self) -> Result<(), Failure> {
         for node in 0..self.nodes.len() {
             self.look(node, Depth::Deep)?;
@@ -339,7 +339,7 @@ impl<C: Core> World<C> {
         self.deliver();
     }
 
-    /// Hands what the network delivered to its receivers.
+    /// Delivers pending network events to their nodes and clients.
     pub(crate) fn deliver(&mut self) {
         let mut arrivals = std::mem::take(&mut self.arrivals);
         loop {
@@ -409,7 +409,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Tells what a fault did, or why it did not.
+    /// Traces the effect of a fault, or why it was skipped.
     pub(crate) fn note(&mut self, node: Option<usize>, text: impl FnOnce() -> String) {
         self.trace.event(self.schedule.now(), Kind::Fault, || trace::Event::Note { node, text: text() });
     }

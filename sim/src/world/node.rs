@@ -1,7 +1,7 @@
-//! One simulated node: its machine with disk and clocks, and the process that runs on it or does not.
+//! One simulated node: a machine with a disk and clocks, and its process, if one is running.
 //!
-//! Invariant: a process is started, takes turns, and ends by an exit, a crash or a panic; what survives it is the disk.
-//! Does not own the network nor when things happen: the world does.
+//! Invariant: only the disk survives a process's exit, crash or panic. The network and the schedule belong to the
+//! world.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -32,17 +32,17 @@ use crate::{
 const CLIENT_PORT: u16 = 9092;
 const PEER_PORT: u16 = 9192;
 
-/// Accepted links are numbered from here; dialled ones have the top bit set by the core, so the two never meet.
+/// Accepted links are numbered from here; dialled ones have the top bit set by the core, so the ids never collide.
 const FIRST_ACCEPTED_LINK: u64 = 1;
 
-/// A socket of a node, as its core names it.
+/// The core's id for one of the node's sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Owner {
     Client(ConnectionId),
     Link(LinkId),
 }
 
-/// A crash that waits for its moment.
+/// A crash that is waiting for its trigger.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Aim {
     pub(crate) moment: Moment,
@@ -50,7 +50,7 @@ pub(crate) struct Aim {
     pub(crate) kind: CrashKind,
     pub(crate) down: Span,
     pub(crate) until: Instant,
-    /// The sum of all terms of the node when the aim was taken: a write that follows a higher one holds a vote.
+    /// The sum of the node's terms when the crash was armed. A write after the sum has grown holds a vote.
     pub(crate) terms: u64,
     pub(crate) vote_in_flight: bool,
 }
@@ -59,7 +59,7 @@ pub(crate) struct Aim {
 pub(crate) struct Node<C> {
     pub(crate) index: usize,
     seed: u64,
-    /// Of the next start, but for its seed.
+    /// The configuration of the next start, except for its seed.
     pub(crate) configuration: NodeConfig,
     pub(crate) clock: Clock,
     pub(crate) queue: Queue,
@@ -68,14 +68,14 @@ pub(crate) struct Node<C> {
     turns: TurnCost,
     pub(crate) slow_factor: u64,
     pub(crate) paused_until: Instant,
-    /// Nobody starts it before; whoever says so has it started then.
+    /// The earliest time of the next start. Code that sets it must also schedule that start.
     pub(crate) off_until: Instant,
     pub(crate) aim: Option<Aim>,
-    /// Copies of the disk that some entries of the plan took.
+    /// Copies of the disk, by the index of the fault that took them.
     pub(crate) copies: BTreeMap<usize, Disk>,
-    /// What its process said when it ended because of its disk, until one serves again.
+    /// The message of the last exit caused by the disk, until the node serves again.
     pub(crate) loud: Option<String>,
-    /// Asked to stop: how long it then stays down.
+    /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
     rng: Rng,
     crashes: Rng,
@@ -86,7 +86,7 @@ pub(crate) struct Node<C> {
     pub(crate) starts: u32,
     pub(crate) view: NodeView,
     pub(crate) viewed_at: Instant,
-    /// Replicas of the process that switched to a transferred state, as of its last turn.
+    /// Snapshots that the process had installed at its last turn.
     pub(crate) switches: u64,
 }
 
@@ -96,22 +96,22 @@ pub(crate) struct Process<C> {
     pub(crate) core: C,
     pub(crate) inbox: VecDeque<Input>,
     pub(crate) busy_until: Instant,
-    /// When the core wants to be polled though nothing happens. Right after its start at once.
+    /// When the core must be polled even without input. A new process is due at once.
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) owners: BTreeMap<Socket, Owner>,
     pub(crate) links: BTreeMap<LinkId, Socket>,
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
-    /// Results of verifications that have not ended yet.
+    /// The results of password verifications that are still in progress.
     pub(crate) verified: BTreeMap<RequestId, Verified>,
     pub(crate) jobs: BTreeMap<OperationId, kauri_core::io::Job>,
     pub(crate) told_errors: ToldErrors,
-    /// The operation whose failure ends it.
+    /// The failed disk operation that must make the process exit.
     pub(crate) fatal: Option<OperationId>,
     next_accepted_link: u64,
     next_connection: u64,
 }
 
-/// Errors of its disk that a process was told.
+/// The kinds of disk errors that a process has received.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ToldErrors {
     pub(crate) io: bool,
@@ -155,11 +155,11 @@ impl<C> Node<C> {
         (&self.queue, &self.known_log)
     }
 
-    /// What the process about to start is configured with: each start has a seed of its own.
+    /// The configuration of the next process. Each start has its own seed.
     pub(crate) fn configure(&mut self, now: Instant) -> NodeConfig {
         let mut starts = Rng::new(self.seed, "start", self.index, self.starts as usize);
         self.starts += 1;
-        // After a reboot a monotonic clock starts anew; where, nobody may rely on.
+        // After a reboot, the monotonic clock starts at an arbitrary value.
         self.clock.restart(now, if starts.coin() { 0 } else { starts.below(1 << 50) });
         NodeConfig { seed: starts.next_u64(), ..self.configuration.clone() }
     }
@@ -183,7 +183,7 @@ impl<C> Node<C> {
         });
     }
 
-    /// The process is gone; with `power` the page cache too.
+    /// Ends the process. A power loss also discards the page cache.
     pub(crate) fn end(&mut self, kind: CrashKind, fault_effects: &mut crate::fault::effect::FaultEffects) {
         self.process = None;
         self.aim = None;
@@ -212,7 +212,7 @@ impl<C> Node<C> {
         self.jobs.heavy_tail(Span::microseconds(100), Span::milliseconds(500)) * self.slow_factor
     }
 
-    /// What a turn with that many inputs costs.
+    /// The duration of a turn with `inputs` inputs.
     pub(crate) fn turn_cost(&self, inputs: usize) -> Span {
         (self.turns.turn + self.turns.input * inputs as u64) * self.slow_factor
     }
@@ -239,7 +239,7 @@ impl<C> Process<C> {
         connection
     }
 
-    /// The socket is gone: whoever owned it is told once, by the input that this returns.
+    /// Removes a closed socket. Returns the input that notifies the core, only the first time.
     pub(crate) fn forget(&mut self, socket: Socket) -> Option<Input> {
         match self.owners.remove(&socket)? {
             Owner::Client(connection) => {
@@ -254,13 +254,13 @@ impl<C> Process<C> {
     }
 }
 
-/// Nodes look for damage this often, so that a run sees it found and repaired.
+/// Short enough that damage is found and repaired within a run.
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Of the topics of coordinators.
+/// The number of partitions of each coordinator topic.
 const COORDINATOR_PARTITIONS: i32 = 2;
 
-/// Node ids as the cluster sees them: counted from 1, for a zero that was forgotten should show.
+/// The id of the node at `index`. Ids start at 1, to expose an id that was left at its default of zero.
 pub(crate) fn node_id(index: usize) -> NodeId {
     NodeId(i32::try_from(index + 1).expect("clusters are small"))
 }
@@ -269,7 +269,7 @@ fn peer_address(node: usize) -> String {
     format!("{}:{PEER_PORT}", client::host(node))
 }
 
-/// From its next start on the node forms no cluster: it asks all of the plan's machines to be taken in.
+/// Configures the node to join an existing cluster at its next start, through any of the plan's machines.
 pub(crate) fn configure_join(configuration: &mut NodeConfig, machines: usize) {
     let own = configuration.node;
     configuration.peers.retain(|peer| peer.node == own);
@@ -330,7 +330,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if plan.nodes[index].joins.is_some() {
         configure_join(&mut configuration, plan.nodes.len());
     }
-    // Idle groups of Raft cost time, and find nothing.
+    // Idle Raft groups cost time and expose no bugs.
     configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
     if let Some(after) = offsets_expire {
         configuration.offsets_retention = std::time::Duration::from_nanos(after.0);
@@ -338,12 +338,13 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if !default_timeouts {
         configuration.group_initial_delay = std::time::Duration::from_millis(500);
         configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
-        // Otherwise no run lasts as long as offsets are kept. Clocks that jump must not make any difference.
+        // Unless the plan sets `offsets_expire`, the retention outlasts the run, and clock jumps must not expire
+        // offsets.
         configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     }
     configuration.retention_check = std::time::Duration::from_secs(1);
     configuration.compaction_check = std::time::Duration::from_secs(1);
-    // The nodes of a run differ, so that passes with and without a scratch file must leave the same bytes.
+    // Vary the nodes, to check that compaction gives the same bytes with and without a scratch file.
     let mut rng = Rng::new(plan.seed, "background", index, 0);
     configuration.resources.compaction_threads = 1 + rng.below(2) as usize;
     if rng.below(3) == 0 {
@@ -355,7 +356,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if let Some(after) = producers_expire {
         configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);
     } else if plan.agreed_time().may_leap(configuration.producer_id_expiration) {
-        // Most clocks leap so far, and what a producer repeats would rightly be stored again.
+        // A majority of clocks may jump past the expiration, which would permit duplicates, so disable it.
         configuration.producer_id_expiration = std::time::Duration::MAX;
     }
     configuration

@@ -1,7 +1,7 @@
-//! Operations of disks begin and are done, and crashes that were aimed at such a moment come.
+//! Starts and completes disk operations, and triggers the crashes aimed at them.
 //!
-//! Invariant: a node that crashes at the end of an operation never hears of it. Does not own how long an operation takes
-//! nor what it does: [`crate::world::disk`] does.
+//! Invariant: a node that crashes at the end of an operation never hears of it. Does not own how long an operation
+//! takes nor what it does: [`crate::world::disk`] does.
 
 use kauri_core::io::{DiskError, Input};
 
@@ -61,7 +61,7 @@ impl<C: Core> World<C> {
         self.start_operations(index);
     }
 
-    /// Whether this moment is the one at which the node was to crash; then it has.
+    /// Crashes the node if this is the trigger of its armed crash. Returns whether it did.
     fn is_aimed_at(&mut self, index: usize, boundary: Boundary) -> bool {
         let now = self.schedule.now();
         let Some(aim) = &mut self.nodes[index].aim else { return false };
@@ -111,7 +111,7 @@ impl<C: Core> World<C> {
         node.view.groups.iter().map(|group| group.term.0).sum()
     }
 
-    /// A write to the WAL begins: if a term grew since the aim was taken, it is in this write.
+    /// Called at each WAL write. If a term has grown since the crash was armed, this write records it.
     pub(super) fn watch_votes(&mut self, index: usize) {
         let Some(aim) = self.nodes[index].aim else { return };
         if matches!(aim.moment, Moment::VoteWritten | Moment::VoteSynced) && self.terms(index) > aim.terms {

@@ -1,7 +1,7 @@
 //! Processes of nodes: they start, have turns, and end.
 //!
-//! Invariant: a core is driven as the real driver drives it: inputs in the order in which they came, one poll if anything
-//! follows from them, then every effect. Does not own what a disk does with an operation: [`super::operations`] does.
+//! Invariant: a core is driven as the real driver drives it: inputs in arrival order, one poll if they require it, then
+//! every effect. Disk operations are handled separately.
 
 use kauri_core::{
     ids::{OperationId, RequestId},
@@ -25,11 +25,11 @@ use crate::{
     },
 };
 
-/// From the moment an input arrives to the turn that takes it, if the process is idle.
+/// The delay from an input's arrival to the turn of an idle process.
 const WAKE_UP: Span = Span::microseconds(20);
-/// A process that ended by itself is started again after this, as a supervisor would.
+/// The supervisor's restart delay after a process exits.
 const RESTART: Span = Span::seconds(1);
-/// Shallow looks into a node are at least this far apart, deep ones at least that far.
+/// The intervals between shallow and between deep inspections of a node.
 const SHALLOW_LOOK: Span = Span::milliseconds(40);
 const DEEP_LOOK: Span = Span::seconds(2);
 
@@ -56,7 +56,7 @@ impl<C: Core> World<C> {
         self.deliver();
     }
 
-    /// The process of a node is gone; it starts again after `down`.
+    /// Crashes a running node, and restarts it after `down`.
     pub(crate) fn crash(&mut self, node: usize, kind: CrashKind, down: Span) {
         if self.nodes[node].process.is_none() {
             return;
@@ -76,14 +76,14 @@ impl<C: Core> World<C> {
         self.end_process(node, kind, down);
     }
 
-    /// The process of a node is gone; it starts again after `down`.
+    /// Ends a node's process, and schedules a restart after `down`.
     fn end_process(&mut self, node: usize, kind: CrashKind, down: Span) {
         self.nodes[node].end(kind, &mut self.fault_effects);
         self.schedule.clear(self.turn_alarms[node]);
         self.schedule.after(down, Event::Boot { node });
     }
 
-    /// The process of a node has asked to end; it starts again after `down`.
+    /// Cleans up a process that has exited, and schedules a restart after `down`.
     pub(crate) fn kill_exited(&mut self, node: usize, down: Span) {
         self.network.kill_process(Site(node), &mut self.schedule, &mut self.fault_effects);
         self.end_process(node, CrashKind::Process, down);
@@ -240,7 +240,7 @@ impl<C: Core> World<C> {
             }
             self.start_operations(index);
             if self.nodes[index].process.is_none() {
-                // It crashed right then, and said nothing any more.
+                // An aimed crash hit the operation, so drop the remaining effects.
                 return Ok(());
             }
         }
@@ -259,7 +259,7 @@ impl<C: Core> World<C> {
         for dial in effects.peer_dials.drain(..) {
             let host = dial.address.rsplit_once(':').map_or(dial.address.as_str(), |(host, _)| host);
             let peer = client::node_of(host).filter(|peer| *peer < self.nodes.len());
-            // A name that nobody has is a defect of this simulator's configuration, not of the cluster.
+            // An unknown host is a bug in the simulator's configuration, not in the cluster.
             let peer = peer.expect("nodes dial the addresses they were configured with");
             let socket = self.network.dial(Site(index), Site(peer), Port::Peers, &mut self.schedule);
             self.nodes[index].process.as_mut().expect("runs").add_link(dial.link, socket);
@@ -321,7 +321,7 @@ impl<C: Core> World<C> {
             self.trace.event(now, Kind::Process, || trace::Event::Reached { node: index, what });
         }
         self.effects = effects;
-        // Whoever opened a connection announces its end exactly once, also when the core itself wanted it.
+        // A driver reports each connection's end exactly once, even if the core closed it.
         for input in ended {
             self.input(index, input);
         }
@@ -339,7 +339,7 @@ impl<C: Core> World<C> {
             Exit::Stopped if self.nodes[index].stopping.is_some() => {
                 let down = self.nodes[index].stopping.take().unwrap_or(RESTART);
                 self.fault_effects.add(FaultEffect::Shutdown);
-                // A process that stopped cleanly has nothing in flight; if it has, its sync is its own concern.
+                // Treat this like a kill: the core must have synced its data before a clean exit.
                 self.kill_exited(index, down);
                 Ok(())
             }
@@ -350,7 +350,7 @@ impl<C: Core> World<C> {
                 self.schedule.after(down, Event::Boot { node: index });
                 Ok(())
             }
-            // Every other end is the core's own.
+            // No injected fault explains any other exit.
             Exit::Stopped | Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) | Exit::Restart(_) => {
                 Err(Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")).at(now))
             }

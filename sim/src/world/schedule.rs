@@ -1,14 +1,13 @@
-//! The one event heap of a run, and beside it the alarms: events that are moved more often than they happen.
+//! A run's event queue: a heap, plus alarms for events that are rescheduled more often than they fire.
 //!
-//! Invariant: events and alarms come out in the order of (virtual time, number), and a number is given in the order in
-//! which they went in. An alarm that was moved happens at its new time only. There is no global tick: an idle world holds
-//! no events.
+//! Invariant: events and alarms fire in order of virtual time, then of insertion. A moved alarm fires only at its new
+//! time. There is no global tick, so an idle world has no events.
 
 use std::{cmp::Ordering, collections::BinaryHeap};
 
 use crate::time::{Instant, Span};
 
-/// What shall happen, and when.
+/// The virtual clock and the pending events.
 #[derive(Debug)]
 pub struct Schedule<E> {
     now: Instant,
@@ -19,7 +18,7 @@ pub struct Schedule<E> {
     first: Option<(Instant, u64, Alarm)>,
 }
 
-/// Names an alarm of a schedule.
+/// Identifies an alarm of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alarm(usize);
 
@@ -47,12 +46,12 @@ impl<E> Schedule<E> {
         self.now
     }
 
-    /// Events that came out so far and are still to come.
+    /// The number of events scheduled so far, including pending ones.
     pub fn scheduled(&self) -> u64 {
         self.next_number
     }
 
-    /// An event at `at`, or now if that lies in the past.
+    /// Schedules an event at `at`, or now if `at` is in the past.
     pub fn at(&mut self, at: Instant, event: E) {
         let entry = Entry { at: at.max(self.now), number: self.next_number, event };
         self.next_number += 1;
@@ -63,7 +62,7 @@ impl<E> Schedule<E> {
         self.at(self.now + span, event);
     }
 
-    /// A new alarm, not set. Few are meant: each costs a look whenever one of them moves.
+    /// Adds an unset alarm. Keep alarms few: moving one may scan them all.
     pub fn alarm(&mut self, event: E) -> Alarm {
         self.alarms.push(Slot { event, set: None });
         Alarm(self.alarms.len() - 1)
@@ -74,13 +73,13 @@ impl<E> Schedule<E> {
         self.alarms[alarm.0].set.map(|(at, _)| at)
     }
 
-    /// Sets or moves an alarm to `at`, or to now if that lies in the past.
+    /// Sets or moves an alarm to `at`, or to now if `at` is in the past.
     pub fn set(&mut self, alarm: Alarm, at: Instant) {
         let (at, number) = (at.max(self.now), self.next_number);
         self.next_number += 1;
         self.alarms[alarm.0].set = Some((at, number));
         match self.first {
-            // Only the first one's delay brings another to the front.
+            // A rescan is needed only if the earliest alarm moves.
             Some((_, _, first)) if first == alarm => self.find_first(),
             Some((first, ..)) if first <= at => {}
             Some(_) | None => self.first = Some((at, number, alarm)),
@@ -111,7 +110,7 @@ impl<E> Schedule<E> {
 }
 
 impl<E: Clone> Schedule<E> {
-    /// The next event not after `until`, to which time then jumps; without one, time jumps to `until`.
+    /// Pops the next event due by `until` and advances the time to it. If there is none, advances to `until`.
     pub fn next(&mut self, until: Instant) -> Option<E> {
         let event = self.heap.peek().map(|entry| (entry.at, entry.number));
         if let Some((at, number, alarm)) = self.first
@@ -136,7 +135,7 @@ impl<E: Clone> Schedule<E> {
 
 impl<E> Ord for Entry<E> {
     fn cmp(&self, other: &Self) -> Ordering {
-        // The heap gives the greatest first: reversed.
+        // Reversed, because `BinaryHeap` is a max-heap.
         (other.at, other.number).cmp(&(self.at, self.number))
     }
 }

@@ -1,4 +1,4 @@
-//! What a driver does for security, without TLS: the nodes' configuration, the identity of clients, and PBKDF2.
+//! The driver's part of security, without TLS: the nodes' configuration, the identity of clients, and PBKDF2.
 //!
 //! Invariant: every result depends on its arguments alone, so the cache changes no run.
 
@@ -25,7 +25,7 @@ const WORKLOAD_USER: &str = "workload";
 type Salting = (Hash, Vec<u8>, Vec<u8>, u32);
 
 thread_local! {
-    /// All runs use the same few passwords and salts.
+    /// A cache of salted passwords. All runs use the same few passwords and salts.
     static SALTED: RefCell<BTreeMap<Salting, Secret>> = const { RefCell::new(BTreeMap::new()) };
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn configuration() -> SecurityConfig {
     }
 }
 
-/// What a node is told about a new connection of a client.
+/// The address and transport that a node sees for a new client connection.
 pub(crate) fn identity(is_secure: bool, logs_in: bool) -> (IpAddr, Transport) {
     match (is_secure, logs_in) {
         (false, _) => (client::ADDRESS, Transport::Plaintext),

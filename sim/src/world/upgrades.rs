@@ -5,7 +5,7 @@
 //!
 //! - `level_known_by_all`: every member's last registration knows the cluster's feature level.
 //! - `level_saved_first`: the identity file names a level before the node writes its WAL at that level.
-//! - An old build ends only after the level was raised; any other end is an `unexpected_exit`.
+//! - An old build exits only after the level was raised; any other exit is an `unexpected_exit`.
 
 use kauri_core::{
     ids::FeatureLevel,
@@ -34,9 +34,9 @@ pub(crate) struct Builds {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Machine {
-    /// When its old build was last refused. That undoes all earlier entries of the plan.
+    /// When the old build was last refused. This overrides all earlier installs in the plan.
     refused_at: Option<Instant>,
-    /// The level of its process, and the one that its identity file was seen to have.
+    /// The feature level of the process, and the level last seen in its identity file.
     level: FeatureLevel,
     saved_level: FeatureLevel,
 }
@@ -46,7 +46,7 @@ impl Builds {
         Self { level: FeatureLevel::FIRST, machines: vec![Machine::default(); nodes] }
     }
 
-    /// Takes a node's level after a turn, and the newest image of any node.
+    /// Records a node's level after a turn, and checks that all members in `image` support the cluster's level.
     pub(crate) fn follow(&mut self, node: usize, level: FeatureLevel, image: &MetadataImage) -> Result<(), Failure> {
         (self.machines[node].level, self.level) = (level, self.level.max(level));
         match image.nodes().find(|node| node.newest_level() < image.level()) {
@@ -75,9 +75,10 @@ impl<C: Core> World<C> {
         (machine.level, machine.saved_level) = Default::default();
     }
 
-    /// Whether a process ends because the cluster has a level that its build does not know. Then it gets the new build.
+    /// Returns whether the process exited because its build lacks the cluster's feature level. If so, installs the new
+    /// build.
     pub(crate) fn ends_outdated(&mut self, index: usize, exit: &Exit) -> bool {
-        // A node that went back and has not registered yet may be the first to apply a finalization.
+        // A node that was downgraded and has not registered yet may be the first to apply a finalization.
         let is_asked =
             self.plan.operations().any(|(at, it)| *it == Operation::Finalize && Instant::default() + at <= self.now());
         let possible = if is_asked { self.elasticity.moves.image().common_level() } else { FeatureLevel::FIRST };
@@ -90,7 +91,8 @@ impl<C: Core> World<C> {
         true
     }
 
-    /// To be called when a node writes its WAL. Damage to the identity file would look like a late write.
+    /// Checks the level in the identity file; call at each WAL write. Skipped in plans with disk damage, which could
+    /// look like a late save.
     pub(crate) fn check_level_saved(&mut self, index: usize) -> Result<(), Failure> {
         let machine = &mut self.builds.machines[index];
         if machine.level <= machine.saved_level || self.plan.budget.disks > 0 {

@@ -1,4 +1,4 @@
-//! One workload with one client, in a process of its own. It prints what it measured as a JSON object.
+//! Runs one workload with one client in its own process, and prints the measurements as a JSON object.
 //!
 //! `tests/client-comparison/run` starts the brokers, repeats the workloads and prints the tables.
 

@@ -1,7 +1,7 @@
-//! What is measured. Each workload is the same code for all clients.
+//! The measured workloads. All clients run the same code.
 //!
-//! Invariant: connecting and the first records are outside of every measurement, except for the consumer's processor time: a
-//! consumer fetches ahead, so its time counts from its creation.
+//! Invariant: measurements exclude connecting and the first records. The exception is a consumer's CPU time, which
+//! counts from its creation because it prefetches.
 
 use std::{
     cell::RefCell,
@@ -19,18 +19,18 @@ use tokio::time::{interval, sleep, timeout};
 use crate::clients::{Client, Consumer, PARTITIONS, Producer, Result, rdkafka::Rdkafka, value};
 
 const LINGER: Duration = Duration::from_millis(5);
-/// A producer sends so many records to each partition, and then waits for their results.
+/// Records sent to each partition before the producer waits for their results.
 const ROUND_RECORDS: usize = 10_000;
-/// Round trips before the first one that counts.
+/// Round trips before measurement starts.
 const WARM_UP_RECORDS: usize = 30;
-/// Between two records while a broker is killed.
+/// Interval between records in the failover workload.
 const FAILOVER_INTERVAL: Duration = Duration::from_micros(500);
-/// A record that has no result or has not arrived after so long counts as failed or missed.
+/// A record that is not acknowledged or not received within this time counts as failed or missed.
 const FAILOVER_PATIENCE: Duration = Duration::from_secs(15);
 
 pub type Figures = Vec<(&'static str, f64)>;
 
-/// Leaves `records` records in the topic, and one more in each partition.
+/// Measures produce throughput. Writes `records` records, plus one warm-up record per partition.
 pub async fn produce<C: Client>(bootstrap: &str, topic: &str, records: usize) -> Result<Figures> {
     let admin = create(bootstrap, topic).await?;
     let (producer, value) = (C::producer(bootstrap, topic, LINGER).await?, value(0));
@@ -60,7 +60,7 @@ pub async fn consume<C: Client>(bootstrap: &str, topic: &str, records: usize) ->
     Ok(meter.stop(records))
 }
 
-/// One record at a time, without a linger: until it is acknowledged, and until a consumer has it.
+/// Measures acknowledgement and end-to-end latency, one record at a time and without linger.
 pub async fn latency<C: Client>(bootstrap: &str, topic: &str, records: usize) -> Result<Figures> {
     create(bootstrap, topic).await?;
     let producer = C::producer(bootstrap, topic, Duration::ZERO).await?;
@@ -87,7 +87,7 @@ pub async fn latency<C: Client>(bootstrap: &str, topic: &str, records: usize) ->
     ])
 }
 
-/// What became of one record while a broker was killed.
+/// The timeline of one record in the failover workload.
 #[derive(Clone, Copy, Default)]
 struct Fate {
     sent: Option<Instant>,
@@ -95,13 +95,13 @@ struct Fate {
     received: Option<Instant>,
 }
 
-/// Sends at a fixed rate beside a consumer, and kills the leader of partition 0 after a third of the records. `pids` are those
-/// of the nodes 1, 2 and 3. The application repeats no record.
+/// Produces at a fixed rate while consuming, and kills the leader of partition 0 after a third of the records. `pids`
+/// are the process ids of nodes 1, 2 and 3. The application never resends a record.
 pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, pids: &[i32]) -> Result<Figures> {
     let admin = create(bootstrap, topic).await?;
     let producer = C::producer(bootstrap, topic, LINGER).await?;
     let mut consumer = C::consumer(bootstrap, topic).await?;
-    // Its number is outside of the measured ones.
+    // Warm up with a record number outside the measured range.
     producer.send_many(&value(records), 1).await?;
     for _ in 0..PARTITIONS {
         consumer.next().await?;
@@ -142,7 +142,7 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
         loop {
             match consumer.next().await {
                 Ok(number) => drop(fates.borrow_mut()[number].received.get_or_insert_with(Instant::now)),
-                // rdkafka reports each lost connection, and goes on.
+                // rdkafka reports each lost connection as an error, then recovers.
                 Err(_) => sleep(Duration::from_millis(1)).await,
             }
         }
@@ -152,7 +152,7 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
         () = consume => {}
     }
 
-    // The same reader checks the log for all clients, and it is not ours.
+    // Verify the log with the same third-party consumer for all clients.
     let mut copies = vec![0_usize; records + 1];
     let mut reader = Rdkafka::consumer(bootstrap, topic).await?;
     let mut left: i64 = admin.offsets(topic).await?.values().map(|range| range.end).sum();
@@ -179,7 +179,7 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
     ])
 }
 
-/// Returns when every partition has a leader.
+/// Creates the topic and waits until every partition has a leader.
 async fn create(bootstrap: &str, topic: &str) -> Result<kauri_client::Admin> {
     let admin = kauri_client::connect(bootstrap).await?.admin();
     admin.create_topic(NewTopic::new(topic).partitions(PARTITIONS).replication_factor(3)).await?;
@@ -209,7 +209,7 @@ impl Meter {
     }
 }
 
-/// Of all threads of this process, in user mode and in the kernel.
+/// User and system CPU time of all threads of this process.
 fn processor_seconds() -> f64 {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     time.tv_sec as f64 + time.tv_nsec as f64 / 1e9

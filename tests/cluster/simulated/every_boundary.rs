@@ -1,9 +1,8 @@
-//! A crash at every operation of the disk, one after the other, of a node that does next to nothing: it starts for the
-//! first time, creates a topic and takes a few records. Most bugs of file systems and of what relies on them need no
-//! more than three operations and show right behind one that should have made something durable.
+//! Crashes a node at each disk operation in turn while it first starts, creates a topic and stores a few records. Most
+//! crash-consistency bugs need at most three operations and appear right after a sync.
 //!
-//! One node alone, so that no other copy hides a loss. Each crash is a run of its own, in every way in which a machine
-//! can go down; afterwards every acknowledged record must be there and the node must serve.
+//! There is only one node, so no replica can hide a loss. Each crash point and crash mode gets its own run, after which
+//! the node must be available and have every acknowledged record.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +18,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-/// A way to go down: the disk's mode, and whether the power goes or only the process.
+/// Pairs of the disk's power-loss mode and the crash kind (power loss or process kill).
 const WAYS: [(char, &str); 9] = [
     ('A', "process"),
     ('A', "power"),
@@ -31,7 +30,7 @@ const WAYS: [(char, &str); 9] = [
     ('G', "power"),
     ('H', "power"),
 ];
-/// The records are written between one second and this: about four.
+/// About four records are written between the first second and this time.
 const CHAOS: Span = Span::milliseconds(2_200);
 
 fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {
@@ -49,7 +48,7 @@ fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {
     text.parse().unwrap_or_else(|error| panic!("{error} in:\n{text}"))
 }
 
-/// Runs a plan and judges it; what its faults did.
+/// Runs and checks a plan. Returns counts of the faults that took effect.
 fn run(plan: &Plan) -> FaultEffects {
     let fail = |failure: &dyn std::fmt::Display| -> ! { panic!("{failure}; the plan:\n{plan}") };
     let logger = Logger::root(slog::Discard, o!());
@@ -68,7 +67,7 @@ fn run(plan: &Plan) -> FaultEffects {
     world.fault_effects().clone()
 }
 
-/// Aims at the first operation, at the second, and so on until there are no more; returns how many there were.
+/// Crashes at each disk operation in turn, in separate runs. Returns the number of operations.
 fn aim_at_each(
     moment: &str,
     (from, within): (&str, &str),
@@ -91,7 +90,7 @@ fn aim_at_each(
 }
 
 #[test]
-fn a_crash_behind_every_operation_of_a_first_life_loses_nothing() {
+fn crash_after_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     let mut boundaries = BTreeMap::new();
     for way in WAYS {
@@ -112,7 +111,7 @@ fn a_crash_behind_every_operation_of_a_first_life_loses_nothing() {
 }
 
 #[test]
-fn a_crash_in_the_middle_of_every_operation_of_a_first_life_loses_nothing() {
+fn crash_during_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     for way in WAYS {
         aim_at_each("any-begun", ("0s", "2200ms"), way, "", &mut fault_effects);
@@ -128,7 +127,7 @@ fn a_crash_in_the_middle_of_every_operation_of_a_first_life_loses_nothing() {
 fn a_crash_at_every_operation_of_a_recovery_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     for way in WAYS {
-        // While records are written the machine goes down; then once more while it comes up again.
+        // Crash while records are written, then again during recovery.
         let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", way.1);
         for moment in ["any-done", "any-begun"] {
             let boundaries = aim_at_each(moment, ("1601ms", "600ms"), way, &before, &mut fault_effects);

@@ -1,4 +1,4 @@
-//! What a trace tells of clients is what the checks judge: a history can be put together from it again.
+//! Tests that the client events of a trace are enough to rebuild the history that the checks use.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -17,7 +17,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-/// A history as a program has it that reads events.
+/// A history rebuilt from trace events.
 #[derive(Debug, Default)]
 struct Retold {
     sends: Vec<Send>,
@@ -90,7 +90,7 @@ fn run(plan: &Plan, trace: Trace) -> History {
 }
 
 #[test]
-fn a_history_can_be_put_together_from_its_events() {
+fn history_can_be_rebuilt_from_trace_events() {
     let mut found: BTreeMap<&str, usize> = BTreeMap::new();
     for members in [ClientKind::Plain, ClientKind::Sdk] {
         let has_members = |plan: &Plan| plan.workload.members.first().is_some_and(|member| member.client == members);
@@ -105,7 +105,7 @@ fn a_history_can_be_put_together_from_its_events() {
         }
         assert_eq!(retold.sends, history.sends());
         assert_eq!(retold.reads, history.reads());
-        // Answers may come in another order than questions.
+        // Responses may arrive out of request order.
         let mut probes: Vec<Probe> = history.probes().iter().filter(|probe| probe.answer.is_some()).copied().collect();
         // The history does not record the order of two responses in the same instant.
         let order = |probe: &Probe| (probe.answer.map(|(at, _)| at), probe.partition);
@@ -138,7 +138,7 @@ fn a_history_can_be_put_together_from_its_events() {
 }
 
 #[test]
-fn a_run_is_the_same_whoever_listens() {
+fn tracing_does_not_change_a_run() {
     let plan = Plan::draw(3).ending_at(Span::seconds(6), Span::ZERO);
     let (outcome, events) = cluster::record(&plan, &Kind::ALL);
     let unheard = cluster::run(&plan, Logger::root(slog::Discard, o!()), Trace::default());

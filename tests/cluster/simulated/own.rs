@@ -1,4 +1,4 @@
-//! The examples of docs/simulator/simulating.md: a cluster in a test, a fault of one's own, the story of a record.
+//! The examples of docs/simulator/simulating.md: running a cluster, injecting a custom fault, tracing a record.
 
 use kauri_core::{ids::Offset, shard::Shard};
 use kauri_sim::{
@@ -24,7 +24,7 @@ fn a_cluster_in_a_test() {
 }
 
 #[test]
-fn a_fault_of_ones_own() {
+fn custom_fault_can_be_injected() {
     let mut plan = Plan::draw(11);
     plan.faults.clear();
     let mut world = World::<Shard>::new(plan.clone(), workload::clients(&plan), quiet(), Trace::default());
@@ -34,7 +34,7 @@ fn a_fault_of_ones_own() {
     };
     for second in (10..90).step_by(10) {
         world.run_until(Instant::default() + Span::seconds(second)).unwrap_or_else(|failure| panic!("{failure}"));
-        // The fault: whoever leads most is killed, over and over.
+        // The fault: repeatedly kill the node that leads the most groups.
         let busiest = (0..plan.nodes.len()).max_by_key(|node| leads(&world, *node)).expect("there are nodes");
         world.inject(Fault::Crash { nodes: vec![busiest], kind: CrashKind::Process, down: Span::seconds(3) });
         world.run_until(Instant::default() + Span::seconds(second + 2)).unwrap_or_else(|failure| panic!("{failure}"));
@@ -49,7 +49,7 @@ fn a_fault_of_ones_own() {
 }
 
 #[test]
-fn the_story_of_a_record_goes_from_its_producer_to_its_readers() {
+fn record_is_traced_from_producer_to_consumers() {
     let mut plan = Plan::draw(3).ending_at(Span::seconds(12), Span::ZERO);
     plan.faults.clear();
     let (_, events) = cluster::record(&plan, why::KINDS);

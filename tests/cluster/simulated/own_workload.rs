@@ -22,7 +22,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-/// The workload: an application that numbers what it writes, and writes the next number when the last one is acknowledged.
+/// The workload: an application that numbers its records, and writes the next number when the last one is acknowledged.
 struct Counter {
     sockets: Sockets,
     producer: Producer,
@@ -33,7 +33,7 @@ struct Counter {
 }
 
 impl Counter {
-    /// Its records carry this number of a producer; those of the plan have smaller ones.
+    /// The counter's producer number in the history. The plan's ordinary producers have smaller ones.
     const NUMBER: u32 = 900_000;
 
     fn new(plan: &Plan) -> Self {
@@ -115,7 +115,7 @@ fn the_counter_is_stored_in_order_under_faults() {
     while world.now() < end && !(world.now() > Instant::default() + plan.chaos && world.have_clients_healed()) {
         let next = world.now() + Span::milliseconds(100);
         world.run_until(next).unwrap_or_else(|failure| panic!("seed {}: {failure}", plan.seed));
-        // The invariant: nobody applies what is not committed.
+        // The invariant: no replica applies an uncommitted entry.
         for view in (0..plan.nodes.len()).filter_map(|node| world.view(node)) {
             assert!(view.groups.iter().all(|group| group.applied <= group.commit));
         }
@@ -123,7 +123,7 @@ fn the_counter_is_stored_in_order_under_faults() {
     assert!(world.have_clients_healed(), "{:?}", world.clients_wait_for());
     check::history(world.history(), true).unwrap_or_else(|failure| panic!("{failure}"));
 
-    // And of the history: the counter's records stand in the order of their numbers.
+    // A check of the history: the counter's records are stored in the order of their numbers.
     let counted = world.history().sends().iter().filter(|send| send.value.producer == Counter::NUMBER);
     let offsets: Vec<Offset> = counted
         .filter_map(|send| match send.outcome {

@@ -1,7 +1,7 @@
-//! Plans that led to bugs of the product, each cured since: `sim/regressions/*.plan`, named after what was wrong.
+//! Replays `sim/regressions/*.plan`. Each plan exposed a bug that is now fixed, and is named after it.
 //!
-//! A seed leads to another plan whenever the generator learns something new; the plan itself stays. Together these plans also
-//! show that faults bite which the small core of `world.rs` cannot have.
+//! Plans are stored instead of seeds, because a seed yields a different plan when the generator changes. They also
+//! cover the faults that cannot affect the toy core in `world.rs`.
 
 use std::{fs, path::Path};
 
@@ -14,7 +14,7 @@ use kauri_sim::{
 use slog::{Logger, o};
 
 #[test]
-fn what_was_wrong_once_is_not_wrong_again() {
+fn regression_plans_pass() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../sim/regressions");
     let mut files: Vec<_> =
         fs::read_dir(directory).expect("it is there").map(|file| file.expect("it can be listed").path()).collect();

@@ -1,6 +1,7 @@
-//! Large, slow, stalled and throttled senders compete for 2 MiB of request memory. Each seed draws their sizes and times.
+//! Large, slow, stalled and throttled senders compete for 2 MiB of request memory. Each seed draws their sizes and
+//! times.
 //!
-//! The check: a sender that keeps sending and has no quota gets every response in time, and is never closed.
+//! The check: a sender that keeps sending and has no quota gets every response in time, and is never disconnected.
 
 use std::ops::Range;
 
@@ -30,7 +31,7 @@ use kauri_sim::{
 };
 use slog::{Discard, Logger, o};
 
-/// The crowd takes the place of producer and consumer.
+/// [`Crowd`] replaces this plan's producer and consumer.
 const PLAN: &str = "
 chaos 100s
 heal 10s
@@ -51,12 +52,12 @@ const THROTTLED: &str = "throttled";
 /// One connection. It begins with ApiVersions, as clients do.
 struct Sender {
     name: &'static str,
-    /// From [`BEGIN`].
+    /// Start time, relative to [`BEGIN`].
     after: Span,
     unsent: Bytes,
     bytes_per_step: usize,
     responses_left: usize,
-    /// From its beginning to its last response. `None`: it may wait, or be closed.
+    /// Time allowed from start to last response. With `None`, the sender may wait or be disconnected.
     limit: Option<Span>,
 }
 
@@ -76,7 +77,7 @@ fn sender(name: &'static str, value_bytes: u64, requests: usize) -> Sender {
     Sender { name, after: Span::ZERO, unsent, bytes_per_step: usize::MAX, responses_left: requests, limit: None }
 }
 
-/// One of them in each of these seconds.
+/// Creates one well-behaved sender for each second in `seconds`.
 fn bystanders(seconds: Range<u64>, value_bytes: u64, limit: Span) -> impl Iterator<Item = Sender> {
     seconds.map(move |second| Sender {
         after: Span::seconds(second),
@@ -103,7 +104,7 @@ impl Client for Crowd {
                     assert_eq!(response.responses[0].partition_responses[0].error_code, ErrorCode::None);
                     sender.responses_left -= 1;
                     self.throttled_responses += usize::from(sender.name == THROTTLED);
-                    // Each of 40 connections may have been read for one request before the debt began.
+                    // The node may read one request from each of the 40 connections before throttling starts.
                     assert!(self.throttled_responses <= 40, "seed {}: the quota is evaded", self.seed);
                 }
             }
@@ -168,7 +169,7 @@ fn run(draw: impl Fn(&mut Rng) -> Vec<Sender>) {
 }
 
 #[test]
-fn large_requests_that_arrive_side_by_side_all_complete() {
+fn concurrent_large_requests_all_complete() {
     run(|rng| {
         let large = (0..8).map(|_| Sender {
             bytes_per_step: rng.range(10_000, 30_000) as usize,
@@ -180,9 +181,9 @@ fn large_requests_that_arrive_side_by_side_all_complete() {
 }
 
 #[test]
-fn senders_that_only_announce_or_trickle_delay_nobody() {
+fn slow_senders_of_large_frames_do_not_delay_others() {
     run(|rng| {
-        // What they send in the whole run fits into the budget; what they announce does not.
+        // The bytes sent during the run fit the budget, but the declared frame sizes do not.
         let slow =
             (0..16).map(|_| Sender { bytes_per_step: rng.range(1, 60) as usize, ..sender("slow", 1_000_000, 1) });
         slow.chain(bystanders(1..4, 900_000, Span::milliseconds(200))).collect()

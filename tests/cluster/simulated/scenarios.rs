@@ -1,4 +1,4 @@
-//! The worked scenarios of `sim/scenarios`: each holds, and shows what its first lines say.
+//! Tests that each example in `sim/scenarios` passes and behaves as its header comment says.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -21,7 +21,7 @@ fn scenario(name: &str) -> (Outcome, Events) {
     (outcome, events)
 }
 
-/// The newest term of each group at a time.
+/// Returns the highest term of each group before `until`.
 fn terms(events: &Events, until: Span) -> BTreeMap<GroupId, Term> {
     let mut terms = BTreeMap::new();
     for (_, event) in events.iter().take_while(|(at, _)| *at < Instant::default() + until) {
@@ -34,7 +34,7 @@ fn terms(events: &Events, until: Span) -> BTreeMap<GroupId, Term> {
 }
 
 #[test]
-fn half_of_a_cluster_that_hears_no_leader_deposes_none() {
+fn nodes_cut_off_from_the_leader_do_not_depose_it() {
     let (outcome, events) = scenario("bridge.plan");
     assert!(outcome.fault_effects.of(FaultEffect::Partition) > 0);
     let before = terms(&events, Span::seconds(20));
@@ -43,7 +43,7 @@ fn half_of_a_cluster_that_hears_no_leader_deposes_none() {
 }
 
 #[test]
-fn what_a_disk_did_not_keep_comes_from_another_node() {
+fn writes_lost_by_a_disk_are_repaired_from_a_peer() {
     let (outcome, _) = scenario("a-disk-that-lies.plan");
     assert!(
         outcome.fault_effects.of(FaultEffect::PhantomWrite) > 0 && outcome.fault_effects.of(FaultEffect::PowerLoss) > 0

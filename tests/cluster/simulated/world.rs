@@ -1,7 +1,7 @@
-//! The world with a core small enough to be understood at a glance: a number that only grows, kept in a file.
+//! Runs the simulator with a toy core that stores an increasing number in a file.
 //!
-//! What is shown here is the simulator itself: runs repeat exactly, crashes take away what was not synced and nothing
-//! else, and every kind of fault bites.
+//! This tests the simulator itself: runs are deterministic, crashes lose only unsynced data, and every kind of fault
+//! has an effect.
 
 use std::collections::BTreeMap;
 
@@ -31,15 +31,15 @@ use kauri_sim::{
 use slog::{Logger, o};
 
 const FILE: FileName = FileName::Wal(FileSequence(1));
-/// Slots of the file, each in a sector of its own: one that was acknowledged is written again long after others were.
+/// Number of slots in the file, each in its own sector. Writes rotate, so a recent value is never overwritten.
 const SLOTS: u64 = 16;
 const SLOT_BYTES: u64 = 4_096;
-/// Kinds of fault that need no more than a file.
+/// The disk faults that can affect a core with a single file.
 const DAMAGE: &str = "full-disk,sector-error,bit-rot,late-sync-error,misdirected-write,misdirected-read,phantom-write,\
                       stale-read,wipe,rollback+over";
 const PING: std::time::Duration = std::time::Duration::from_millis(100);
 
-/// Keeps the largest number that a client sent, and answers with it: after the sync, or, planted, before.
+/// Stores the largest number received. Responds after the sync, or before it (a planted bug) if `SYNCS` is false.
 struct Toy<const SYNCS: bool> {
     config: NodeConfig,
     next_operation: u64,
@@ -57,7 +57,7 @@ struct Toy<const SYNCS: bool> {
 }
 
 fn frame(number: u64) -> Vec<Bytes> {
-    // The first two bytes are what a request's API key would be: zero is Produce.
+    // The first two bytes stand in for the API key; zero is Produce.
     let mut bytes = BytesMut::new();
     bytes.put_u32(18);
     bytes.put_slice(&[0; 10]);
@@ -69,7 +69,7 @@ fn number(frame: &[u8]) -> u64 {
     u64::from_be_bytes(frame[10..18].try_into().expect("eight bytes"))
 }
 
-/// The largest number of a file, and its slot.
+/// Returns the largest number in the file, and its slot.
 fn largest(file: &[u8]) -> (u64, u64) {
     let slot = |(slot, bytes): (u64, &[u8])| {
         let number = u64::from_be_bytes(bytes.get(..8)?.try_into().ok()?);
@@ -236,7 +236,7 @@ impl<const SYNCS: bool> Core for Toy<SYNCS> {
     }
 }
 
-/// Sends growing numbers to one node, one after the other. An answer below what the node once answered is a loss.
+/// Sends increasing numbers to one node, one at a time, and records the acknowledgements.
 struct Counter {
     node: usize,
     producer: u32,
@@ -310,7 +310,7 @@ fn run<const SYNCS: bool>(seed: u64) -> Result<(u64, FaultEffects, History, Worl
     run_with::<SYNCS>(seed, "none")
 }
 
-/// `media`: the kinds of damage and of lies that its disks may have.
+/// `media` lists the enabled disk faults.
 fn run_with<const SYNCS: bool>(
     seed: u64,
     media: &str,
@@ -336,7 +336,7 @@ fn run_with<const SYNCS: bool>(
     Ok((world.digest(), world.fault_effects().clone(), world.history().clone(), world))
 }
 
-/// For each node the largest number it answered, against the number that its disk holds at the end.
+/// Counts the nodes whose disk ends up with a smaller number than they acknowledged.
 fn losses<const SYNCS: bool>(seed: u64) -> usize {
     let (_, _, history, world) = run::<SYNCS>(seed).expect("the toy does not fail");
     let mut answered: BTreeMap<u32, u32> = BTreeMap::new();
@@ -365,20 +365,20 @@ fn a_seed_repeats_exactly_and_others_differ() {
 }
 
 #[test]
-fn what_was_synced_before_the_answer_is_never_lost() {
+fn synced_writes_are_never_lost() {
     for seed in 0..30 {
         assert_eq!(losses::<true>(seed), 0, "seed {seed}");
     }
 }
 
 #[test]
-fn an_answer_before_the_sync_is_caught_within_a_few_seeds() {
+fn acknowledging_before_sync_is_caught_within_a_few_seeds() {
     let found = (0..30).find(|seed| losses::<false>(*seed) > 0);
     assert!(found.is_some());
 }
 
 #[test]
-fn every_kind_of_fault_bites_in_some_seed() {
+fn every_fault_kind_has_an_effect_in_some_seed() {
     let mut fault_effects = FaultEffects::default();
     let mut acknowledged = 0;
     for seed in 0..40 {
@@ -387,26 +387,26 @@ fn every_kind_of_fault_bites_in_some_seed() {
         acknowledged += history.acknowledged().count();
     }
     assert!(acknowledged > 40 * 500, "{acknowledged}");
-    // Disks that are damaged, that lie or that go back in time are there on demand only.
+    // Corruption, silent I/O faults and disk rollbacks must be enabled explicitly.
     for seed in 0..60 {
         let (_, counted, ..) = run_with::<true>(seed, DAMAGE).unwrap();
         fault_effects.merge(&counted);
     }
-    // What the toy has not got. `tests/regressions.rs` sees to those that bite the real core often enough.
+    // These faults cannot affect the toy core. `regressions.rs` covers the frequent ones with the real core.
     let unreachable = [
-        // It sends too little to fill a buffer or a window.
+        // The toy core sends too little to fill a buffer or a window.
         FaultEffect::BufferFull,
         FaultEffect::CreditExhausted,
-        // It writes one sector at a time into a file that has its size already.
+        // The toy core writes single sectors to a preallocated file.
         FaultEffect::Reordered,
         FaultEffect::TornWrite,
         FaultEffect::SizeWithoutData,
         FaultEffect::DataWithoutSize,
-        // It has one file, which it creates once, and which never grows.
+        // The toy core creates one file, which never grows.
         FaultEffect::FullDisk,
         FaultEffect::DirectoryEntryLost,
         FaultEffect::NamesReordered,
-        // It has no Raft log and no segments, no copies for repairs, no state to transfer, no commands.
+        // The toy core has no Raft log, segments, replicas, snapshots or commands.
         FaultEffect::TwinRot,
         FaultEffect::HeadRot,
         FaultEffect::StateTransfer,
@@ -416,7 +416,7 @@ fn every_kind_of_fault_bites_in_some_seed() {
         FaultEffect::Restore,
         FaultEffect::Diverged,
         FaultEffect::IncarnationBegan,
-        // Its nodes and replicas stay where they are.
+        // The toy cluster never changes its nodes or moves replicas.
         FaultEffect::LowDisk,
         FaultEffect::Reassigned,
         FaultEffect::Cancelled,

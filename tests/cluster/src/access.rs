@@ -1,4 +1,4 @@
-//! What users may do: ACLs, their rehearsal, and quotas.
+//! Tests of ACLs, their dry-run mode, and quotas.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ impl World {
     }
 }
 
-/// A cluster with everything that requests can name.
+/// Creates a cluster with every kind of resource that a request can name.
 fn full_cluster() -> World {
     let mut full = World::secured(1, secure);
     full.create_topic(1);
@@ -114,11 +114,11 @@ fn full_cluster() -> World {
     full
 }
 
-/// Two clusters differ in everything that requests can name, and a user without rights sends both the same.
+/// An unauthorized user must get identical responses from an empty cluster and a populated one.
 #[test]
 fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
     let (mut empty, mut full) = (World::secured(1, secure), full_cluster());
-    // An open transaction logs its age without any request.
+    // A baseline is needed because an open transaction appends entries for its age without any request.
     let mut untouched = full_cluster();
     let applied = |world: &World| world.groups(NODE).values().map(|group| group.applied).collect::<Vec<_>>();
     let before = applied(&empty);
@@ -141,7 +141,7 @@ fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
 }
 
 #[test]
-fn a_producer_and_a_consumer_need_their_rules_and_no_more() {
+fn producer_and_consumer_need_only_their_own_acls() {
     let mut world = World::secured(1, secure);
     world.create_topic(1);
     world.create_topics(NODE, &["other"], 1, 1);
@@ -174,7 +174,7 @@ fn a_producer_and_a_consumer_need_their_rules_and_no_more() {
 }
 
 #[test]
-fn a_revocation_holds_for_a_fetch_that_waits_and_for_its_session() {
+fn revocation_applies_to_a_waiting_fetch_and_its_session() {
     let mut world = World::secured(3, secure);
     let leader = world.create_topic(3);
     world.grant(&[allow("bob", Operation::Read, Resource::Topic, TOPIC)]);
@@ -196,7 +196,7 @@ fn a_revocation_holds_for_a_fetch_that_waits_and_for_its_session() {
 }
 
 #[test]
-fn a_change_names_the_node_that_misses_it_and_that_node_does_not_serve_its_old_rules() {
+fn acl_change_reports_an_offline_node_which_never_serves_stale_acls() {
     let mut world = World::secured(3, secure);
     world.grant(&[allow("bob", Operation::All, Resource::Cluster, SUPER_USERS_NAME)]);
     let bob = world.connect_as(NodeId(3), "bob");
@@ -222,7 +222,7 @@ fn a_change_names_the_node_that_misses_it_and_that_node_does_not_serve_its_old_r
 }
 
 #[test]
-fn a_rehearsal_counts_what_would_be_refused_and_protects_users_and_rules() {
+fn acl_dry_run_counts_denials_and_still_protects_users_and_acls() {
     let mut world = World::secured(1, migrating);
     world.create_topic(1);
     let (anonymous, bob) = (world.connect_by(NODE, Transport::Plaintext), world.connect_as(NODE, "bob"));
@@ -241,7 +241,7 @@ fn a_rehearsal_counts_what_would_be_refused_and_protects_users_and_rules() {
 }
 
 #[test]
-fn a_quota_holds_the_records_of_its_user_on_every_connection_and_nothing_else() {
+fn byte_quota_throttles_only_its_user_across_connections() {
     let mut world = World::secured(1, secure);
     world.create_topic(1);
     world.grant(&[allow("*", Operation::All, Resource::Topic, TOPIC)]);

@@ -1,4 +1,4 @@
-//! What tools rely on that administer a cluster: also where there is nothing to administer.
+//! Tests of the behaviour that admin tools rely on, including for absent or disabled features.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use kauri_protocol::{
 use super::{client::*, world::World};
 use kauri_core::ids::NodeId;
 
-/// kafkajs and kafka-go know no later version, and send -1 where their user names no number.
+/// kafkajs and kafka-go use old CreateTopics versions, yet send -1 for counts that the user omits.
 #[test]
 fn a_new_topic_has_the_defaults_for_clients_of_all_versions() {
     let mut world = World::formed_with(3, |config| config.default_partitions = 4);
@@ -36,7 +36,7 @@ fn a_new_topic_has_the_defaults_for_clients_of_all_versions() {
 }
 
 #[test]
-fn a_cluster_without_access_rules_says_so() {
+fn acl_apis_report_security_disabled() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
     for version in 1..=3 {
@@ -52,7 +52,7 @@ fn a_cluster_without_access_rules_says_so() {
 }
 
 #[test]
-fn who_asks_is_told_which_operations_are_allowed() {
+fn authorized_operations_are_returned_on_request() {
     const TOPIC_OPERATIONS: i32 = 0xdf8;
     const GROUP_OPERATIONS: i32 = 0xd48;
     const CLUSTER_OPERATIONS: i32 = 0x1fa0;
@@ -71,7 +71,7 @@ fn who_asks_is_told_which_operations_are_allowed() {
     let answer = world.call(connection, &MetadataRequest::default(), 8);
     let told = (answer.topics[0].topic_authorized_operations, answer.cluster_authorized_operations);
     assert_eq!(told, (OMITTED, OMITTED));
-    // This one cannot be asked without them.
+    // DescribeTopicPartitions always includes the authorized operations.
     let answer = world.call(
         connection,
         &DescribeTopicPartitionsRequest { response_partition_limit: 9, ..Default::default() },
@@ -93,9 +93,9 @@ fn who_asks_is_told_which_operations_are_allowed() {
     }
 }
 
-/// What `kafka-configs --describe` asks about groups, clients, users and client metrics.
+/// Sends the requests of `kafka-configs --describe` for groups, clients, users and client metrics.
 #[test]
-fn what_has_no_configuration_is_described_as_empty() {
+fn resources_without_configuration_are_described_as_empty() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let connection = world.connect(NodeId(1));
@@ -143,9 +143,9 @@ fn topics_and_brokers_are_listed_as_configurable() {
     assert_eq!(list(&[], 0), (ErrorCode::None, Vec::new()), "version 0 asks for client metrics only");
 }
 
-/// Kafka deletes all the same.
+/// Kafka also deletes the records when the timeout is zero or negative.
 #[test]
-fn records_are_deleted_for_a_client_that_gives_no_time() {
+fn delete_records_succeeds_without_a_positive_timeout() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);

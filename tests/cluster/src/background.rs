@@ -20,7 +20,7 @@ use super::{client::*, world::World};
 
 const NODE: NodeId = NodeId(1);
 const SECOND: Duration = Duration::from_secs(1);
-/// Of a record. A segment holds four.
+/// The size of a record. A segment holds four.
 const BYTES: u64 = 50_000;
 const BACKLOG: &str = "kauri_compaction_backlog_bytes";
 const CLEANER_RATE: &str = "log.cleaner.io.max.bytes.per.second";
@@ -73,7 +73,7 @@ fn write(world: &mut World, partition: i32, records: u8) {
     world.close(connection);
 }
 
-/// Partitions with so many records, which are only on disk.
+/// Creates one partition per element of `records`, with that many records, and waits until they are only on disk.
 fn filled(nodes: i32, replicas: i16, config: fn(&mut NodeConfig), records: &[u8]) -> World {
     let mut world = World::formed_with(nodes, config);
     world.create_topics(NODE, &[TOPIC], records.len() as i32, replicas);
@@ -178,7 +178,7 @@ fn a_node_that_restarts_often_scrubs_all_of_a_large_partition() {
 }
 
 #[test]
-fn a_partition_that_grows_faster_than_it_is_scrubbed_does_not_hold_the_scrubber() {
+fn fast_growing_partition_does_not_monopolize_the_scrubber() {
     let mut world = filled(1, 1, small, &[21, 21]);
     flip(&mut world, NODE, segment(1, 0));
     world.change_config = scrubbed;
@@ -215,7 +215,7 @@ fn indexes_stay_within_their_budget_while_all_segments_are_read() {
     };
     let mut world = filled(1, 1, tight, &[161]);
     for _ in 0..2 {
-        // Each of the 41 segments takes about 100 bytes. The last ones, and the one that is read, are not evictable.
+        // Each of the 41 indexes takes about 100 bytes. The newest ones and the one in use cannot be evicted.
         assert!(world.metric(NODE, "kauri_segment_index_bytes") < 1000);
         assert_eq!(world.read_all().len(), 161);
     }

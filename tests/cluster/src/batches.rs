@@ -1,4 +1,4 @@
-//! What producers get whose batches are not what their headers say.
+//! Tests of record batch validation, including headers that do not match the records.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -10,7 +10,7 @@ use super::{client::*, world::World};
 
 const TIME: i64 = 1_700_000_000_000;
 
-/// Three records, a second after each other, in a batch whose header names `largest` as their largest timestamp.
+/// Builds a batch of three records, one second apart, whose header claims `largest` as the max timestamp.
 fn claiming(compression: Compression, largest: i64) -> bytes::Bytes {
     let mut builder = BatchBuilder::new(compression);
     for second in 0..3 {
@@ -23,9 +23,9 @@ fn claiming(compression: Compression, largest: i64) -> bytes::Bytes {
     bytes.into()
 }
 
-/// sarama before 1.45.1 sends -1, others 0.
+/// sarama before 1.45.1 sends -1 as the max timestamp, and some other clients send 0.
 #[test]
-fn records_are_found_by_time_though_their_producer_left_the_largest_timestamp_out() {
+fn timestamp_lookup_works_without_a_max_timestamp_in_the_header() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -38,7 +38,7 @@ fn records_are_found_by_time_though_their_producer_left_the_largest_timestamp_ou
     };
     assert_eq!(find(&mut world, leader), (ErrorCode::None, 2, TIME + 2000));
     world.run_until_equal(GROUP);
-    // What the log is read from after a start says the same.
+    // The lookup gives the same result after a restart.
     world.kill(leader);
     world.start(leader);
     let next = world.run_until_led(GROUP);
@@ -49,12 +49,12 @@ fn records_are_found_by_time_though_their_producer_left_the_largest_timestamp_ou
 }
 
 #[test]
-fn a_producer_is_told_which_records_are_wrong() {
+fn produce_response_lists_invalid_records() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
     let mut builder = BatchBuilder::new(Compression::Zstd);
-    // One in microseconds.
+    // The second timestamp is mistakenly in microseconds.
     for time in [TIME, TIME * 1000, TIME] {
         builder.append(time, None, Some(b"value"), &[]).unwrap();
     }
@@ -66,13 +66,13 @@ fn a_producer_is_told_which_records_are_wrong() {
     let [record] = &refused.record_errors[..] else { panic!("{:?}", refused.record_errors) };
     assert_eq!(record.batch_index, 1);
     assert!(record.batch_index_error_message.as_ref().unwrap().contains("message.timestamp.after.max.ms"));
-    // Older versions have no place for that.
+    // Older versions have no field for per-record errors.
     let older: ProduceResponse = world.call::<ProduceRequest>(connection, &produce_request(-1, batch), 7);
     assert_eq!(only_part(older).error_code, ErrorCode::InvalidTimestamp);
 }
 
 #[test]
-fn others_are_served_while_batches_unpack_to_much() {
+fn highly_compressed_batches_do_not_starve_other_clients() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let mut builder = BatchBuilder::new(Compression::Zstd);
@@ -86,7 +86,7 @@ fn others_are_served_while_batches_unpack_to_much() {
     world.send(other, &produce_request(-1, batch(&["small"])), 9);
     world.send(reader, &fetch_request(0, 0, 0), 12);
     assert_eq!(only_data(world.wait::<FetchRequest>(reader)).error_code, ErrorCode::None);
-    // The second turn is the latest in which it is its turn.
+    // The small request is handled by the second event loop turn at the latest.
     let small = only_part(world.wait::<ProduceRequest>(other));
     assert_eq!(small.error_code, ErrorCode::None);
     assert!(small.base_offset <= 4, "{} requests of the other client came before", small.base_offset);
@@ -97,7 +97,7 @@ fn others_are_served_while_batches_unpack_to_much() {
 }
 
 #[test]
-fn a_request_unpacks_to_no_more_than_it_has_paid_for() {
+fn decompressed_size_of_a_request_is_bounded() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
@@ -112,7 +112,7 @@ fn a_request_unpacks_to_no_more_than_it_has_paid_for() {
 }
 
 #[test]
-fn a_response_names_a_bounded_number_of_records() {
+fn record_errors_per_response_are_bounded() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);

@@ -1,4 +1,4 @@
-//! Checkpoints of whole nodes, and starts from them.
+//! Tests of writing checkpoints and recovering from them.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,13 +20,13 @@ fn small(config: &mut NodeConfig) {
     config.wal_budget_bytes = 8 * FILE_BYTES;
 }
 
-/// One checkpoint after the other, as long as anything changes.
+/// Writes checkpoints back to back while the state changes.
 fn every_turn(config: &mut NodeConfig) {
     small(config);
     config.checkpoint_bytes = Some(0);
 }
 
-/// What each group was when it had applied so much.
+/// The observed state of each group, by applied index.
 #[derive(Default)]
 struct States(BTreeMap<(GroupId, LogIndex), (Option<u64>, Option<Content>)>);
 
@@ -39,7 +39,7 @@ impl States {
         }
     }
 
-    /// How many states could be compared: one between two turns was never seen.
+    /// Returns the number of states compared. Skips applied indexes that were never observed.
     fn check(&self, inspection: &Inspection) -> usize {
         let known = inspection.groups.iter().filter_map(|group| {
             let expected = self.0.get(&(group.group, group.applied))?;
@@ -65,10 +65,10 @@ fn produce(world: &mut World, node: NodeId, round: i32) {
     world.send(connection, &produce_request(-1, batch_of(&[&value], 1_700_000_000_000, producer)), 9);
 }
 
-/// Wherever a process is killed, each checkpoint that it leaves leads to the state that was: the newest, and the older
-/// one if the newest is damaged.
+/// After a kill at any point, recovery restores the same state from the newest checkpoint or, if that is damaged, from
+/// the previous one.
 #[test]
-fn every_turn_leaves_checkpoints_that_lead_to_the_same_state() {
+fn checkpoints_recover_the_same_state_after_any_turn() {
     for nodes in [1, 3] {
         let mut world = World::formed_with(nodes, every_turn);
         let leader = world.create_topic(nodes as i16);
@@ -99,9 +99,9 @@ fn every_turn_leaves_checkpoints_that_lead_to_the_same_state() {
     }
 }
 
-/// Nothing of what clients wrote is lost, and the WAL stays within its budget, however much is written.
+/// The WAL stays within its budget and loses no record, regardless of the volume written.
 #[test]
-fn the_wal_is_used_again_and_again() {
+fn wal_files_are_recycled() {
     let mut world = World::formed_with(3, small);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -138,9 +138,8 @@ fn the_wal_is_used_again_and_again() {
     world.assert_nothing_waits();
 }
 
-/// A replica that was away finds in the leader's log what it misses, even if the leader was started anew meanwhile.
 #[test]
-fn a_member_that_is_behind_is_served_from_the_log_after_a_restart_of_the_leader() {
+fn lagging_follower_catches_up_from_the_log_after_leader_restart() {
     let mut world = World::formed_with(3, every_turn);
     let leader = world.create_topic(3);
     let away = NodeId(leader.0 % 3 + 1);
@@ -178,10 +177,9 @@ fn a_group_that_was_removed_stays_removed_after_checkpoints() {
     assert!(!world.groups(node).contains_key(&GROUP));
 }
 
-/// Many partitions take a while to be removed, and a process may end at any moment of it, after checkpoints that do not
-/// name them any more.
+/// Removing many partitions takes time. The process may die midway, after checkpoints have stopped listing them.
 #[test]
-fn files_of_a_deleted_topic_go_whenever_the_process_ends() {
+fn files_of_a_deleted_topic_are_removed_after_a_crash_at_any_point() {
     const PARTITIONS: i32 = 24;
     let written = |config: &mut NodeConfig| {
         every_turn(config);
@@ -234,9 +232,9 @@ fn a_shutdown_leaves_nothing_to_replay() {
     assert!(applied(&after) >= applied(&before), "what was applied is applied");
 }
 
-/// Damage of both generations is damage of the node: it stops instead of forgetting.
+/// If both checkpoints are damaged, the node exits rather than silently losing state.
 #[test]
-fn without_an_intact_checkpoint_nothing_is_forgotten() {
+fn node_exits_without_an_intact_checkpoint() {
     let mut world = World::formed_with(1, small);
     let node = world.create_topic(1);
     let connection = world.connect(node);

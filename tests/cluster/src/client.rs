@@ -1,4 +1,4 @@
-//! What a Kafka client says to a world, and hears.
+//! A minimal Kafka client for scripted tests, with helpers to build requests and read responses.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub(super) const TOPIC: &str = "story";
 pub(super) const GROUP: GroupId = GroupId(1);
 
 impl World {
-    /// Sends a request; the answers of a connection come in the order of its requests.
+    /// Sends a request. Responses on a connection arrive in request order.
     pub(super) fn send<R: RequestMessage>(&mut self, connection: ConnectionId, request: &R, version: i16) {
         let client = self.clients.get_mut(&connection).unwrap();
         client.next_correlation += 1;
@@ -65,7 +65,7 @@ impl World {
         !self.clients[&connection].received.is_empty()
     }
 
-    /// The next answer, if it is there.
+    /// Takes the next response, if it has arrived.
     pub(super) fn answer<R: RequestMessage>(&mut self, connection: ConnectionId) -> Option<R::Response> {
         let client = self.clients.get_mut(&connection).unwrap();
         if client.received.is_empty() {
@@ -83,7 +83,7 @@ impl World {
         Some(response)
     }
 
-    /// Runs until the next answer is there.
+    /// Runs until the next response arrives.
     pub(super) fn wait<R: RequestMessage>(&mut self, connection: ConnectionId) -> R::Response {
         self.run_until("there is an answer", |world| {
             let client = &world.clients[&connection];
@@ -124,7 +124,7 @@ impl World {
         self.run_until_led(GROUP)
     }
 
-    /// What a node says of these topics, or of all if none is named.
+    /// Requests metadata for `topics` from a node, or for all topics if empty.
     pub(super) fn metadata(&mut self, node: NodeId, topics: &[&str]) -> MetadataResponse {
         let connection = self.connect(node);
         let asked = |name: &&str| MetadataRequestTopic { name: Some(Str::from(*name)), ..Default::default() };
@@ -142,7 +142,7 @@ impl World {
         NodeId(metadata.topics[0].partitions[0].replica_nodes[0])
     }
 
-    /// Produces to [`TOPIC`] with acks=all and returns the answer of its partition.
+    /// Produces to [`TOPIC`] with acks=all and returns the partition's response.
     pub(super) fn produce(&mut self, connection: ConnectionId, batch: Bytes) -> PartitionProduceResponse {
         self.send(connection, &produce_request(-1, batch), 9);
         only_part(self.wait::<ProduceRequest>(connection))
@@ -178,14 +178,14 @@ impl World {
         response.topics.into_iter().next().unwrap().partitions.into_iter().next().unwrap()
     }
 
-    /// Has the records before an offset deleted; the log start offset, or why not.
+    /// Deletes the records before `offset` and returns the new log start offset.
     pub(super) fn delete_records(&mut self, connection: ConnectionId, offset: i64) -> Result<i64, ErrorCode> {
         let response = self.call(connection, &delete_records_request(offset), 2);
         let told = &response.topics[0].partitions[0];
         if told.error_code == ErrorCode::None { Ok(told.low_watermark) } else { Err(told.error_code) }
     }
 
-    /// What a node says of the end of epoch `asked` to a client that takes `current` for the current one.
+    /// Sends OffsetForLeaderEpoch for epoch `asked`, with `current` as the client's current leader epoch.
     pub(super) fn epoch_end(&mut self, node: NodeId, current: i32, asked: i32) -> EpochEndOffset {
         let partition = OffsetForLeaderPartition { partition: 0, current_leader_epoch: current, leader_epoch: asked };
         let topic = OffsetForLeaderTopic { topic: Str::from(TOPIC), partitions: vec![partition] };
@@ -314,5 +314,5 @@ pub(super) fn values_of(data: &FetchPartitionData) -> Vec<String> {
     values
 }
 
-/// Time in which every timer of a cluster comes round.
+/// Long enough for every timer of a cluster to fire.
 pub(super) const A_WHILE: Duration = Duration::from_secs(12);

@@ -1,4 +1,4 @@
-//! Topics that keep the newest record of each key, on whole clusters.
+//! Cluster tests of compacted topics.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,7 @@ use kauri_core::{
 
 const CONFIGS: [(&str, &str); 4] = [
     ("cleanup.policy", "compact"),
-    // Every batch that is later than the one before has a segment of its own.
+    // Each batch with a later timestamp starts a new segment.
     ("segment.ms", "1"),
     ("min.cleanable.dirty.ratio", "0.1"),
     ("delete.retention.ms", "3000"),
@@ -28,11 +28,11 @@ fn often(config: &mut NodeConfig) {
     config.checkpoint_interval = Duration::from_secs(1);
 }
 
-/// Keys with their values, or none where one is deleted.
+/// The value of each key, or `None` for a tombstone.
 type Table = BTreeMap<String, Option<String>>;
 
 impl World {
-    /// One record in a batch of its own.
+    /// Produces a single-record batch.
     fn put(&mut self, node: NodeId, time: i64, key: Option<&str>, value: Option<&str>) -> ErrorCode {
         let mut builder = BatchBuilder::new(Compression::Lz4);
         builder.append(time, key.map(str::as_bytes), value.map(str::as_bytes), &[]).unwrap();
@@ -42,7 +42,7 @@ impl World {
         code
     }
 
-    /// Everything that a reader from the beginning sees: the offsets of the records, and what they say together.
+    /// Consumes from the beginning. Returns the offsets read and the latest value of each key.
     fn table(&mut self) -> (Vec<i64>, Table) {
         let leader = self.run_until_led(GROUP);
         let end = self.groups(leader)[&GROUP].next_offset.0;
@@ -77,7 +77,7 @@ impl World {
 }
 
 #[test]
-fn readers_find_the_newest_record_of_each_key_and_deleted_keys_for_a_while() {
+fn compaction_keeps_latest_values_and_expires_tombstones() {
     let mut world = World::formed_with(3, often);
     let leader = world.create_topic_with(&CONFIGS);
     for time in 0..50 {
@@ -102,7 +102,7 @@ fn readers_find_the_newest_record_of_each_key_and_deleted_keys_for_a_while() {
     let size = stored.results[0].topics[0].partitions[0].partition_size;
     assert!((1..1_500).contains(&size), "some records are left: {size}");
 
-    // What deletes a key is gone when it was alone for long enough: that counts from the next compaction.
+    // A tombstone that is its key's only record expires after `delete.retention.ms`, counted from the next compaction.
     world.put(leader, 600, Some("key 4"), value(60).as_deref());
     world.put(leader, 610, Some("key 4"), value(61).as_deref());
     world.run_until_compacted(53);
@@ -119,9 +119,9 @@ fn readers_find_the_newest_record_of_each_key_and_deleted_keys_for_a_while() {
     world.assert_nothing_waits();
 }
 
-/// Its log begins where the segments of the others do; what lies before comes as they compacted it.
+/// The peers have truncated their Raft logs, so the returning node receives their compacted segments.
 #[test]
-fn a_node_that_was_away_gets_what_the_others_compacted() {
+fn returning_node_receives_compacted_segments() {
     let mut world = World::formed_with(3, often);
     let away = world.create_topic_with(&CONFIGS);
     world.put(away, 0, Some("old"), Some("stays"));
@@ -142,7 +142,7 @@ fn a_node_that_was_away_gets_what_the_others_compacted() {
     assert_eq!(world.table(), seen);
     world.run_until_equal(GROUP);
 
-    // And after a start.
+    // The result survives a restart.
     world.kill(away);
     world.start(away);
     world.run_until("the node to lead again", |world| world.leader(GROUP) == Some(away));

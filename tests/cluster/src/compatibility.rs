@@ -29,7 +29,7 @@ fn records(compression: Compression, timestamps: &[i64], key: &str, value_bytes:
 }
 
 #[test]
-fn a_client_that_asks_for_no_versions_may_send_the_newest() {
+fn newest_versions_work_without_api_versions_request() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -58,9 +58,9 @@ fn a_client_that_asks_for_no_versions_may_send_the_newest() {
 }
 
 #[test]
-fn the_largest_timestamp_is_that_of_a_record_that_is_left() {
+fn max_timestamp_lookup_ignores_deleted_records() {
     let timestamps = [10, 20, 900, 30, 700, 40, 700, 800, 50, 61, 60, 5];
-    // From memory, and from segments on disk.
+    // Small values are read from memory, large ones from segments on disk.
     for value_bytes in [1, 200_000] {
         let mut world = World::formed_with(1, |config| config.segment_bytes = 1_300_000);
         let node = world.create_topic(1);
@@ -80,13 +80,13 @@ fn the_largest_timestamp_is_that_of_a_record_that_is_left() {
 }
 
 #[test]
-fn records_without_a_timestamp_expire_by_their_write_time_whoever_leads() {
+fn records_without_a_timestamp_expire_by_write_time_across_leader_changes() {
     let mut world = World::formed_with(3, |config| {
         config.retention_check = Duration::from_secs(1);
         config.checkpoint_interval = Duration::from_secs(5);
     });
     world.create_topic_with(&[("retention.ms", "45000")]);
-    // The fourth record is too old from the start, and waits only for those before it.
+    // The fourth record is already expired when written, and is deleted as soon as the earlier ones are.
     for (timestamp, log_start) in [(-1, 0), (-1, 0), (-1, 1), (1 << 40, 2), (1 << 40, 5)] {
         let leader = world.run_until_led(GROUP);
         let connection = world.connect(leader);
@@ -118,7 +118,7 @@ fn the_topic_decides_how_large_a_compressed_record_may_be() {
     assert_eq!(synonyms, [("max.message.bytes", Some("50000000")), ("message.max.bytes", Some("1048588"))]);
 }
 
-/// With the smallest WAL, whose files have less than half the size of the batch.
+/// Uses the smallest WAL, whose files are less than half the size of the batch.
 #[test]
 fn the_largest_batch_is_replicated_recovered_transferred_and_compacted() {
     let mut world = World::formed_with(3, |config| {

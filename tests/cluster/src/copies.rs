@@ -1,4 +1,4 @@
-//! What becomes of a producer's bytes on their way: large batches are shared, small ones copied twice at most.
+//! Counts the memory copies of produced data: large batches are shared, and small ones are copied at most twice.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -20,15 +20,15 @@ fn contains(outer: &Range<usize>, inner: &Range<usize>) -> bool {
     outer.start <= inner.start && inner.end <= outer.end
 }
 
-/// What a batch in a frame of its own memory became.
+/// The buffers that a produced batch passed through, starting with its request frame.
 struct Journey {
     frame: Bytes,
     body: Range<usize>,
-    /// What went out.
+    /// The slices that the leader wrote to the WAL, peers and clients.
     seen: Seen,
 }
 
-/// Produces a batch, beside others that are refused because nobody has their partitions, and fetches it twice.
+/// Produces a batch and fetches it twice. The batches in `beside` pad the request and target unknown partitions.
 fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> Journey {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
@@ -65,7 +65,7 @@ fn a_batch_of_32_kib_is_never_copied() {
     }
 }
 
-/// Where the body of a small batch lies in these slices: a place for each copy that was made.
+/// Returns the address of each distinct copy of a small batch's body in `slices`.
 fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
     let place = |slice: &Bytes| {
         let at = slice.windows(1000).position(|window| window.iter().all(|byte| *byte == 0x5a))?;
@@ -74,8 +74,8 @@ fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
     slices.into_iter().filter_map(place).collect()
 }
 
-/// On its way to the WAL not at all, if most of its frame is it; to another node once, into a frame; to readers once,
-/// into the tail of the log, from where all answers share it.
+/// A batch that fills most of its frame reaches the WAL without a copy. It is copied once per follower, and once into
+/// the log tail, which all fetch responses share.
 #[test]
 fn a_small_batch_is_copied_once_for_all_readers() {
     let Journey { frame, seen, .. } = produce_and_fetch(1000, &[]);
@@ -86,7 +86,7 @@ fn a_small_batch_is_copied_once_for_all_readers() {
     assert!(read.is_disjoint(&places(&seen.wal)));
 }
 
-/// Out of a frame that is much larger it is copied first, so that it does not keep the frame alive.
+/// The batch is first copied out of a much larger frame, so that it does not keep the frame alive.
 #[test]
 fn a_small_batch_in_a_larger_frame_is_copied_twice_at_most() {
     let Journey { frame, seen, .. } = produce_and_fetch(1000, &[batch_of_bytes(5000, 1)]);

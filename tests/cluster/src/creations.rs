@@ -1,4 +1,4 @@
-//! The replicas of a large topic come to be some at a time, whatever happens meanwhile.
+//! Tests that the replicas of a large topic are created incrementally, even across crashes and deletions.
 
 use std::{cell::Cell, time::Duration};
 
@@ -13,7 +13,7 @@ const PARTITIONS: usize = 3000;
 const NODE: NodeId = NodeId(2);
 
 impl World {
-    /// How many partitions have a replica on a node, and how many of them it serves.
+    /// Returns how many partitions the node hosts, and how many it serves as leader.
     fn hosted(&self, node: NodeId) -> (usize, usize) {
         let inspection = self.nodes[&node].shard.as_ref().and_then(|shard| shard.inspect(Depth::Shallow));
         let groups = inspection.into_iter().flat_map(|inspection| inspection.groups);
@@ -29,7 +29,7 @@ impl World {
         });
     }
 
-    /// A topic was asked for, and a node has more than half of its replicas. Turns take as long as what they write.
+    /// Starts creating a topic and stops once `NODE` has over half of its replicas. Turns take time per byte written.
     fn with_half_a_topic() -> Self {
         let mut world = Self::formed_with(3, |config| config.checkpoint_interval = Duration::from_millis(100));
         world.byte_takes = Duration::from_micros(1);
@@ -58,7 +58,7 @@ fn a_turn_creates_a_few_hundred_replicas() {
 }
 
 #[test]
-fn a_node_that_ends_between_two_replicas_creates_the_rest_when_it_is_back() {
+fn node_resumes_replica_creation_after_a_crash() {
     let mut world = World::with_half_a_topic();
     world.kill(NODE);
     world.byte_takes = Duration::ZERO;
@@ -68,7 +68,7 @@ fn a_node_that_ends_between_two_replicas_creates_the_rest_when_it_is_back() {
 }
 
 #[test]
-fn a_topic_that_is_deleted_before_all_its_replicas_are_there_leaves_none() {
+fn deleting_a_partly_created_topic_leaves_no_replicas() {
     let mut world = World::with_half_a_topic();
     world.byte_takes = Duration::ZERO;
     let connection = world.connect(NodeId(3));

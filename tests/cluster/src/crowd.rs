@@ -1,4 +1,4 @@
-//! More clients than a node has connections for.
+//! Tests of connection limits.
 
 use core::net::IpAddr;
 use std::{num::NonZeroU32, time::Duration};
@@ -29,9 +29,9 @@ fn measured(world: &World, name: &str) -> f64 {
     }
 }
 
-/// Newcomers waited in the listener's queue until they gave up, and nobody was told why.
+/// Regression: new clients waited in the listen backlog until they timed out, with no diagnostic.
 #[test]
-fn who_takes_all_connections_keeps_nobody_out() {
+fn one_address_cannot_lock_out_other_clients() {
     let mut world = World::formed_with(1, |config| config.limit_connections(CLIENTS_MAX));
     let first = world.connect_from(NODE, MANY);
     world.run_for(Duration::from_secs(1));
@@ -39,19 +39,19 @@ fn who_takes_all_connections_keeps_nobody_out() {
     world.run_for(Duration::from_secs(1));
     assert!(!world.clients[&first].closed && closed(&world, &taken).is_empty());
 
-    // Nobody of this address has been idle for long.
+    // No connection from this address has been idle long enough to be evicted.
     let further: Vec<ConnectionId> = (0..1000).map(|_| world.connect_from(NODE, MANY)).collect();
     world.run_for(Duration::from_millis(1));
     assert_eq!(closed(&world, &further).len(), further.len(), "they know at once");
     assert!(!world.clients[&first].closed && closed(&world, &taken).is_empty());
 
-    // Others get what they need.
+    // A client from another address evicts an existing connection.
     let other = world.connect(NODE);
     world.call(other, &MetadataRequest::default(), 12);
     assert!(world.clients[&first].closed, "the one that was idle for longest");
     assert!(closed(&world, &taken).is_empty());
 
-    // And so does this address, once its own are idle.
+    // The first address can connect again once its older connections are idle.
     let asks = taken[0];
     world.run_for(CLIENT_IDLE_CROWDED_MAX);
     world.call(asks, &MetadataRequest::default(), 12);
@@ -63,7 +63,7 @@ fn who_takes_all_connections_keeps_nobody_out() {
 }
 
 #[test]
-fn an_address_has_as_many_connections_as_the_configuration_says() {
+fn connections_per_address_are_limited() {
     let mut world = World::formed_with(1, |config| config.connections_per_address = NonZeroU32::new(2).unwrap());
     let connections: Vec<ConnectionId> = (0..4).map(|_| world.connect_from(NODE, MANY)).collect();
     let other = world.connect(NODE);

@@ -1,4 +1,4 @@
-//! Payloads of the write-ahead log that go bad while nodes are stopped.
+//! Tests of WAL entry payloads that are corrupted while nodes are stopped.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,7 +21,7 @@ use kauri_core::{
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 impl World {
-    /// A topic on three nodes with so many batches, all nodes stopped after it came to rest.
+    /// Writes `batches` batches to a topic on three nodes, waits for replication, and stops all nodes.
     fn stopped_with(batches: usize) -> (Self, Vec<String>) {
         let mut world = Self::formed(3);
         let leader = world.create_topic(3);
@@ -44,7 +44,7 @@ impl World {
         NODES.into_iter().for_each(|node| self.start(node));
     }
 
-    /// Where the payloads of a group's entries lie on a stopped node, by their indexes.
+    /// Returns the file and a byte offset inside each of the group's entry payloads on a stopped node, by log index.
     pub(super) fn payloads(&self, node: NodeId, group: GroupId) -> BTreeMap<LogIndex, (FileName, usize)> {
         let disk = &self.nodes[&node].disk;
         let mut found = BTreeMap::new();
@@ -70,7 +70,7 @@ impl World {
         self.nodes.get_mut(&node).unwrap().disk.flip(file, byte);
     }
 
-    /// What an operator is told of a stopped node's log, if it begins with no checkpoint.
+    /// Verifies a stopped node's WAL, ignoring checkpoints, and returns the findings.
     fn verified(&self, node: NodeId) -> Vec<Finding> {
         let disk = &self.nodes[&node].disk;
         let mut files = Vec::new();
@@ -88,7 +88,7 @@ impl World {
 }
 
 #[test]
-fn different_payloads_lost_on_two_of_three_nodes_come_from_the_others() {
+fn different_payloads_lost_on_two_nodes_are_repaired_from_peers() {
     let (mut world, values) = World::stopped_with(12);
     for (number, (index, place)) in world.payloads(NodeId(2), GROUP).into_iter().enumerate() {
         let (node, place) =
@@ -124,12 +124,12 @@ fn different_payloads_lost_on_two_of_three_nodes_come_from_the_others() {
 }
 
 #[test]
-fn a_replica_takes_a_checkpoint_while_it_waits_for_what_it_lost() {
+fn checkpoint_remembers_an_entry_awaiting_repair() {
     let (mut world, values) = World::stopped_with(6);
     let places: Vec<_> = world.payloads(NodeId(3), GROUP).into_iter().collect();
     let (lost, place) = places[3];
     world.damage_payload(NodeId(3), place);
-    // Alone, it cannot repair anything; its checkpoint must not forget that.
+    // Without peers the node cannot repair the entry, so its checkpoint must record the loss.
     world.start(NodeId(3));
     world.run_for(Duration::from_secs(5));
     assert_eq!(world.faulty(NodeId(3)), Some(lost));
@@ -149,7 +149,7 @@ fn a_replica_takes_a_checkpoint_while_it_waits_for_what_it_lost() {
     world.assert_nothing_waits();
 }
 
-/// Node 3 is down and has lost an entry, which the others have in their states only.
+/// Node 3 is down and has lost an entry that the other nodes have compacted out of their Raft logs.
 fn world_that_compacted_what_one_lost() -> (World, Vec<String>) {
     let (mut world, values) = World::stopped_with(6);
     let (_, place) = world.payloads(NodeId(3), GROUP).into_iter().nth(2).unwrap();
@@ -163,14 +163,14 @@ fn world_that_compacted_what_one_lost() -> (World, Vec<String>) {
 }
 
 #[test]
-fn what_the_others_have_compacted_comes_as_a_state() {
+fn lost_entry_that_peers_compacted_is_repaired_by_snapshot() {
     let (mut world, values) = world_that_compacted_what_one_lost();
     world.start(NodeId(3));
     world.run_until_equal(GROUP);
     assert_eq!((world.inspect(NodeId(3)).received, world.faulty(NodeId(3))), (1, None));
     assert_eq!(world.read_all(), values);
 
-    // It takes part as before, also after another start.
+    // The repaired replica works normally after another restart.
     world.kill(NodeId(3));
     world.start(NodeId(3));
     let leader = world.run_until_led(GROUP);
@@ -180,10 +180,10 @@ fn what_the_others_have_compacted_comes_as_a_state() {
     world.assert_nothing_waits();
 }
 
-/// While the record of the switch is on its way to a slow disk, the question for the entry becomes overdue. A node that asks
-/// for turn after turn meanwhile keeps this world busy for ever.
+/// The request for the lost entry times out while a slow disk persists the switch to the snapshot. If the node
+/// busy-loops on that deadline, this test hangs.
 #[test]
-fn a_replica_that_lost_an_entry_waits_for_its_disk_when_it_switches() {
+fn snapshot_install_on_a_slow_disk_does_not_busy_loop() {
     let (mut world, values) = world_that_compacted_what_one_lost();
     world.start(NodeId(3));
     world.catch("the replica switches", |world| {
@@ -197,10 +197,9 @@ fn a_replica_that_lost_an_entry_waits_for_its_disk_when_it_switches() {
     assert_eq!(world.read_all(), values);
 }
 
-/// Its log is the longest, so that nobody else is elected; and it does not lead without the entry that it lost, which the
-/// other one has in its state only.
+/// Only the replica with the longest log can be elected, but it has lost an entry that its live peer has compacted.
 #[test]
-fn the_only_replica_that_may_lead_gets_the_state_of_one_that_may_not() {
+fn only_electable_replica_is_repaired_by_a_follower_snapshot() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let others: Vec<NodeId> = NODES.into_iter().filter(|node| *node != leader).collect();
@@ -235,7 +234,7 @@ fn the_only_replica_that_may_lead_gets_the_state_of_one_that_may_not() {
 }
 
 #[test]
-fn a_partition_without_another_replica_stops_alone_and_says_so() {
+fn damage_to_a_sole_replica_is_reported_and_stops_only_that_partition() {
     let mut world = World::formed(3);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);

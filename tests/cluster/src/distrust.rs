@@ -1,4 +1,4 @@
-//! Nodes that cannot know any more what they had promised.
+//! Tests of nodes that may have lost persisted votes or acknowledgements.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ impl World {
         Identity::decode(&self.nodes[&node].disk.bytes(FileName::Identity)).unwrap()
     }
 
-    /// Nothing names number or predecessor of the first write of a file but its own header.
+    /// Corrupts the header of the first WAL write, the only record of that write's number and predecessor.
     fn damage_log(&mut self, node: NodeId) {
         self.damage_payload(node, (FIRST_FILE, 20));
     }
@@ -39,7 +39,7 @@ impl World {
     }
 }
 
-/// A cluster with a record on three nodes, and one of them that leads nothing.
+/// Returns a three-node cluster with one record, and a node that leads no group.
 fn world_with_a_record() -> (World, NodeId) {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
@@ -53,7 +53,7 @@ fn world_with_a_record() -> (World, NodeId) {
 }
 
 #[test]
-fn a_log_that_nobody_can_explain_is_given_up_and_filled_by_the_others() {
+fn unrecoverable_wal_is_set_aside_and_the_node_refilled_from_peers() {
     let (mut world, victim) = world_with_a_record();
     let before = world.identity(victim);
     world.kill(victim);
@@ -73,9 +73,8 @@ fn a_log_that_nobody_can_explain_is_given_up_and_filled_by_the_others() {
     world.assert_nothing_waits();
 }
 
-/// Wherever the process ends on the way, the next start goes on from there.
 #[test]
-fn every_moment_of_beginning_anew_may_be_the_last_of_a_process() {
+fn directory_reset_resumes_after_a_crash_at_any_step() {
     for moment in (0..64).chain((64..240).step_by(8)) {
         let (mut world, victim) = world_with_a_record();
         world.kill(victim);
@@ -92,7 +91,7 @@ fn every_moment_of_beginning_anew_may_be_the_last_of_a_process() {
 }
 
 #[test]
-fn what_was_misread_once_is_no_reason() {
+fn transient_misread_does_not_reset_the_directory() {
     let (mut world, victim) = world_with_a_record();
     let before = world.identity(victim);
     for file in [FIRST_FILE, FileName::Identity] {
@@ -106,7 +105,7 @@ fn what_was_misread_once_is_no_reason() {
 }
 
 #[test]
-fn the_only_copy_of_a_partition_is_not_given_up() {
+fn sole_replica_of_a_partition_is_not_discarded() {
     let mut world = World::formed(3);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
@@ -115,7 +114,7 @@ fn the_only_copy_of_a_partition_is_not_given_up() {
         world.run_for(Duration::from_secs(1));
     }
     let before = world.identity(leader);
-    // The log names the only replica before it comes to the damage: headers that follow each other.
+    // Corrupt consecutive write headers after the WAL has recorded that this is the only replica.
     let (_, (file, byte)) = world.payloads(leader, GROUP).pop_first().unwrap();
     world.kill(leader);
     let block = byte / 4096 * 4096;
@@ -146,9 +145,9 @@ fn nodes_that_all_lost_their_logs_form_no_other_cluster() {
     }
 }
 
-/// A build that reads logs wrongly makes every node give its directory up; the next one finds them as they were.
+/// A build that misreads the WAL makes every node set its files aside. A fixed build must be able to restore them.
 #[test]
-fn what_all_nodes_gave_up_can_be_taken_back() {
+fn files_set_aside_on_all_nodes_can_be_restored() {
     let (mut world, _) = world_with_a_record();
     for node in NODES {
         world.kill(node);
@@ -168,7 +167,7 @@ fn what_all_nodes_gave_up_can_be_taken_back() {
         let mut disks = |_: usize, action| disk.run(action);
         let directory = Directory::read(identity, 0, &mut disks, &Logger::root(Discard, o!()));
         assert_eq!(take_back(&directory, 0, &mut disks), Err(NoWayBack::NothingBefore));
-        // What was wrong with the log is not any more.
+        // Flipping the byte again undoes the damage.
         world.damage_log(node);
     }
     NODES.into_iter().for_each(|node| world.start(node));
@@ -205,7 +204,7 @@ fn an_interrupted_take_back_can_be_repeated() {
 }
 
 #[test]
-fn what_the_cluster_replaced_is_not_taken_back() {
+fn replaced_directory_cannot_be_restored() {
     let (mut world, victim) = world_with_a_record();
     world.kill(victim);
     world.damage_log(victim);
@@ -219,9 +218,9 @@ fn what_the_cluster_replaced_is_not_taken_back() {
     assert_eq!(take_back(&directory, 0, &mut disks), Err(NoWayBack::NothingBefore));
 }
 
-/// Perhaps it is not a directory of ours at all.
+/// The directory may not belong to Kauri at all.
 #[test]
-fn a_directory_that_nobody_can_name_is_left_as_it_is() {
+fn directory_with_a_damaged_identity_is_left_untouched() {
     let (mut world, victim) = world_with_a_record();
     world.kill(victim);
     for copy in 0..2 {
@@ -235,7 +234,7 @@ fn a_directory_that_nobody_can_name_is_left_as_it_is() {
     assert_eq!(world.nodes[&victim].disk.bytes(FileName::Identity), before);
 }
 
-/// What a start finds when it has begun to write, the next one looks at again, and the one after it no more.
+/// If recovery finds damage after it has begun writing, the second start retries and the third resets the directory.
 #[test]
 fn damage_that_is_found_late_takes_three_starts() {
     let (mut world, victim) = world_with_a_record();
@@ -243,7 +242,8 @@ fn damage_that_is_found_late_takes_three_starts() {
     world.kill(victim);
     for trust in [DirectoryState::Suspect, DirectoryState::Unexplained] {
         let sound = world.nodes[&victim].disk.clone();
-        // The log is read to find its end, then for what there is, and once more to apply it: then files were written.
+        // Recovery reads the WAL three times: to find its end, to scan it, and to apply it. The last pass follows
+        // writes.
         let is_found_late = |reads: usize| {
             let node = world.nodes.get_mut(&victim).unwrap();
             node.disk = sound.clone();
@@ -263,7 +263,7 @@ fn damage_that_is_found_late_takes_three_starts() {
 }
 
 #[test]
-fn a_disk_of_yesterday_is_given_up_when_others_know_better() {
+fn rolled_back_disk_is_detected_by_peers_and_reset() {
     let (mut world, victim) = world_with_a_record();
     world.kill(victim);
     let directory = world.identity(victim).directory;

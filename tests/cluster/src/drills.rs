@@ -1,4 +1,4 @@
-//! Copies of data directories that run beside the live cluster, and nodes that really move.
+//! Tests of restore drills, which run copied data directories next to the live cluster, and of real node moves.
 //!
 //! Machine 10 + N runs a copy of node N.
 
@@ -21,7 +21,7 @@ use super::{
 const LIVE: [i32; 4] = [1, 2, 3, 4];
 const A_WHILE: Duration = Duration::from_secs(8);
 
-/// Three founders and node 4, which has joined. All have the record "a".
+/// Creates three founding nodes and joins node 4. All have the record "a".
 fn live_cluster() -> World {
     let mut world = World::formed(3);
     world.join(NodeId(4));
@@ -32,7 +32,7 @@ fn live_cluster() -> World {
     world
 }
 
-/// The configuration of a node that says it is on `machine`, with these machines in `[[nodes]]` and in `join`.
+/// Configures a node to advertise `machine`, with the given machines in `[[nodes]]` and `join`.
 fn place(machine: i32, nodes: &[i32], join: &[i32]) -> Option<Place> {
     let address = |machine: &i32| format!("n{machine}:1");
     let peer = |at: &i32| PeerConfig { node: NodeId(at % 10), address: address(at), voter: join.is_empty() };
@@ -59,13 +59,13 @@ fn start_copied_founders(world: &mut World) {
     (11..=13).for_each(|machine| restart(world, machine, place(machine, &[11, 12, 13], &[])));
 }
 
-/// The machines that clients of this one are told.
+/// Returns the machines listed in a Metadata response from `machine`.
 fn brokers(world: &mut World, machine: i32) -> Vec<i32> {
     let brokers = world.metadata(NodeId(machine), &[]).brokers;
     brokers.iter().map(|broker| broker.host.as_str()["host".len()..].parse().unwrap()).collect()
 }
 
-/// Produces to the leader that this machine names.
+/// Produces to the leader that `machine` reports.
 fn write(world: &mut World, machine: i32, value: &str) {
     let leader = world.metadata(NodeId(machine), &[TOPIC]).topics[0].partitions[0].leader_id;
     let leader = brokers(world, machine).into_iter().find(|machine| machine % 10 == leader).expect("a leader");
@@ -73,7 +73,7 @@ fn write(world: &mut World, machine: i32, value: &str) {
     assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
 }
 
-/// These machines are one cluster, and all of them get a new record. Then the others stop, and it is read.
+/// Asserts that `machines` form one cluster: all replicate a new record, which stays readable once the rest stop.
 fn assert_cluster(world: &mut World, machines: &[i32], before: &[&str]) {
     world.run_for(A_WHILE);
     write(world, machines[0], "z");
@@ -133,7 +133,7 @@ fn an_empty_node_that_joins_the_copies_does_not_use_the_live_addresses() {
 }
 
 #[test]
-fn copies_without_a_controller_name_no_live_broker() {
+fn copies_without_a_controller_advertise_no_live_broker() {
     let mut world = live_cluster();
     (1..=4).for_each(|node| copy(&mut world, node));
     restart(&mut world, 11, place(11, &[11, 12, 13], &[]));
@@ -147,14 +147,15 @@ fn copies_without_a_controller_name_no_live_broker() {
 
 #[test]
 fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_original() {
-    // With addresses of its own, and as a clone of the whole machine.
+    // Run each copy with its own addresses, and with the original's addresses as a full machine clone.
     let founder = [(1, place(11, &[11, 2, 3], &[])), (1, place(1, &[1, 2, 3], &[]))];
     for (node, place) in founder.into_iter().chain([(4, place(14, &[14], &[2])), (4, place(4, &[4], &[2]))]) {
         let mut world = live_cluster();
         copy(&mut world, node);
         write(&mut world, 1, "b");
         restart(&mut world, 10 + node, place);
-        // A peer forgets which process it knew. Then the original gets the boot number of its copy.
+        // Restart a peer so that it forgets the original process, then the original so that its boot number equals the
+        // copy's.
         for restarted in [2, node] {
             world.run_for(A_WHILE);
             let metadata = world.metadata(NodeId(3), &[TOPIC]);
@@ -168,7 +169,7 @@ fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_ori
 }
 
 #[test]
-fn copies_with_a_majority_cannot_write_to_a_live_node_that_they_name() {
+fn majority_of_copies_cannot_write_to_a_live_peer() {
     let mut world = live_cluster();
     [1, 2, 4].into_iter().for_each(|node| copy(&mut world, node));
     [1, 2].into_iter().for_each(|node| world.kill(NodeId(node)));

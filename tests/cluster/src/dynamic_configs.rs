@@ -23,7 +23,7 @@ type Resource = (i8, &'static str);
 const CLUSTER: Resource = (4, "");
 const NODE_2: Resource = (4, "2");
 
-/// `None` deletes the value.
+/// Sets a configuration key, or deletes it if `value` is `None`.
 fn alter(world: &mut World, (resource_type, name): Resource, key: &str, value: Option<&str>) -> ErrorCode {
     let config =
         ChangedConfig { name: Str::from(key), config_operation: value.is_none().into(), value: value.map(Str::from) };

@@ -1,4 +1,4 @@
-//! What clients hear from a node that does not know yet what there is.
+//! Tests of responses from a node whose cluster metadata is not loaded yet or may be stale.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl World {
         connection
     }
 
-    /// What a node says of topics.
+    /// Returns each topic's error code in the node's Metadata response.
     fn errors(&mut self, node: NodeId, names: &[&str]) -> Vec<ErrorCode> {
         let connection = self.ask(node, names);
         let answer = self.wait::<MetadataRequest>(connection);
@@ -42,7 +42,7 @@ impl World {
 }
 
 #[test]
-fn a_node_with_a_new_disk_says_nothing_of_topics_before_it_is_told() {
+fn wiped_node_serves_no_metadata_before_catching_up() {
     let mut world = World::formed(3);
     let victim = world.create_topic(3);
     world.isolate(victim);
@@ -66,10 +66,10 @@ fn a_node_with_a_new_disk_says_nothing_of_topics_before_it_is_told() {
 }
 
 #[test]
-fn a_node_that_cannot_ask_goes_by_what_it_knew_and_denies_nothing() {
+fn isolated_node_serves_stale_metadata_but_never_reports_unknown_topics() {
     let mut world = World::formed_with(3, |config| config.checkpoint_interval = Duration::from_secs(5));
     let victim = world.create_topic(3);
-    // Alone, a node knows of its log's entries only if a checkpoint holds what came of them.
+    // Wait for a checkpoint: an isolated node cannot tell whether later entries are committed.
     world.run_for(Duration::from_secs(12));
     world.kill(victim);
     let other = *world.nodes.keys().find(|node| **node != victim).unwrap();
@@ -87,7 +87,7 @@ fn a_node_that_cannot_ask_goes_by_what_it_knew_and_denies_nothing() {
 }
 
 #[test]
-fn a_leader_that_was_replaced_and_does_not_know_denies_nothing() {
+fn deposed_controller_never_reports_unknown_topics() {
     let mut world = World::formed(3);
     let replaced = world.run_until_led(GroupId::METADATA);
     world.isolate(replaced);

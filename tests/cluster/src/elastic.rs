@@ -28,7 +28,7 @@ impl World {
         Self::formed_with(nodes, |config| config.balance = BalanceMode::Off)
     }
 
-    /// The newest one.
+    /// Returns the newest metadata image of any running node.
     pub(super) fn image(&self) -> MetadataImage {
         let images = self.nodes.values().filter_map(|node| node.shard.as_ref().and_then(Shard::broker));
         images.map(|broker| broker.image().clone()).max_by_key(MetadataImage::version).unwrap()
@@ -70,7 +70,7 @@ impl World {
         self.nodes.keys().copied().filter(|node| self.groups(*node).contains_key(&group)).collect()
     }
 
-    /// The partition is on exactly these nodes, and so are its files.
+    /// Runs until the partition's replicas and files are on exactly these nodes.
     pub(super) fn run_until_on(&mut self, nodes: &[i32]) {
         let expected: BTreeSet<NodeId> = ids(nodes).into_iter().collect();
         self.run_until("the move ends", |world| {
@@ -243,7 +243,7 @@ fn a_node_that_is_down_can_be_removed_and_its_directory_is_refused() {
 
 #[test]
 fn a_node_with_the_id_of_a_member_is_refused_and_disturbs_nothing() {
-    /// The machine 9 runs with this id, and asks one seed.
+    /// Configures machine 9 with node id `ID`, joining through node `SEED`.
     fn duplicate<const ID: i32, const SEED: i32>(config: &mut NodeConfig) {
         if config.node == NodeId(9) {
             (config.node, config.peers[0].node, config.join) = (NodeId(ID), NodeId(ID), vec![format!("n{SEED}:1")]);
@@ -388,7 +388,7 @@ fn a_maintenance_keeps_a_cordon_a_removal_and_a_successor() {
     let mut world = World::unbalanced(4);
     let leader = world.create_topic(3);
     let spare = (1..=4).find(|node| !world.hosts(GROUP).contains(&NodeId(*node))).unwrap();
-    // The removal then cannot end.
+    // Cordon the only spare node, so that the removal cannot finish.
     world.set_intent(&[spare], Cordoned);
     let intents = |world: &World| world.image().node(leader).map(|node| (node.intent, node.is_in_maintenance()));
     for (commands, kept) in [

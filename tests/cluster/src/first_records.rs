@@ -1,4 +1,4 @@
-//! What clients conclude when a partition refuses them for a moment, and that it hardly ever does.
+//! Tests that new partitions and new leaders rarely reject produces, and that clients can retry safely if they do.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ fn record(epoch: i16, base_sequence: i32) -> ProduceRequest {
     produce_request(-1, batch_of(&["record"], 1_700_000_000_000, Producer { id: 7, epoch, base_sequence }))
 }
 
-/// Sends records with these sequence numbers without waiting in between; what each is answered.
+/// Pipelines records with these sequence numbers and returns the error code for each.
 fn produce_all(world: &mut World, connection: ConnectionId, sequences: &[i32]) -> Vec<ErrorCode> {
     sequences.iter().for_each(|sequence| world.send(connection, &record(0, *sequence), 9));
     sequences.iter().map(|_| only_part(world.wait::<ProduceRequest>(connection)).error_code).collect()
@@ -35,7 +35,7 @@ fn image_version(world: &World, node: NodeId) -> ImageVersion {
 }
 
 #[test]
-fn a_change_of_configuration_refuses_nobody() {
+fn config_change_rejects_no_produce() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let (admin, producer) = (world.connect(leader), world.connect(leader));
@@ -68,10 +68,9 @@ fn a_leader_that_does_not_serve_yet_lets_producers_wait() {
     assert_eq!(produce_all(&mut world, producer, &[0, 1, 2]), [ErrorCode::None; 3]);
 }
 
-/// librdkafka takes an earlier batch for stored when a later one is, and stores records twice when it is told that one is out of
-/// order.
+/// librdkafka assumes a batch was stored once a later one is, and duplicates records after an out-of-order error.
 #[test]
-fn what_follows_a_refused_batch_is_refused_until_that_comes_again() {
+fn batches_after_a_rejected_batch_are_rejected_until_it_is_retried() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let follower = *world.nodes.keys().find(|node| **node != leader).unwrap();
@@ -86,7 +85,7 @@ fn what_follows_a_refused_batch_is_refused_until_that_comes_again() {
     assert_eq!(world.read_all().len(), 10);
 }
 
-/// Whether every partition that a node tells clients of has a leader that serves.
+/// Whether every partition that the node advertises has a serving leader.
 fn is_truly_led(world: &World, node: NodeId) -> bool {
     let Some(broker) = world.nodes[&node].shard.as_ref().and_then(Shard::broker) else { return true };
     broker.image().topics().all(|topic| {
@@ -96,7 +95,7 @@ fn is_truly_led(world: &World, node: NodeId) -> bool {
 }
 
 #[test]
-fn nobody_is_told_of_a_partition_before_it_takes_records() {
+fn partition_is_not_advertised_before_it_accepts_records() {
     let mut world = World::formed(3);
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     let connection = world.connect(nodes[0]);
@@ -115,16 +114,16 @@ fn nobody_is_told_of_a_partition_before_it_takes_records() {
     world.answer::<CreatePartitionsRequest>(connection).unwrap();
     assert_eq!(world.metadata(nodes[0], &[TOPIC]).topics[0].partitions.len(), 6);
 
-    // Whatever becomes of its leaders later, the topic stays.
+    // Once advertised, partitions stay in Metadata responses even if they lose their leaders.
     world.kill(nodes[1]);
     world.kill(nodes[2]);
     world.run_for(Duration::from_secs(20));
     assert_eq!(world.metadata(nodes[0], &[TOPIC]).topics[0].partitions.len(), 6);
 }
 
-/// Clients do not believe metadata whose leader epoch is lower than one they know of a topic of that name.
+/// Clients ignore metadata with a lower leader epoch than they have seen for the same topic name.
 #[test]
-fn leader_epochs_of_a_topic_go_on_when_it_is_created_again() {
+fn leader_epochs_keep_increasing_when_a_topic_is_recreated() {
     let mut world = World::formed(3);
     let (mut highest, node) = (0, NodeId(1));
     for _ in 0..3 {
@@ -147,7 +146,7 @@ fn leader_epochs_of_a_topic_go_on_when_it_is_created_again() {
 }
 
 #[test]
-fn a_leader_that_refuses_a_batch_behind_a_gap_names_itself() {
+fn leader_rejecting_a_sequence_gap_reports_itself_as_leader() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);

@@ -1,4 +1,4 @@
-//! Consumers that name a rack: where leaders send them, what followers serve, and when they send them back.
+//! Tests of rack-aware fetching: redirects to followers, reads from them, and redirects back to the leader.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ impl Story {
         connection
     }
 
-    /// The response, and how long it took from now on.
+    /// Waits for the fetch response and returns it with the time waited.
     fn wait(&mut self, connection: ConnectionId) -> (FetchPartitionData, Duration) {
         let start = self.world.now;
         let data = only_data(self.world.wait::<FetchRequest>(connection));
@@ -88,7 +88,7 @@ impl Story {
         self.call(node, &self.request(offset, 0))
     }
 
-    /// A fetch that waits at the follower.
+    /// Starts a long-poll fetch on the follower.
     fn poll(&mut self, offset: i64) -> ConnectionId {
         let connection = self.send(self.follower, &self.request(offset, 50_000));
         assert!(!self.world.has_answer(connection));
@@ -99,7 +99,7 @@ impl Story {
         self.fetch(self.leader, 0).preferred_read_replica == self.follower.0
     }
 
-    /// The consumer is sent to the leader, and the leader keeps it.
+    /// Asserts that the follower redirected the consumer to the leader, and that the leader does not redirect it again.
     #[track_caller]
     fn assert_sent_back(&mut self, data: &FetchPartitionData) {
         assert_eq!((data.error_code, data.preferred_read_replica), (ErrorCode::NotLeaderOrFollower, self.leader.0));
@@ -165,7 +165,7 @@ fn commits_reach_a_follower_at_once_while_it_has_consumers() {
     let (data, took) = story.wait(connection);
     assert_eq!((values_of(&data), took), (vec!["b".to_owned()], Duration::ZERO));
 
-    // The group hibernates meanwhile, and the follower hears nothing from its leader.
+    // The group hibernates during the poll, so the leader sends the follower no messages.
     let connection = story.poll(2);
     story.world.run_for(45 * SECOND);
     assert_eq!(story.world.inspect(story.follower).active_groups, 1, "only the metadata group");
@@ -179,14 +179,14 @@ fn commits_reach_a_follower_at_once_while_it_has_consumers() {
 }
 
 #[test]
-fn a_follower_waits_for_an_offset_and_leaves_it_to_the_leader_to_deny() {
+fn follower_waits_for_a_future_offset_then_redirects_to_the_leader() {
     let mut story = Story::new();
     let connection = story.poll(2);
     story.produce(batch(&["b"]));
     story.produce(batch(&["c"]));
     assert_eq!(values_of(&story.wait(connection).0), ["c"]);
 
-    // The three seconds span requests.
+    // The follower's three-second wait for the offset accumulates across requests.
     for _ in 0..5 {
         let data = story.call(story.follower, &story.request(9, 500));
         assert_eq!((data.error_code, values_of(&data).len(), data.high_watermark), (ErrorCode::None, 0, 3));
@@ -200,7 +200,7 @@ fn a_follower_waits_for_an_offset_and_leaves_it_to_the_leader_to_deny() {
 }
 
 #[test]
-fn a_user_who_asks_for_a_false_offset_sends_no_other_user_back() {
+fn bogus_offset_of_one_user_does_not_redirect_other_users() {
     let mut story = Story::empty_in(
         World::secured(3, |config| {
             racks(config);
@@ -243,7 +243,7 @@ fn a_follower_that_is_cut_off_sends_consumers_back_also_from_hibernation() {
 }
 
 #[test]
-fn a_removed_replica_that_hears_no_metadata_sends_consumers_back() {
+fn removed_replica_with_stale_metadata_redirects_consumers() {
     let mut story = Story::new();
     let controller = story.world.run_until_led(kauri_core::ids::GroupId::METADATA);
     let others: Vec<i32> = (1..=3).filter(|node| *node != controller.0).collect();
@@ -263,7 +263,7 @@ fn a_removed_replica_that_hears_no_metadata_sends_consumers_back() {
 }
 
 #[test]
-fn a_follower_that_hears_its_leader_and_cannot_apply_sends_consumers_back() {
+fn connected_follower_that_cannot_apply_redirects_consumers() {
     let mut story = Story::new();
     let connection = story.poll(1);
     story.world.nodes.get_mut(&story.follower).unwrap().disk_held = true;
@@ -317,7 +317,7 @@ fn a_replica_on_a_new_disk_serves_only_as_a_voter() {
     story.world.catch("a learner has the record", |world| {
         world.groups(follower).get(&GROUP).is_some_and(|group| group.next_offset == Offset(1))
     });
-    // The leader cannot write the change that promotes it.
+    // Stall the disks, so that the leader cannot persist the learner's promotion.
     story.world.nodes.values_mut().for_each(|node| node.disk_held = true);
     let group = story.world.groups(follower).remove(&GROUP).unwrap();
     assert!(!group.membership.unwrap().is_voter(group.replica));
@@ -333,7 +333,7 @@ fn a_stopping_node_sends_consumers_back_and_gets_no_more() {
     for has_consumer in [true, false] {
         let mut story = Story::new();
         let connection = has_consumer.then(|| story.poll(1));
-        // Its last checkpoint takes a while.
+        // Stall the final checkpoint, so that the node stays in shutdown.
         story.world.nodes.get_mut(&story.follower).unwrap().disk_held = true;
         story.world.input(story.follower, Input::Shutdown);
         story.world.settle();
@@ -371,7 +371,7 @@ fn the_controller_counts_traffic_on_the_node_that_serves_it() {
     }
 }
 
-/// franz-go leaves a follower that it cannot reach only for a new leader epoch.
+/// franz-go abandons an unreachable follower only when the leader epoch changes.
 #[test]
 fn the_leader_epoch_changes_when_a_follower_with_consumers_is_gone() {
     for (has_consumer, is_killed) in [(true, true), (true, false), (false, true)] {
@@ -421,7 +421,7 @@ fn a_follower_hides_open_transactions_and_lists_aborted_ones() {
 }
 
 #[test]
-fn a_follower_that_is_two_compactions_behind_does_not_serve_what_is_compacted() {
+fn follower_two_compactions_behind_does_not_serve_compacted_offsets() {
     let configs = [("cleanup.policy", "compact"), ("segment.ms", "1"), ("min.cleanable.dirty.ratio", "0.1")];
     let mut story = Story::empty(racks, &configs);
     let (leader, follower) = (story.leader, story.follower);

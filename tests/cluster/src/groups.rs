@@ -29,10 +29,10 @@ use kauri_core::{
 };
 
 const NAME: Str = Str::from_static("readers");
-/// The one partition of the coordinators' topic: it is created behind that of [`TOPIC`].
+/// The Raft group of the only coordinator partition, which is created after [`TOPIC`].
 const COORDINATOR: GroupId = GroupId(2);
 
-/// One client that is the whole group.
+/// The only member of a consumer group.
 struct Alone {
     connection: ConnectionId,
     member: Str,
@@ -48,7 +48,7 @@ fn world(nodes: i32) -> World {
     world
 }
 
-/// Coordinators look for old offsets every five seconds.
+/// Committed offsets expire after a minute, checked every five seconds.
 fn world_that_forgets_after_a_minute() -> World {
     let mut world = World::formed_with(3, |config| {
         config.coordinator_partitions = 1;
@@ -60,7 +60,7 @@ fn world_that_forgets_after_a_minute() -> World {
     world
 }
 
-/// Asks any node that is up, until there is a coordinator.
+/// Repeats FindCoordinator on a running node until it succeeds.
 fn coordinator(world: &mut World) -> NodeId {
     loop {
         let node = *world.nodes.keys().find(|node| world.nodes[node].shard.is_some()).unwrap();
@@ -76,7 +76,7 @@ fn coordinator(world: &mut World) -> NodeId {
 }
 
 fn join(world: &mut World, connection: ConnectionId, member: &Str) -> JoinGroupResponse {
-    // A subscription to the one topic.
+    // Encode a subscription to `TOPIC`.
     let length = u8::try_from(TOPIC.len()).unwrap();
     let metadata = Bytes::from([&[0, 0, 0, 0, 0, 1, 0, length], TOPIC.as_bytes()].concat());
     let protocol = JoinGroupRequestProtocol { name: Str::from_static("range"), metadata };
@@ -132,7 +132,7 @@ fn committed(world: &mut World, connection: ConnectionId) -> i64 {
     answer.topics[0].partitions[0].committed_offset
 }
 
-/// A client that has joined, and has its assignment.
+/// Joins the consumer group and completes SyncGroup.
 fn enter(world: &mut World) -> Alone {
     let node = coordinator(world);
     let connection = world.connect(node);
@@ -147,7 +147,7 @@ fn enter(world: &mut World) -> Alone {
 }
 
 #[test]
-fn a_new_coordinator_goes_on_without_a_rebalance() {
+fn coordinator_failover_causes_no_rebalance() {
     let mut world = world(3);
     let mut alone = enter(&mut world);
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
@@ -178,7 +178,7 @@ fn a_group_outlives_a_restart_of_all_nodes() {
     alone.connection = world.connect(node);
     assert_eq!(beat(&mut world, &alone), ErrorCode::None);
     assert_eq!(committed(&mut world, alone.connection), 7);
-    // Nothing is heard of it any more.
+    // Let the member's session expire.
     world.run_for(Duration::from_secs(15));
     // The preferred replica may have taken over.
     let node = coordinator(&mut world);
@@ -189,7 +189,7 @@ fn a_group_outlives_a_restart_of_all_nodes() {
 }
 
 #[test]
-fn others_than_the_coordinator_say_so() {
+fn other_nodes_return_not_coordinator() {
     let mut world = world(3);
     let mut alone = enter(&mut world);
     let node = world.clients[&alone.connection].node;
@@ -202,9 +202,9 @@ fn others_than_the_coordinator_say_so() {
     assert_sent_on(&mut world, connection);
 }
 
-/// Every client asks the next coordinator for what is committed: some look at the error of the group, some at those of the
-/// partitions. librdkafka asks again for UNSTABLE_OFFSET_COMMIT only, and may begin at the offset that it is told with it: at
-/// -1 by auto.offset.reset, so that records are missed; at -1000 with another request.
+/// Asserts that OffsetFetch makes every client retry at the right coordinator. Some clients check the group's error,
+/// others each partition's. librdkafka retries only on UNSTABLE_OFFSET_COMMIT and may still use the returned offset: -1
+/// would trigger `auto.offset.reset` and skip records, whereas -1000 triggers another request.
 fn assert_sent_on(world: &mut World, connection: ConnectionId) {
     let topics = Some(vec![OffsetFetchRequestTopic {
         name: Str::from(TOPIC),
@@ -234,17 +234,16 @@ fn assert_sent_on(world: &mut World, connection: ConnectionId) {
     }
 }
 
-/// Consumers take COORDINATOR_NOT_AVAILABLE, which nothing but FindCoordinator can cure, for the end.
+/// Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here, and only FindCoordinator can create the coordinators.
 #[test]
-fn before_there_are_coordinators_offsets_are_asked_of_another_one() {
+fn offset_fetch_returns_not_coordinator_before_coordinators_exist() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
     assert_sent_on(&mut world, connection);
 }
 
-/// Who waits for the others when the coordinator stops leading is sent to the next one.
 #[test]
-fn a_member_that_waits_hears_when_its_coordinator_goes() {
+fn pending_join_gets_not_coordinator_when_leadership_is_lost() {
     let mut world = world(3);
     let alone = enter(&mut world);
     let node = world.clients[&alone.connection].node;
@@ -268,7 +267,7 @@ fn a_member_that_waits_hears_when_its_coordinator_goes() {
 }
 
 #[test]
-fn members_leave_and_take_their_unused_ids_back() {
+fn leave_group_removes_members_and_pending_ids() {
     let mut world = world(1);
     let alone = enter(&mut world);
     let unused = join(&mut world, alone.connection, &Str::default()).member_id;
@@ -281,7 +280,7 @@ fn members_leave_and_take_their_unused_ids_back() {
     assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
 }
 
-/// Clients that end do not wait for the answer.
+/// Clients that shut down do not wait for the LeaveGroup response.
 #[test]
 fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
     let mut world = world(1);
@@ -289,7 +288,7 @@ fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
     let members = vec![MemberIdentity { member_id: alone.member.clone(), ..Default::default() }];
     world.send(alone.connection, &LeaveGroupRequest { group_id: NAME, members, ..Default::default() }, 5);
     world.close(alone.connection);
-    // A heartbeat of the same moment is answered from what is applied. The session would last ten seconds.
+    // Wait until the leave is applied, since heartbeats read applied state. This is far below the 10 s session timeout.
     world.run_for(Duration::from_millis(100));
     alone.connection = world.connect(NodeId(1));
     assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
@@ -297,7 +296,7 @@ fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
 
 /// The session of the only member ends after ten seconds.
 #[test]
-fn offsets_go_some_time_after_the_last_member() {
+fn offsets_expire_after_the_last_member_leaves() {
     let mut world = world_that_forgets_after_a_minute();
     let alone = enter(&mut world);
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
@@ -318,7 +317,7 @@ fn a_clock_that_is_wrong_drops_no_offsets() {
     let alone = enter(&mut world);
     let node = world.clients[&alone.connection].node;
     const YEAR: i64 = 365 * 24 * 3_600_000;
-    // What is committed under a clock of the past is not old, either.
+    // An offset committed while the coordinator's clock is a year behind must not expire early.
     world.ahead.insert(node, -YEAR);
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
     world.run_for(Duration::from_secs(15));
@@ -354,9 +353,9 @@ fn with_a_node_away_a_clock_that_is_wrong_drops_no_offsets_either() {
     }
 }
 
-/// What a leader stamps is all that a group knows of time, and nothing was stamped before.
+/// A group learns the time only from its leader's entry timestamps, and there is no earlier timestamp here.
 #[test]
-fn what_is_committed_first_of_all_under_a_clock_of_the_past_is_not_old() {
+fn first_commit_under_a_lagging_clock_does_not_expire_early() {
     let mut world = world_that_forgets_after_a_minute();
     let node = coordinator(&mut world);
     let away = *world.nodes.keys().find(|other| **other != node).unwrap();
@@ -371,7 +370,7 @@ fn what_is_committed_first_of_all_under_a_clock_of_the_past_is_not_old() {
 }
 
 #[test]
-fn who_is_turned_away_from_a_full_group_holds_up_nobody() {
+fn member_rejected_by_a_full_group_does_not_delay_rebalances() {
     let mut world = World::formed_with(1, |config| {
         config.coordinator_partitions = 1;
         config.group_initial_delay = Duration::from_millis(100);
@@ -390,7 +389,7 @@ fn who_is_turned_away_from_a_full_group_holds_up_nobody() {
     assert!(world.clocks().monotonic.since(before) < Duration::from_secs(1));
 }
 
-/// A client that joins a group of its own with so many bytes of metadata, and then says nothing for long.
+/// Joins `group_id` with `bytes` bytes of metadata and a long session timeout.
 fn enter_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> JoinGroupResponse {
     let metadata = Bytes::from(vec![7; bytes]);
     let request = JoinGroupRequest {
@@ -402,12 +401,12 @@ fn enter_with(world: &mut World, node: NodeId, group_id: Str, bytes: usize) -> J
         ..Default::default()
     };
     let connection = world.connect(node);
-    // Of this version nobody has to join twice.
+    // Version 3 needs no second join to obtain a member id.
     world.call(connection, &request, 3)
 }
 
 #[test]
-fn groups_take_no_more_than_a_replica_can_be_sent() {
+fn consumer_group_state_is_limited_to_fit_a_snapshot() {
     let mut world = world(1);
     let alone = enter(&mut world);
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
@@ -434,7 +433,7 @@ fn groups_take_no_more_than_a_replica_can_be_sent() {
     assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidCommitOffsetSize);
 }
 
-/// The state of both together is too large to lie in the checkpoint itself.
+/// The state of the two consumer groups is too large to inline in the checkpoint, so it goes to an image file.
 #[test]
 fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
     let mut world = World::formed_with(1, |config| {
@@ -474,7 +473,7 @@ fn damaged_images_of_large_groups_are_replaced_before_they_are_needed() {
 }
 
 #[test]
-fn the_topic_of_groups_holds_no_records() {
+fn consumer_offsets_topic_holds_no_records() {
     let mut world = world(1);
     let node = coordinator(&mut world);
     let connection = world.connect(node);
@@ -520,7 +519,7 @@ fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
     assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);
 }
 
-/// For the first partitions of the topic `wide`, by a client that is no member.
+/// Commits offsets for the first `partitions` partitions of the topic `wide`, without joining the group.
 fn commit_wide(world: &mut World, connection: ConnectionId, group: &str, partitions: i32, metadata: &str) -> ErrorCode {
     let partition = |partition_index| OffsetCommitRequestPartition {
         partition_index,
@@ -542,7 +541,7 @@ fn commit_wide(world: &mut World, connection: ConnectionId, group: &str, partiti
 }
 
 #[test]
-fn metadata_of_known_offsets_cannot_grow_beyond_what_a_replica_can_be_sent() {
+fn metadata_of_existing_offsets_cannot_outgrow_a_snapshot() {
     let mut world = world(1);
     let node = coordinator(&mut world);
     world.create_topics(node, &["wide"], 100, 1);

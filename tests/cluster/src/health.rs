@@ -1,4 +1,4 @@
-//! Readiness and metrics tell the truth.
+//! Tests that readiness and metrics reflect the state of the cluster.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ impl World {
 }
 
 #[test]
-fn a_rollout_that_wipes_each_node_when_the_last_is_ready_loses_nothing() {
+fn rolling_wipe_gated_on_readiness_loses_nothing() {
     let mut world = World::formed(3);
     world.create_topic(3);
     world.append("a");
@@ -39,7 +39,7 @@ fn a_rollout_that_wipes_each_node_when_the_last_is_ready_loses_nothing() {
 }
 
 #[test]
-fn a_restarted_node_is_ready_only_with_what_it_has_missed() {
+fn restarted_node_is_ready_only_after_catching_up() {
     let mut world = World::formed(3);
     world.create_topic(3);
     world.append("a");

@@ -1,4 +1,4 @@
-//! Frames that no client of good will sends. A node answers them or closes the connection, and serves everybody else.
+//! Tests of malformed and abusive frames. A node responds or closes the connection, and keeps serving other clients.
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -47,17 +47,17 @@ use super::{
 };
 use kauri_core::{ids::NodeId, io::Input, limits::CLIENT_STALL_CROWDED_MAX, rng::Stream};
 
-/// A request in every version that has all its fields.
+/// Appends the request's frame in every version that can encode it.
 fn all<R: RequestMessage>(request: &R, frames: &mut Vec<Bytes>) {
     for version in R::API.supported.min..=R::API.supported.max {
-        // What an old version cannot say is not said in it.
+        // Skip versions that lack a field that the request uses.
         if let Ok(frame) = request_frame(request, version, 7, Some(Str::from("story"))) {
             frames.push(Bytes::from(frame.concat()).slice(4..));
         }
     }
 }
 
-/// Requests about a group, of a client that is no member of it: one would have to wait for the others.
+/// Consumer group requests from a non-member. A member's requests would block on a rebalance.
 fn frames_of_groups(frames: &mut Vec<Bytes>) {
     let (group_id, member_id, topic) = (Str::from("g"), Str::from("m"), Str::from(TOPIC));
     all(&DescribeGroupsRequest { groups: vec![group_id.clone()], ..Default::default() }, frames);
@@ -102,7 +102,7 @@ fn frames_of_groups(frames: &mut Vec<Bytes>) {
     all(&DeleteGroupsRequest { groups_names: vec![group_id] }, frames);
 }
 
-/// Logins, and what administration tools ask about them.
+/// SASL requests, and admin requests for users, ACLs, quotas and config resources.
 fn frames_of_tools(frames: &mut Vec<Bytes>) {
     all(&SaslHandshakeRequest { mechanism: Str::from("PLAIN") }, frames);
     all(&SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, frames);
@@ -121,7 +121,7 @@ fn frames_of_tools(frames: &mut Vec<Bytes>) {
     }
 }
 
-/// Moves and changes of nodes. A cluster of one node can carry none of them out.
+/// Reassignment and node management requests, none of which a single-node cluster can carry out.
 fn frames_of_moves(frames: &mut Vec<Bytes>) {
     all(&ListPartitionReassignmentsRequest::default(), frames);
     for nodes in [&[][..], &[1], &[1, 1], &[-1, 9, i32::MAX]] {
@@ -230,7 +230,7 @@ pub(super) fn frames() -> Vec<Bytes> {
 }
 
 #[test]
-fn every_api_in_every_version_ends_in_an_answer_or_a_closed_connection() {
+fn every_api_version_gets_a_response_or_a_disconnect() {
     let mut world = World::formed(1);
     world.create_topic(1);
     let frames = frames();
@@ -252,12 +252,12 @@ fn every_api_in_every_version_ends_in_an_answer_or_a_closed_connection() {
 }
 
 #[test]
-fn changed_cut_and_random_frames_harm_nobody() {
+fn node_survives_mutated_and_truncated_frames() {
     survives_random_frames(World::formed(1));
 }
 
 #[test]
-fn nor_do_those_of_an_administrator_with_security_on() {
+fn secured_node_survives_mutated_frames_from_an_administrator() {
     survives_random_frames(World::secured(1, logins::secure));
 }
 
@@ -320,7 +320,7 @@ fn a_response_is_not_many_times_as_long_as_its_request() {
     assert_eq!(response.error_code, ErrorCode::None);
     assert_eq!(response.topics.iter().map(|topic| topic.partitions.len()).sum::<usize>(), 1);
 
-    // The message quoted the name, and was too long to encode.
+    // Regression: the error message quoted the group id and became too long to encode.
     let longest = Str::from("g".repeat(i16::MAX as usize));
     let response =
         world.call(connection, &DescribeGroupsRequest { groups: vec![longest.clone()], ..Default::default() }, 6);
@@ -337,11 +337,11 @@ fn a_response_is_not_many_times_as_long_as_its_request() {
 }
 
 #[test]
-fn a_client_that_reads_a_byte_now_and_then_keeps_nobody_waiting() {
+fn trickling_reader_does_not_block_other_clients() {
     let mut world = World::formed(1);
     let slow = world.connect(NodeId(1));
     world.clients.get_mut(&slow).unwrap().stuck = true;
-    // Each response repeats the names.
+    // The response echoes the topic names, which makes it huge.
     let mut request = produce_request(-1, Bytes::new());
     request.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
     request.topic_data[0].partition_data.clear();

@@ -1,4 +1,4 @@
-//! What the metadata say of nodes being up.
+//! Tests of node liveness as recorded in the cluster metadata.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ fn is_live(world: &World, at: NodeId, node: NodeId) -> bool {
     world.nodes[&at].shard.as_ref().and_then(Shard::broker).is_some_and(|broker| broker.cluster.is_live(node))
 }
 
-/// What the leader proposes while it hands leadership over is refused. If the handover comes to nothing, it goes on to
-/// lead in the same term, and says what it could not say.
+/// Proposals are rejected during a leadership transfer. If the transfer fails, the controller stays in the same term
+/// and must propose the liveness change again.
 #[test]
-fn a_node_that_comes_up_during_a_handover_in_vain_is_called_up() {
+fn node_returning_during_a_failed_handover_is_marked_live() {
     let mut world = World::formed(5);
     let preferred = NodeId(1);
     world.kill(preferred);
@@ -33,7 +33,7 @@ fn a_node_that_comes_up_during_a_handover_in_vain_is_called_up() {
         let applied = |node| world.groups(node).get(&GroupId::METADATA).map(|group| group.applied);
         applied(preferred).is_some() && applied(preferred) == applied(leader) && is_live(world, leader, preferred)
     });
-    // From here on the preferred leader hears that it shall lead, and cannot write its vote for itself.
+    // Stall the preferred leader's disk: it receives the handover but cannot persist its own vote.
     world.nodes.get_mut(&preferred).unwrap().disk_held = true;
     let term = world.groups(leader)[&GroupId::METADATA].term;
     world.run_until("leadership is handed over", |world| world.groups(preferred)[&GroupId::METADATA].term > term);
@@ -45,10 +45,10 @@ fn a_node_that_comes_up_during_a_handover_in_vain_is_called_up() {
     world.run_until_equal(GroupId::METADATA);
 }
 
-/// Seed 1573: while leadership moved every other second, a node with a new data directory was kept out for good, because
-/// each new leader first waited whether the old one would be heard of.
+/// Regression (seed 1573): with a controller change every two seconds, a node with a new data directory could never
+/// rejoin, because each controller restarted the wait for the node's old incarnation.
 #[test]
-fn a_node_is_called_down_however_often_leadership_moves() {
+fn dead_node_is_marked_down_despite_frequent_controller_changes() {
     let mut world = World::formed(5);
     let first = world.run_until_led(GroupId::METADATA);
     let gone = *world.nodes.keys().find(|node| **node != first).unwrap();
@@ -71,8 +71,8 @@ fn a_node_is_called_down_however_often_leadership_moves() {
     panic!("nobody says that node {gone} is down");
 }
 
-/// Nodes that have too much to do answer late, are taken for dead, and have more to do for that: if all groups without a
-/// leader campaigned at once, and again before the answers can be there, none would ever get one.
+/// Overloaded nodes respond late and are suspected dead, which adds load. If all leaderless groups campaigned at once
+/// and retried before the votes arrived, no election would finish.
 #[test]
 fn thousands_of_new_partitions_are_led_however_slow_the_nodes_are() {
     const PARTITIONS: usize = 3000;

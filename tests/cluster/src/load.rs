@@ -1,4 +1,4 @@
-//! More than fits into memory: followers that lag, readers of old records, clients that do not read.
+//! Tests of loads that exceed memory: lagging followers, reads of old records, and clients that stop reading.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use kauri_core::{
 
 const BATCH: usize = 900_000;
 
-/// Produces so many batches of 900 kB, each followed by a small one; the number of records.
+/// Produces `batches` batches of 900 kB, each followed by a small one. Returns the number of records.
 fn fill(world: &mut World, node: NodeId, batches: usize) -> i64 {
     let connection = world.connect(node);
     for round in 0..batches {
@@ -34,7 +34,7 @@ fn fill(world: &mut World, node: NodeId, batches: usize) -> i64 {
     2 * batches as i64
 }
 
-/// A cluster that does nothing has a turn for each tick and each time that groups beat, and hardly any other.
+/// An idle node wakes for ticks and Raft heartbeats, and little else.
 #[test]
 fn an_idle_node_is_polled_a_few_times_a_second() {
     let mut world = World::formed(3);
@@ -112,7 +112,7 @@ fn a_hundred_partitions_that_are_all_written_cost_a_few_syncs_per_second() {
         world.run_for(Duration::from_secs(1));
         syncs.push(std::mem::take(&mut world.nodes.get_mut(&node).unwrap().disk.partition_syncs));
     }
-    // What is small waits for half a minute, then it trickles out.
+    // Small segment writes are deferred for 30 s, then flushed at a limited rate.
     assert_eq!(syncs[..28].iter().sum::<u32>(), 0);
     let (begun, seconds) = (syncs[30..].iter().sum::<u32>(), syncs.len() as u32 - 30);
     assert!(begun > 0, "the oldest are written");
@@ -121,7 +121,7 @@ fn a_hundred_partitions_that_are_all_written_cost_a_few_syncs_per_second() {
 }
 
 #[test]
-fn timestamps_begin_a_bounded_number_of_segments_on_a_node() {
+fn timestamps_roll_a_bounded_number_of_segments_per_node() {
     const PARTITIONS: usize = 20;
     const WEEKS_MS: i64 = 2 * 7 * 24 * 3_600_000;
     for restarts in [false, true] {
@@ -153,8 +153,8 @@ fn timestamps_begin_a_bounded_number_of_segments_on_a_node() {
 }
 
 #[test]
-fn a_full_disk_is_asked_now_and_then_whether_it_has_room_for_segments() {
-    // Every checkpoint wants all of them written.
+fn segment_writes_to_a_full_disk_are_retried_periodically() {
+    // Make every checkpoint flush all segments.
     let mut world = World::formed_with(1, |config| {
         config.checkpoint_tail_bytes = 0;
         config.checkpoint_interval = Duration::from_millis(100);
@@ -168,7 +168,7 @@ fn a_full_disk_is_asked_now_and_then_whether_it_has_room_for_segments() {
         world.run_for(Duration::from_secs(1));
     };
     (0..20).for_each(|_| second(&mut world));
-    // Two files each time.
+    // Each attempt writes two files.
     let refusals = disk(&mut world);
     assert!((20..=42).contains(&refusals), "{refusals} writes in 20 seconds");
 
@@ -183,9 +183,9 @@ fn a_full_disk_is_asked_now_and_then_whether_it_has_room_for_segments() {
     assert_eq!(disk(&mut world), 0);
 }
 
-/// Records from the disk, as many as the client has room for: the limit of a partition is its own, not ours.
+/// Reads from disk fill the client's byte limits. The broker adds no per-partition limit of its own.
 #[test]
-fn a_fetch_of_old_records_fills_what_the_client_allows() {
+fn fetch_from_disk_fills_the_requested_byte_limits() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     fill(&mut world, node, 30);
@@ -205,7 +205,7 @@ fn a_fetch_of_old_records_fills_what_the_client_allows() {
 }
 
 #[test]
-fn clients_that_do_not_read_hold_a_bounded_amount_and_not_for_long() {
+fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     fill(&mut world, node, 30);
@@ -249,7 +249,7 @@ fn producers_wait_while_too_much_is_proposed() {
     let led: Vec<i32> =
         (0..12).filter(|partition| world.leader(GroupId(*partition as u64 + 1)) == Some(node)).collect();
     assert_eq!(led.len(), 4);
-    // Nothing commits while nobody answers.
+    // Isolate the leader, so that no proposal commits.
     world.isolate(node);
     let writers: Vec<_> = (0..BATCHES / 7).map(|_| world.connect(node)).collect();
     for number in 0..BATCHES {
@@ -277,13 +277,13 @@ fn producers_wait_while_too_much_is_proposed() {
 }
 
 #[test]
-fn the_next_in_rank_does_not_wait_for_one_who_dropped_out() {
+fn election_does_not_wait_for_an_unreachable_candidate() {
     let mut world = World::formed(5);
     let leader = world.create_topic(3);
     let metadata = world.metadata(leader, &[TOPIC]);
     let rank: Vec<NodeId> = metadata.topics[0].partitions[0].replica_nodes.iter().map(|node| NodeId(*node)).collect();
     assert_eq!(rank[0], leader);
-    // Two of three are cut off for a while: nobody can be elected. Then the last comes back, and the second does not.
+    // Isolate the first two replicas, so that no election succeeds. Then only the first one returns.
     world.isolate(rank[0]);
     world.isolate(rank[1]);
     world.run_for(Duration::from_secs(5));

@@ -1,4 +1,4 @@
-//! Clients log in, and their sessions end.
+//! Tests of client authentication and session expiry.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -35,7 +35,8 @@ const SESSION: Duration = SecurityConfig::SESSION_LIFETIME_MIN;
 const SCRAM: Mechanism = Mechanism::Scram(Hash::Sha256);
 const WITH_PASSWORD: [Mechanism; 3] = [SCRAM, Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
 
-/// What a driver does. A token is `subject.issuer.audience.valid_from.expires`; any other has no valid signature.
+/// Stands in for the driver's credential check. Only tokens of the form `subject.issuer.audience.valid_from.expires`
+/// count as signed.
 pub(super) fn verify(proof: Proof) -> Verified {
     match proof {
         Proof::Password { hash, password, salt, iterations } => {
@@ -83,7 +84,7 @@ pub(super) fn password_request(user: &str, password: &str) -> AlterUserScramCred
 }
 
 impl World {
-    /// Its connections are those of the administrator, unless a test asks for others.
+    /// Creates a cluster whose connections authenticate as the administrator by default.
     pub(super) fn secured(nodes: i32, change_config: fn(&mut NodeConfig)) -> Self {
         let mut world = Self::formed_with(nodes, change_config);
         world.transport = Transport::Tls { user: Some(ADMIN.to_owned()) };
@@ -97,7 +98,7 @@ impl World {
         connection
     }
 
-    /// With a certificate of this user.
+    /// Connects with a client certificate for `user`.
     pub(super) fn connect_as(&mut self, node: NodeId, user: &str) -> ConnectionId {
         self.connect_by(node, Transport::Tls { user: Some(user.to_owned()) })
     }
@@ -120,7 +121,7 @@ impl World {
         self.alter_users(&AlterUserScramCredentialsRequest { deletions: deletions.into(), upsertions: Vec::new() })
     }
 
-    /// The node may close the connection behind these responses.
+    /// Unlike `call`, allows the node to close the connection after its response.
     fn handshake(&mut self, connection: ConnectionId, mechanism: &str) -> SaslHandshakeResponse {
         self.send(connection, &SaslHandshakeRequest { mechanism: mechanism.into() }, 1);
         self.run_until("there is a response", |world| world.has_answer(connection));
@@ -133,7 +134,7 @@ impl World {
         self.answer::<SaslAuthenticateRequest>(connection).unwrap()
     }
 
-    /// The last response. The password of OAUTHBEARER is the token.
+    /// Runs the SASL exchange and returns its last response. For OAUTHBEARER, `password` is the token.
     fn log_in(
         &mut self,
         connection: ConnectionId,
@@ -168,7 +169,7 @@ impl World {
         is_accepted
     }
 
-    /// If it is not, the connection is closed without a response.
+    /// Whether a Metadata request gets a response. Otherwise the node has closed the connection.
     pub(super) fn is_served(&mut self, connection: ConnectionId) -> bool {
         if !self.clients[&connection].closed {
             self.send(connection, &MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 12);
@@ -209,7 +210,7 @@ fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
     world.settle();
     assert!(world.clients[&greedy].closed && world.clients[&greedy].received.len() < 2000);
 
-    // A request behind a login that fails does not overtake it.
+    // A request pipelined after a failing login must not be served.
     let hasty = world.stranger(NODE);
     world.handshake(hasty, "PLAIN");
     world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, 2);
@@ -240,7 +241,7 @@ fn nobody_is_downgraded_to_plaintext() {
 }
 
 #[test]
-fn a_stranger_cannot_tell_who_exists() {
+fn failed_login_does_not_reveal_whether_the_user_exists() {
     let mut world = World::secured(3, secure);
     world.add_user("bob", "secret");
     for mechanism in WITH_PASSWORD {
@@ -265,7 +266,7 @@ fn a_stranger_cannot_tell_who_exists() {
 #[test]
 fn unknown_users_show_every_form_of_salt_and_iterations_that_real_ones_have() {
     let mut world = World::secured(1, secure);
-    // The length of the salt in base 64, and the iterations.
+    // Returns the base64 salt length and the iteration count of the SCRAM challenge.
     let shown = |world: &mut World, user: &str| {
         let connection = world.stranger(NODE);
         world.handshake(connection, SCRAM.name());
@@ -409,7 +410,7 @@ fn a_token_needs_every_claim_and_its_session_ends_with_it() {
 }
 
 #[test]
-fn strangers_who_take_every_place_push_out_only_strangers() {
+fn unauthenticated_connections_evict_only_each_other() {
     let mut world = World::secured(1, |config| {
         secure(config);
         config.limit_connections(500);
@@ -460,7 +461,7 @@ fn a_guess_is_audited_once_whether_or_not_its_client_waits_for_the_refusal() {
 fn after_handshake_version_0_the_messages_have_no_header() {
     let mut world = World::secured(1, secure);
     world.add_user("a", "b");
-    // Both are shorter than any request.
+    // Both SASL messages are shorter than any Kafka request.
     for (message, is_right) in [("\0a\0b", true), ("\0a\0c", false)] {
         let connection = world.stranger(NODE);
         let response = world.call(connection, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 0);

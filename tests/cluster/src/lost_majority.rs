@@ -14,7 +14,7 @@ fn others(world: &World, node: NodeId) -> Vec<NodeId> {
     world.nodes.keys().copied().filter(|other| *other != node).collect()
 }
 
-/// A leader held what producers sent for 7 s, until CheckQuorum ended, while another one led after 1 s.
+/// Regression: an isolated leader held produces for 7 s, until CheckQuorum fired, though it was replaced after 1 s.
 #[test]
 fn a_leader_that_is_cut_off_sends_its_clients_to_the_new_one() {
     type Cut = fn(NodeId, NodeId) -> Vec<(NodeId, NodeId)>;
@@ -54,10 +54,10 @@ fn a_leader_that_is_cut_off_sends_its_clients_to_the_new_one() {
     }
 }
 
-/// When no link works nobody can be elected, and all leaders step down. Their followers still hold the lease that they
-/// granted them; it must not keep the same nodes from leading again as soon as links work.
+/// With all links down, every leader steps down. The leases that followers still hold for those leaders must not delay
+/// their re-election once the links return.
 #[test]
-fn leaders_are_back_as_soon_as_links_are() {
+fn leaders_are_reelected_promptly_when_links_return() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
@@ -68,13 +68,13 @@ fn leaders_are_back_as_soon_as_links_are() {
         assert_eq!(world.leader(GROUP), None, "after {seconds} s without links");
         world.cuts.clear();
         let back = world.run_until("the partition is led again", |world| world.leader(GROUP).is_some());
-        // Links are dialled anew at first.
+        // Allow time to redial the links.
         assert!(back < Duration::from_secs(4), "{back:?} after {seconds} s");
         world.run_for(Duration::from_secs(60));
     }
 }
 
-/// What takes less time than an election changes nothing, and neither does the loss of fewer nodes than a majority needs.
+/// Neither an outage shorter than an election nor the loss of a minority changes the leader.
 #[test]
 fn a_leader_stays_when_links_break_for_a_moment_or_one_follower_is_gone() {
     let mut world = World::formed(3);
@@ -90,9 +90,8 @@ fn a_leader_stays_when_links_break_for_a_moment_or_one_follower_is_gone() {
     assert_eq!((group.role, group.term), (Role::Leader, term));
 }
 
-/// Partitions with one replica need nobody.
 #[test]
-fn the_only_replica_leads_on_when_all_others_are_gone() {
+fn sole_replica_keeps_leading_when_isolated() {
     let mut world = World::formed(3);
     let leader = world.create_topic(1);
     let term = world.groups(leader)[&GROUP].term;
@@ -105,10 +104,10 @@ fn the_only_replica_leads_on_when_all_others_are_gone() {
     assert_eq!(world.produce(producer, batch(&["a record"])).error_code, ErrorCode::None);
 }
 
-/// Without a majority nobody can tell the metadata that nodes went down, and clients tried them for ever. But a node that is
-/// only cut off goes on to name the others, because clients may reach them.
+/// Without a majority, the metadata cannot mark nodes down, so clients used to retry them forever. A node that is
+/// merely isolated must keep advertising its peers, because clients may still reach them.
 #[test]
-fn nodes_that_went_down_with_the_majority_are_not_named_for_ever() {
+fn dead_nodes_stop_being_advertised_without_a_majority() {
     let named = |world: &mut World, node| -> BTreeSet<i32> {
         world.metadata(node, &[TOPIC]).brokers.iter().map(|broker| broker.node_id).collect()
     };

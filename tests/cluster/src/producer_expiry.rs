@@ -1,4 +1,4 @@
-//! Partitions forget producers that are idle, by the time of a majority, and take them back.
+//! Tests that idle producers expire by the time that a majority agrees on, and can resume afterwards.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use kauri_core::{
 
 const DAY: i64 = 86_400_000;
 
-/// A minute instead of a day.
+/// Expires producer ids after a minute instead of a day.
 fn soon(config: &mut NodeConfig) {
     config.producer_id_expiration = Duration::from_secs(60);
     config.producer_id_expiration_check = Duration::from_secs(5);
 }
 
 impl World {
-    /// Sends a record until it is not refused for now, as clients do.
+    /// Sends a record as producer `id`, retrying on NOT_LEADER_OR_FOLLOWER as clients do.
     fn send_as(&mut self, connection: ConnectionId, id: i64, base_sequence: i32) -> PartitionProduceResponse {
         let record = batch_of(&["a record"], 1, Producer { id, epoch: 0, base_sequence });
         loop {
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// The ids that the leader of each partition remembers.
+    /// Returns the active producer ids of each partition.
     fn producers(&mut self, leader: NodeId, partitions: i32) -> Vec<Vec<i64>> {
         let connection = self.connect(leader);
         let indexes: Vec<i32> = (0..partitions).collect();
@@ -46,7 +46,7 @@ impl World {
 }
 
 #[test]
-fn an_idle_producer_is_forgotten_and_goes_on_where_it_was() {
+fn idle_producer_expires_and_resumes_its_sequence() {
     let mut world = World::formed_with(3, soon);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -89,9 +89,9 @@ fn no_producer_is_forgotten_because_a_clock_is_wrong() {
     assert!(world.producers(leader, 1)[0].is_empty(), "a minute is over by all clocks");
 }
 
-/// A producer that wrote to all of them is due everywhere at once.
+/// The producer wrote to all partitions, so it is due to expire in all of them at once.
 #[test]
-fn many_partitions_forget_a_producer_some_at_a_time() {
+fn producer_expiry_processes_partitions_in_batches() {
     const PARTITIONS: i32 = 450;
     let mut world = World::formed_with(1, soon);
     let leader = NodeId(1);
@@ -118,6 +118,6 @@ fn many_partitions_forget_a_producer_some_at_a_time() {
         }
         assert!(steps.len() < 10, "{steps:?}");
     }
-    // The metadata are one of the first two hundred groups.
+    // Each step covers 200 groups, and the first step includes the metadata group.
     assert_eq!(steps, [0, 199, 399, 450]);
 }

@@ -1,4 +1,4 @@
-//! Entries that a build cannot apply.
+//! Tests of quarantine: a replica stops at a committed entry that its build cannot apply.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl World {
         self.nodes.keys().filter(|node| self.held(**node).is_some()).count()
     }
 
-    /// Sends one batch to whoever leads, and lets it be applied.
+    /// Produces one batch to the current leader and returns the error code.
     fn produce_to_leader(&mut self, batch: Bytes) -> ErrorCode {
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
@@ -74,7 +74,7 @@ impl World {
         self.run_until_formed();
     }
 
-    /// The group of another topic takes batches until the WAL was used several times.
+    /// Produces `bytes` bytes to `group`, and asserts that every WAL stays within its budget.
     fn fill_the_wal(&mut self, group: GroupId, bytes: u64) {
         let leader = self.run_until_led(group);
         let connection = self.connect(leader);
@@ -96,7 +96,7 @@ impl World {
         self.close(connection);
     }
 
-    /// A replica that is held is as the entry before left it, on its disk, too.
+    /// Asserts that a quarantined replica has the state from just before the failing entry, in memory and on disk.
     fn check_held(&self, node: NodeId, before: Offset) {
         let group = &self.groups(node)[&GROUP];
         assert_eq!(group.role, Role::Follower);
@@ -110,16 +110,16 @@ impl World {
     }
 }
 
-/// The two others go on; the held one learns by the log what it missed as soon as a build can apply it.
+/// The other two replicas continue. With a fixed build, the quarantined one catches up from the log.
 #[test]
-fn one_replica_is_held_until_another_build_is_started() {
+fn replica_stays_quarantined_until_another_build_starts() {
     for (place, config) in BAD_ON.into_iter().enumerate() {
         let victim = NodeId(place as i32 + 1);
         let mut world = World::formed_with(3, config);
         let leader = world.create_topic(3);
         assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
         let answer = world.produce_to_leader(batch(&[POISON]));
-        // It is committed, but whoever led cannot say so any more.
+        // The entry commits, but a leader that is quarantined by it cannot acknowledge it.
         assert_eq!(answer, if leader == victim { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None });
         world.run_until("it is held", |world| world.held(victim).is_some());
         world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != victim));
@@ -128,7 +128,7 @@ fn one_replica_is_held_until_another_build_is_started() {
         world.check_held(victim, Offset(1));
         assert_eq!(world.read_all(), ["a", POISON, "c"]);
 
-        // The same build stays away from it.
+        // A restart with the same build does not retry the entry.
         let at = world.held(victim);
         world.restart(victim);
         world.run_until("it started", |world| world.groups(victim).contains_key(&GROUP));
@@ -137,7 +137,7 @@ fn one_replica_is_held_until_another_build_is_started() {
         world.run_for(A_WHILE);
         assert_ne!(world.leader(GROUP), Some(victim));
         world.run_until_equal(GroupId::METADATA);
-        // Nor is leadership offered to it, although it was the preferred leader.
+        // Leadership is not transferred to a quarantined replica, even if it is the preferred leader.
         let other = world.run_until_led(GROUP);
         let connection = world.connect(other);
         for _ in 0..60 {
@@ -152,7 +152,7 @@ fn one_replica_is_held_until_another_build_is_started() {
         world.run_until_equal(GROUP);
         assert_eq!(world.held(victim), None);
         assert_eq!(world.read_all()[..3], ["a", POISON, "c"]);
-        // What was transferred to is probed with the next entry.
+        // After a snapshot transfer, the leader needs another entry to probe the follower.
         assert_eq!(world.produce_to_leader(batch(&["e"])), ErrorCode::None);
         world.run_until("the preferred leader leads again", |world| world.leader(GROUP) == Some(leader));
         world.assert_nothing_waits();
@@ -160,7 +160,7 @@ fn one_replica_is_held_until_another_build_is_started() {
 }
 
 #[test]
-fn a_partition_that_nobody_can_apply_waits_for_another_build_and_the_rest_goes_on() {
+fn fully_quarantined_partition_does_not_affect_others() {
     let mut world = World::formed_with(3, bad);
     let leader = world.create_topic(3);
     world.create_topics(leader, &["other"], 1, 3);
@@ -196,9 +196,9 @@ fn a_partition_that_nobody_can_apply_waits_for_another_build_and_the_rest_goes_o
     world.run_until_equal(OTHER);
 }
 
-/// What it missed is not in the logs of the others any more: it gets the state.
+/// The peers have dropped the missed entries from their logs, so the replica needs a snapshot.
 #[test]
-fn a_replica_that_was_held_for_long_catches_up_by_a_transfer() {
+fn long_quarantined_replica_catches_up_by_snapshot() {
     let mut world = World::formed_with(3, bad_on::<3>);
     world.create_topic(3);
     let victim = NodeId(3);
@@ -214,9 +214,9 @@ fn a_replica_that_was_held_for_long_catches_up_by_a_transfer() {
     assert_eq!(world.held(victim), None);
 }
 
-/// A replay meets the entry as live operation does, and so does a replica whose state was transferred.
+/// Quarantine also works during WAL replay, and on a replica that was restored from a snapshot.
 #[test]
-fn an_entry_that_a_start_cannot_apply_holds_the_replica() {
+fn apply_failure_during_recovery_quarantines_the_replica() {
     let mut world = World::formed_with(3, sound);
     let leader = world.create_topic(3);
     let victim = NodeId(leader.0 % 3 + 1);
@@ -249,9 +249,9 @@ fn an_entry_that_a_start_cannot_apply_holds_the_replica() {
     world.check_held(victim, before.plus(1));
 }
 
-/// Changes of members lie between the commands, and are read from the disk with them.
+/// Rebuilding the state reads entries from disk, with membership changes among the commands.
 #[test]
-fn a_state_is_made_again_over_changes_of_members() {
+fn state_rebuild_handles_membership_changes() {
     let mut world = World::formed_with(3, bad_on::<3>);
     let leader = world.create_topic(3);
     let victim = NodeId(3);
@@ -272,7 +272,7 @@ fn a_state_is_made_again_over_changes_of_members() {
     assert!(group.state_hash.is_some(), "its state was made again");
 }
 
-/// The state is made again from what the log holds, not from what it held when the checkpoint was taken.
+/// The state is rebuilt from the current log, not from the log as of the checkpoint.
 #[test]
 fn an_entry_that_was_overwritten_since_the_checkpoint_is_not_applied_again() {
     let mut world = World::formed_with(3, bad);
@@ -300,7 +300,7 @@ fn an_entry_that_was_overwritten_since_the_checkpoint_is_not_applied_again() {
 }
 
 #[test]
-fn a_command_of_a_newer_level_holds_its_replicas_as_well() {
+fn command_of_a_newer_feature_level_quarantines_replicas() {
     let mut world = World::formed_with(3, sound);
     let leader = world.create_topic(3);
     world.create_topics(leader, &["other"], 1, 3);
@@ -317,14 +317,14 @@ fn a_command_of_a_newer_level_holds_its_replicas_as_well() {
             }
         }
         world.restart_all(config);
-        // Another build tries again. Once two are held, the third one cannot learn that the entry is committed.
+        // A different build retries the entry. Once two replicas are quarantined, the third cannot learn that it is
+        // committed.
         world.run_until("a majority is held", |world| world.nodes_held() >= 2);
     }
 }
 
-/// Wherever the process ends while it is about to hold a replica.
 #[test]
-fn no_moment_of_being_held_is_a_bad_one_to_end_at() {
+fn crash_at_any_step_of_quarantining_is_safe() {
     let mut held = 0;
     let mut world = World::formed_with(3, bad_on::<2>);
     world.create_topic(3);
@@ -350,7 +350,7 @@ fn no_moment_of_being_held_is_a_bad_one_to_end_at() {
 }
 
 #[test]
-fn a_topic_is_deleted_although_its_replicas_are_held() {
+fn topic_with_quarantined_replicas_can_be_deleted() {
     for wait in [0, 1, 2, 3, 5, 8, 100] {
         let mut world = World::formed_with(3, bad);
         let leader = world.create_topic(3);
@@ -375,9 +375,9 @@ fn a_topic_is_deleted_although_its_replicas_are_held() {
     }
 }
 
-/// A node whose replica of the metadata group is held serves its partitions with the metadata that it has.
+/// The node serves its partitions using the last metadata that it applied.
 #[test]
-fn a_node_that_cannot_follow_the_metadata_serves_what_it_has() {
+fn node_with_quarantined_metadata_keeps_serving() {
     let mut world = World::formed_with(3, bad_on::<2>);
     world.create_topic(3);
     let victim = NodeId(2);

@@ -177,7 +177,8 @@ fn the_throttle_of_kafkas_tool_is_accepted_for_any_number_of_partitions() {
     assert_eq!(&*balance(&mut world, &[]).mode, "suggest");
 }
 
-/// The MiB that a move copies in a second without a throttle, after WAL writes of the old replicas took `write` each during the move.
+/// Returns the unthrottled speed of a move in MiB/s, after a period in which WAL writes on the source nodes took
+/// `write`.
 fn speed_of_a_move(write: Duration) -> u64 {
     fn throttle(world: &mut World, rate: u64) {
         let (name, value) = ("follower.replication.throttled.rate".into(), Some(rate.to_string().into()));
@@ -198,7 +199,7 @@ fn speed_of_a_move(write: Duration) -> u64 {
     for round in 0..60 {
         assert_eq!(world.produce(connection, batch_of_bytes(500_000, round)).error_code, ErrorCode::None);
     }
-    // It keeps the move going while the serving node's budget adapts.
+    // Throttle the move so that it lasts until the source node's budget has adapted.
     throttle(&mut world, 512 << 10);
     let mut target = replicas(&mut world);
     target.push(4);
@@ -219,7 +220,7 @@ fn speed_of_a_move(write: Duration) -> u64 {
     speed
 }
 
-/// The new node has no producers, so its own WAL cannot tell it that the move harms anybody.
+/// The target node has no producers, so only the source's WAL latency shows that the move slows clients down.
 #[test]
 fn a_move_slows_down_when_the_wal_of_the_node_that_serves_it_gets_slow() {
     let (unhindered, slowed) = (speed_of_a_move(Duration::ZERO), speed_of_a_move(Duration::from_millis(50)));

@@ -1,4 +1,4 @@
-//! Clusters that lost a majority of their disks for good.
+//! Tests of `kauri recover` on clusters that permanently lost a majority of their disks.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,7 +20,7 @@ use kauri_core::{
 
 pub(super) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// The disks of these nodes, as an operator would hand them to the command.
+/// Reads the data directories of `nodes` and plans their recovery, without writing.
 pub(super) fn plan(world: &mut World, nodes: &[NodeId]) -> (Vec<Directory>, Plan) {
     let logger = Logger::root(Discard, o!());
     let mut directories = Vec::new();
@@ -42,7 +42,7 @@ fn run(world: &mut World, node: NodeId, action: DiskAction) -> Result<DiskOutput
     world.nodes.get_mut(&node).unwrap().disk.run(action)
 }
 
-/// Carries the plan out; at most so many disk operations.
+/// Plans and runs the recovery. Disk operations fail after the first `operations_max`.
 pub(super) fn recover(world: &mut World, nodes: &[NodeId], operations_max: usize) -> Result<usize, Exit> {
     let (directories, plan) = plan(world, nodes);
     carry_out_plan(world, nodes, &directories, &plan, operations_max)
@@ -66,7 +66,7 @@ pub(super) fn carry_out_plan(
     assert_eq!(done.len(), plan.alone().count());
     for (group, outcome) in done {
         if let Err(reason) = outcome {
-            // A payload that cannot be read is the end for its group only.
+            // An unreadable payload fails only its own group.
             assert!(operations > operations_max, "group {group}: {reason}");
             return Err(Exit::Refused(reason.to_string()));
         }
@@ -79,7 +79,7 @@ fn alone(plan: &Plan) -> BTreeMap<GroupId, Alone> {
 }
 
 impl World {
-    /// Everything that was acknowledged is on all disks, and all nodes are stopped.
+    /// Returns a stopped three-node cluster with `records` on every disk.
     fn stopped_with_records(records: &[&str]) -> Self {
         let mut world = Self::formed(3);
         let leader = world.create_topic(3);
@@ -111,7 +111,7 @@ impl World {
 }
 
 #[test]
-fn the_last_disk_goes_on_alone_and_refills_the_others() {
+fn sole_surviving_disk_recovers_and_refills_the_others() {
     for survivor in NODES {
         let mut world = World::stopped_with_records(&["a", "b", "c"]);
         let others: Vec<NodeId> = NODES.into_iter().filter(|node| *node != survivor).collect();
@@ -137,14 +137,14 @@ fn the_last_disk_goes_on_alone_and_refills_the_others() {
         assert_eq!(world.produce(connection, batch(&["d"])).error_code, ErrorCode::None);
         world.run_until_equal(GROUP);
 
-        // What was empty counts: the disk that was left may go now.
+        // The refilled replicas are now a majority, so the survivor can stop.
         world.kill(survivor);
         world.run_until_led(GROUP);
         assert_eq!(world.read_all(), ["a", "b", "c", "d"]);
     }
 }
 
-/// Five replicas, three disks gone, and what is left is damaged in different places.
+/// Three of five disks are lost, and the other two are damaged in different places.
 #[test]
 fn two_damaged_disks_fill_each_other() {
     let mut world = World::with_config(5, |_| {});
@@ -174,7 +174,7 @@ fn two_damaged_disks_fill_each_other() {
     recover(&mut world, &left, usize::MAX).unwrap();
     assert_eq!(plan(&mut world, &left).1.alone().count(), 0);
 
-    // The other one keeps its replica and what it has of it, and gets the rest.
+    // The second survivor keeps its replica id and its data, and fetches the rest.
     let host = left[found[&GROUP].directory];
     let other = found[&GROUP].followers[0];
     assert_ne!(left[other], host);
@@ -216,7 +216,7 @@ fn an_entry_that_all_disks_lost_ends_the_log() {
     assert_eq!(world.run_until_led(GROUP), host);
     let expected = ["a", "b"];
     assert_eq!(world.read_all(), expected, "everything before it");
-    // Two replicas were given up: their nodes get new ones with new disks, one after the other.
+    // Recovery dropped two replicas. Replace their disks one at a time, so that those nodes get new replicas.
     for node in NODES.into_iter().filter(|node| *node != host) {
         world.kill(node);
         world.lose_disk(node);
@@ -231,9 +231,8 @@ fn an_entry_that_all_disks_lost_ends_the_log() {
     assert_eq!(world.read_all(), expected);
 }
 
-/// Disks that turn up later, after others went on without them, change nothing for those.
 #[test]
-fn old_disks_that_come_back_are_not_listened_to() {
+fn old_disk_returning_after_recovery_is_ignored() {
     let mut world = World::stopped_with_records(&["a", "b"]);
     let survivor = NodeId(2);
     let old = world.nodes[&NodeId(3)].disk.clone();
@@ -261,7 +260,7 @@ fn nothing_is_done_while_a_majority_is_left() {
 }
 
 #[test]
-fn a_crash_at_any_operation_leaves_what_starts_or_is_recovered_again() {
+fn recovery_can_be_rerun_after_a_crash_at_any_operation() {
     let survivor = NodeId(2);
     let mut whole = World::stopped_with_records(&["a", "b"]);
     let disk = whole.nodes[&survivor].disk.clone();
@@ -283,11 +282,11 @@ fn a_crash_at_any_operation_leaves_what_starts_or_is_recovered_again() {
 }
 
 impl World {
-    /// Damages the write that holds the entry of a record, and the one behind it, so that neither can be made again from the
-    /// other: a start refuses this log.
+    /// Corrupts the headers of the WAL write that holds `record` and of the next write. Neither can then be rebuilt
+    /// from the other, so start-up rejects the WAL.
     fn damage_log_at_record(&mut self, node: NodeId, record: usize) {
         const BLOCK: usize = 4096;
-        // The first entry with a payload is no record.
+        // Skip the first payload, which is not a record.
         let (file, place) = *self.payloads(node, GROUP).values().nth(1 + record).unwrap();
         let disk = &mut self.nodes.get_mut(&node).unwrap().disk;
         let is_header = |at: &usize| disk.content(file)[*at..].starts_with(b"KauriWAL");
@@ -299,7 +298,7 @@ impl World {
 }
 
 #[test]
-fn a_log_that_a_start_refuses_is_kept_up_to_its_damage() {
+fn wal_rejected_at_startup_is_salvaged_up_to_the_damage() {
     let records = ["a", "b", "c", "d", "e", "f"];
     let survivor = NodeId(2);
     let mut world = World::stopped_with_records(&records);
@@ -316,7 +315,7 @@ fn a_log_that_a_start_refuses_is_kept_up_to_its_damage() {
     let (_, after) = plan(&mut world, &[survivor]);
     assert_eq!((after.alone().count(), &after.directories[0].cut), (0, &None));
 
-    // A crash at any moment leaves what is recovered again, with the same outcome.
+    // After a crash at any operation, rerunning the recovery gives the same result.
     for moment in 0..operations {
         world.nodes.get_mut(&survivor).unwrap().disk = damaged.clone();
         assert!(recover(&mut world, &[survivor], moment).is_err(), "after {moment} operations");
@@ -330,13 +329,14 @@ fn a_log_that_a_start_refuses_is_kept_up_to_its_damage() {
 }
 
 #[test]
-fn a_damaged_log_is_of_no_use_to_groups_that_are_whole_without_it() {
+fn damaged_wal_is_ignored_while_a_majority_is_intact() {
     let mut world = World::stopped_with_records(&["a", "b", "c"]);
     world.damage_log_at_record(NodeId(3), 1);
     let (_, three) = plan(&mut world, &NODES);
     assert!(three.directories[2].cut.is_some());
     assert!(three.groups.iter().all(|group| group.verdict == Verdict::Sound));
-    // With one of the others gone, what the whole one has goes on; what the damaged one promised is not relied on.
+    // With one intact disk left, recovery continues from it and distrusts the damaged disk's votes and
+    // acknowledgements.
     let (_, two) = plan(&mut world, &[NodeId(2), NodeId(3)]);
     for alone in alone(&two).values() {
         assert_eq!((alone.directory, &alone.given_up, &alone.followers), (0, &vec![1], &Vec::new()));
@@ -344,9 +344,9 @@ fn a_damaged_log_is_of_no_use_to_groups_that_are_whole_without_it() {
     assert_eq!(two.alone().count(), 2);
 }
 
-/// All replicas met an entry that they could not apply, for a reason that is gone since, and the build is the same.
+/// All replicas failed to apply an entry. The cause has since gone away, but the build is unchanged.
 #[test]
-fn replicas_that_are_held_try_again_and_skip_nothing() {
+fn recover_makes_quarantined_replicas_retry_without_skipping() {
     const POISON: &str = "poison";
     let poisoned = |config: &mut NodeConfig| config.poison = Some(Bytes::from_static(POISON.as_bytes()));
     let mut world = World::formed_with(3, poisoned);

@@ -1,4 +1,4 @@
-//! What clients rely on, request by request.
+//! Tests of the per-request behaviour that clients rely on.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use kauri_core::{
 };
 
 #[test]
-fn three_nodes_form_a_cluster_and_keep_what_is_produced() {
+fn three_nodes_form_a_cluster_and_store_records() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -53,7 +53,7 @@ fn a_fetch_that_waits_is_answered_as_soon_as_there_are_records() {
 }
 
 #[test]
-fn a_leader_says_what_it_remembers_of_producers() {
+fn describe_producers_returns_producer_state() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -77,10 +77,9 @@ fn a_leader_says_what_it_remembers_of_producers() {
     assert_eq!(ask(&mut world, follower, &[0])[0], partitions[0], "kafka-transactions asks followers too");
 }
 
-/// Clients throw their position away on OFFSET_OUT_OF_RANGE. A leader that was deposed and has not heard of it does not
-/// know the records that they have read since.
+/// Clients reset their position on OFFSET_OUT_OF_RANGE, and a stale leader lacks records that they may have read.
 #[test]
-fn a_deposed_leader_calls_no_offset_wrong() {
+fn deposed_leader_never_returns_offset_out_of_range() {
     let mut world = World::formed(3);
     let old = world.create_topic(3);
     let connection = world.connect(old);
@@ -99,7 +98,7 @@ fn a_deposed_leader_calls_no_offset_wrong() {
 }
 
 #[test]
-fn who_names_a_topic_by_id_never_gets_records_of_another_one() {
+fn fetch_by_topic_id_never_reads_a_recreated_topic() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -129,7 +128,7 @@ fn who_names_a_topic_by_id_never_gets_records_of_another_one() {
 }
 
 #[test]
-fn what_was_sent_without_acknowledgement_is_written_although_the_client_leaves_at_once() {
+fn acks_0_records_are_written_after_the_client_disconnects() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -143,7 +142,7 @@ fn what_was_sent_without_acknowledgement_is_written_although_the_client_leaves_a
 }
 
 #[test]
-fn answers_come_in_the_order_of_pipelined_requests() {
+fn pipelined_responses_arrive_in_request_order() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -159,7 +158,7 @@ fn answers_come_in_the_order_of_pipelined_requests() {
 }
 
 #[test]
-fn offsets_by_time_and_the_end() {
+fn list_offsets_finds_timestamps_and_the_log_end() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -178,9 +177,9 @@ fn offsets_by_time_and_the_end() {
     world.assert_nothing_waits();
 }
 
-/// Older clients give up when they are told that there is no leader yet.
+/// Older clients give up if ListOffsets reports that there is no leader yet.
 #[test]
-fn a_new_leader_is_waited_for_by_who_asks_for_the_end() {
+fn list_offsets_waits_until_a_new_leader_serves() {
     let mut world = World::formed(3);
     let old = world.create_topic(3);
     let connection = world.connect(old);
@@ -200,7 +199,7 @@ fn a_new_leader_is_waited_for_by_who_asks_for_the_end() {
 }
 
 #[test]
-fn a_failed_produce_without_acknowledgement_closes_the_connection_and_a_good_one_does_not() {
+fn acks_0_produce_closes_the_connection_only_on_error() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
@@ -218,7 +217,7 @@ fn a_failed_produce_without_acknowledgement_closes_the_connection_and_a_good_one
 }
 
 #[test]
-fn requests_without_answers_do_not_stop_the_ones_behind_them() {
+fn acks_0_requests_do_not_block_later_requests() {
     let mut world = World::formed(1);
     let leader = world.create_topic(1);
     let connection = world.connect(leader);
@@ -238,7 +237,7 @@ fn requests_without_answers_do_not_stop_the_ones_behind_them() {
 }
 
 #[test]
-fn what_follows_a_connection_that_closes_is_forgotten() {
+fn queued_requests_are_dropped_when_the_connection_closes() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -250,7 +249,7 @@ fn what_follows_a_connection_that_closes_is_forgotten() {
 }
 
 #[test]
-fn a_client_that_leaves_leaves_nothing_behind() {
+fn client_disconnect_releases_its_pending_requests() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     for other in world.nodes.keys().copied().collect::<Vec<_>>() {
@@ -275,7 +274,7 @@ fn a_client_that_leaves_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_client_that_means_another_node_or_cluster_is_told_to_bootstrap_again() {
+fn wrong_node_or_cluster_id_returns_rebootstrap_required() {
     let mut world = World::formed(1);
     let own = world.metadata(NodeId(1), &[]).cluster_id;
     let connection = world.connect(NodeId(1));
@@ -305,7 +304,7 @@ fn only_api_versions_answers_an_unknown_version() {
         },
         3,
     );
-    // Key 18, version 99: answered in version 0 with error 35.
+    // ApiVersions (key 18) at version 99 gets a version 0 response with UNSUPPORTED_VERSION (35).
     world.send_frame(connection, Bytes::from_static(&[0, 18, 0, 99, 0, 0, 0, 7, 0xff, 0xff]));
     world.settle();
     let answer = std::mem::take(&mut world.clients.get_mut(&connection).unwrap().received);
@@ -317,7 +316,7 @@ fn only_api_versions_answers_an_unknown_version() {
 }
 
 #[test]
-fn a_topic_deleted_under_waiting_requests_answers_them() {
+fn topic_deletion_completes_waiting_requests() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let reader = world.connect(leader);
@@ -330,7 +329,7 @@ fn a_topic_deleted_under_waiting_requests_answers_them() {
     let data = only_data(world.answer::<FetchRequest>(reader).unwrap());
     assert_eq!(data.error_code, ErrorCode::UnknownTopicOrPartition);
 
-    // Again under the same name: another topic.
+    // Recreating the name yields a new, empty topic.
     let response = world.create_topics(leader, &[TOPIC], 1, 3);
     assert_eq!(response.topics[0].error_code, ErrorCode::None);
     let leader = world.leader(GroupId(2)).expect("whoever was told of the topic finds its leader");
@@ -344,7 +343,7 @@ fn a_topic_deleted_under_waiting_requests_answers_them() {
 }
 
 #[test]
-fn requests_under_way_end_when_leadership_moves() {
+fn pending_requests_fail_when_leadership_moves() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let (writer, reader, asker) = (world.connect(leader), world.connect(leader), world.connect(leader));
@@ -373,9 +372,9 @@ fn requests_under_way_end_when_leadership_moves() {
     world.assert_nothing_waits();
 }
 
-/// A consumer believes that records were lost, and moves back, if an epoch ends before its position.
+/// If an epoch ends before a consumer's position, the consumer assumes log truncation and rewinds.
 #[test]
-fn an_epoch_ends_behind_everything_that_was_read_of_it() {
+fn epoch_end_offset_covers_all_records_read_in_that_epoch() {
     let mut world = World::formed(3);
     let old = world.create_topic(3);
     let connection = world.connect(old);
@@ -415,9 +414,9 @@ fn producer_ids_are_handed_out_once() {
     }
 }
 
-/// Topics take records from an hour ahead at most, and by its own clock this leader would have refused all of today's.
+/// Timestamps may be at most an hour ahead, so by its own clock this leader would reject every current record.
 #[test]
-fn a_leader_whose_clock_is_behind_takes_records_of_today() {
+fn leader_with_a_lagging_clock_accepts_current_timestamps() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     world.ahead.insert(leader, -365 * 24 * 3_600_000);
@@ -429,7 +428,7 @@ fn a_leader_whose_clock_is_behind_takes_records_of_today() {
     assert_eq!(world.produce(connection, later).error_code, ErrorCode::InvalidTimestamp);
 }
 
-/// What a consumer of [`TOPIC`] and of a topic with this name asks for, in a session unless `epoch` is -1.
+/// Builds a fetch for [`TOPIC`] and `other`, in a fetch session unless `epoch` is -1.
 fn fetch_with(other: &str, session: i32, epoch: i32, wait_ms: i32) -> FetchRequest {
     let mut request = fetch_request(0, wait_ms, 1);
     (request.session_id, request.session_epoch) = (session, epoch);
@@ -443,7 +442,7 @@ fn fetch_with(other: &str, session: i32, epoch: i32, wait_ms: i32) -> FetchReque
     request
 }
 
-/// Sends a fetch and says how long the answer took, and what each partition that it names got.
+/// Sends a fetch. Returns its latency in milliseconds, the session id, and each topic's error code.
 fn timed(world: &mut World, connection: ConnectionId, request: &FetchRequest) -> (u128, i32, Vec<(String, ErrorCode)>) {
     let asked = world.now;
     let answer = world.call(connection, request, 12);
@@ -452,9 +451,9 @@ fn timed(world: &mut World, connection: ConnectionId, request: &FetchRequest) ->
     (world.now.since(asked).as_millis(), answer.session_id, told)
 }
 
-/// Java's consumer asks for a deleted topic as often as it is answered: more than 1,000 times a second.
+/// The Java consumer refetches a deleted topic without backoff: over 1,000 times a second if responses are immediate.
 #[test]
-fn a_deleted_topic_is_told_at_once_and_then_waits_with_the_others() {
+fn deleted_topic_completes_only_the_first_fetch_early() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     world.create_topics(node, &["gone"], 1, 1);
@@ -475,7 +474,7 @@ fn a_deleted_topic_is_told_at_once_and_then_waits_with_the_others() {
         assert_eq!(told, (500, session, vec![gone.clone()]));
     }
 
-    // Records end the wait, and so does a topic of that name.
+    // New records end the wait, including records of a recreated topic with the same name.
     world.send(reader, &fetch_with("gone", session, 5, 60_000), 12);
     world.settle();
     assert!(!world.has_answer(reader));
@@ -500,9 +499,9 @@ fn a_deleted_topic_is_told_at_once_and_then_waits_with_the_others() {
     world.assert_nothing_waits();
 }
 
-/// librdkafka has no sessions; Kafka answers it like this as well.
+/// librdkafka does not use fetch sessions. Kafka behaves the same way.
 #[test]
-fn without_a_session_a_topic_that_does_not_exist_waits_for_others_only() {
+fn sessionless_fetch_of_an_unknown_topic_waits_only_with_other_topics() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     let reader = world.connect(node);
@@ -517,7 +516,7 @@ fn without_a_session_a_topic_that_does_not_exist_waits_for_others_only() {
 }
 
 #[test]
-fn a_partition_that_is_led_elsewhere_is_told_at_once_and_again_ten_times_a_second() {
+fn not_leader_error_is_immediate_then_repeated_every_100_ms() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let others: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != leader).collect();
@@ -534,7 +533,7 @@ fn a_partition_that_is_led_elsewhere_is_told_at_once_and_again_ten_times_a_secon
         assert_eq!(timed(&mut world, reader, &request), (100, session, elsewhere.clone()));
     }
 
-    // Another leader is news.
+    // A leader change is reported immediately.
     world.kill(leader);
     world.run_until("another leads", |world| world.leader(GROUP).is_some());
     request.session_epoch = 4;

@@ -1,4 +1,4 @@
-//! Processes that end and start again.
+//! Tests of node crashes, shutdowns and restarts.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use kauri_core::{
 };
 
 #[test]
-fn a_killed_leader_is_replaced_within_a_second_and_comes_back_equal() {
+fn killed_leader_is_replaced_within_a_second_and_catches_up() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);
@@ -37,7 +37,7 @@ fn a_killed_leader_is_replaced_within_a_second_and_comes_back_equal() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_the_end_of_all_processes() {
+fn acknowledged_records_survive_killing_all_nodes() {
     let mut world = World::formed(3);
     for round in 0..3 {
         let leader = if round == 0 { world.create_topic(3) } else { world.run_until_led(GROUP) };
@@ -63,9 +63,8 @@ fn what_was_acknowledged_survives_the_end_of_all_processes() {
     world.assert_nothing_waits();
 }
 
-/// Wherever the processes end while a cluster forms and a topic is created, the next start goes on from there.
 #[test]
-fn every_moment_of_forming_may_be_the_last_of_a_process() {
+fn cluster_formation_resumes_after_a_crash_at_any_step() {
     for victim in 1..=3 {
         for moment in (victim..60).step_by(3) {
             let mut world = World::new(3);
@@ -93,9 +92,9 @@ fn a_shutdown_hands_leadership_over_first() {
     assert_eq!(world.read_all(), ["a"]);
 }
 
-/// The stopped node gets entries in every turn.
+/// The stopping node receives new entries in every event loop turn.
 #[test]
-fn what_others_write_does_not_hold_up_a_shutdown() {
+fn incoming_writes_do_not_delay_a_shutdown() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let stopped = *world.nodes.keys().find(|node| **node != leader).unwrap();
@@ -118,7 +117,7 @@ fn what_others_write_does_not_hold_up_a_shutdown() {
     assert!(after.checkpoint > before, "{:?} follows {before:?}", after.checkpoint);
 }
 
-/// A leader that is asked to stop before it got to serve hands over all the same.
+/// A leader that is shut down before it starts serving still hands over leadership.
 #[test]
 fn a_new_leader_may_be_stopped_before_it_serves() {
     for moment in (0..40).step_by(2) {
@@ -136,7 +135,7 @@ fn a_new_leader_may_be_stopped_before_it_serves() {
     }
 }
 
-/// An image that is read again after a start is older than what was done by it.
+/// The metadata image recovered after a restart may predate a replica removal that the node already carried out.
 #[test]
 fn a_replica_that_was_removed_does_not_come_back_empty() {
     let mut world = World::formed(3);
@@ -179,13 +178,13 @@ fn a_single_node_restarts_with_its_topics() {
 }
 
 #[test]
-fn a_restarted_cluster_knows_its_topics_when_it_answers() {
+fn first_metadata_response_after_a_full_restart_includes_topics() {
     let mut world = World::formed(3);
     let response = world.create_topics(NodeId(1), &["fresh"], 1, 3);
     assert_eq!(response.topics[0].error_code, ErrorCode::None);
     let [first, second, third] = [1, 2, 3].map(NodeId);
     [first, second, third].into_iter().for_each(|node| world.kill(node));
-    // The entry of the topic is in its log, but alone it cannot know that it was committed.
+    // The node's log has the topic's entry, but without peers it cannot know that the entry is committed.
     world.start(first);
     let connection = world.connect(first);
     let asked = MetadataRequestTopic { name: Some(Str::from("fresh")), ..Default::default() };

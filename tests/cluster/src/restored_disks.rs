@@ -1,4 +1,4 @@
-//! Disks that are put back from copies of different ages while the cluster is stopped, without `kauri recover`.
+//! Tests of a stopped cluster whose disks are restored from backups of different ages, without `kauri recover`.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use kauri_core::{
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const SECOND: Duration = Duration::from_secs(1);
-/// Its disk stays, and is ahead of the restored ones.
+/// The node whose disk is not restored, and is therefore ahead of the others.
 const NEWEST: NodeId = NodeId(3);
 
 fn write(world: &mut World, values: &[&str]) {
@@ -33,7 +33,7 @@ fn restart_all(world: &mut World) {
     world.run_for(3 * SECOND);
 }
 
-/// A partition with the record "a". Nodes 1 and 2 go back to before `lost`, and run. [`NEWEST`] is stopped.
+/// Writes "a", runs `lost`, then restarts nodes 1 and 2 with their disks from before `lost`. [`NEWEST`] stays down.
 fn restored(lost: impl FnOnce(&mut World)) -> World {
     let mut world = World::formed_with(3, |config| config.rack = Some(format!("rack-{}", config.node)));
     world.create_topic(3);
@@ -54,7 +54,7 @@ fn given_up(world: &World, node: NodeId, group: GroupId) -> Vec<(u64, u64)> {
     world.inspect(node).given_up.iter().filter(|it| it.group == group).map(|it| (it.from, it.to)).collect()
 }
 
-/// [`NEWEST`] starts, gives up the offsets from 1 to before `end`, and counts as a copy of `expected` again.
+/// Starts [`NEWEST`]. Asserts that it sets offsets `1..end` aside and becomes a replica of `expected`.
 fn rejoin(world: &mut World, end: u64, expected: &[&str]) {
     world.start(NEWEST);
     world.run_for(10 * SECOND);
@@ -89,7 +89,7 @@ fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
         let position = |world: &World| world.groups(NODES[0]).get(&GROUP).map(|group| (group.term, group.last));
         let mut lost = None;
         let mut world = restored(|world| {
-            // The same election as after the restore.
+            // Run the same election that will follow the restore, so that the terms match.
             NODES.into_iter().for_each(|node| world.kill(node));
             NODES[..2].iter().for_each(|node| world.start(*node));
             world.run_for(3 * SECOND);
@@ -123,9 +123,9 @@ fn entries_with_equal_indexes_and_terms_are_told_apart_even_after_compaction() {
 }
 
 #[test]
-fn acknowledged_records_that_the_replica_had_not_applied_are_named_and_kept() {
+fn unapplied_records_of_a_diverged_replica_are_reported_and_kept() {
     let mut world = restored(|world| {
-        // It comes back as a follower.
+        // Restart the node so that it is a follower.
         world.kill(NEWEST);
         write(world, &["lost-1"]);
         world.start(NEWEST);
@@ -141,7 +141,7 @@ fn acknowledged_records_that_the_replica_had_not_applied_are_named_and_kept() {
 }
 
 #[test]
-fn a_follower_never_serves_a_history_that_loses() {
+fn follower_never_serves_diverged_records() {
     let mut world = restored(|world| write(world, &["lost-1"]));
     write(&mut world, &["b"]);
     world.start(NEWEST);
@@ -177,8 +177,8 @@ fn without_a_majority_the_partition_stops_although_the_old_history_has_the_highe
 }
 
 #[test]
-fn the_first_record_after_a_restore_is_kept_although_no_follower_has_heard_of_its_commit() {
-    // Terms without records, of which the first comes again.
+fn first_record_after_a_restore_survives_before_followers_learn_its_commit() {
+    // Create terms without records. The first of these terms is reused after the restore.
     let mut world = restored(|world| {
         NODES.into_iter().for_each(|node| world.kill(node));
         NODES[..2].iter().for_each(|node| world.start(*node));
@@ -210,7 +210,7 @@ fn a_crash_at_any_step_loses_no_file_and_ends_with_a_new_replica() {
 }
 
 #[test]
-fn a_group_id_that_is_given_out_again_does_not_inherit_a_replica() {
+fn reused_group_id_does_not_inherit_a_replica() {
     let (reused, forgotten) = (GroupId(GROUP.0 + 1), GroupId(GROUP.0 + 2));
     let mut world = restored(|world| {
         world.create_topics(NEWEST, &["lost"], 2, 3);
@@ -225,7 +225,7 @@ fn a_group_id_that_is_given_out_again_does_not_inherit_a_replica() {
 }
 
 #[test]
-fn producer_ids_from_the_lost_time_are_not_given_out_again() {
+fn producer_ids_issued_after_the_backup_are_not_reused() {
     let ids = |world: &mut World, nodes: &[NodeId]| -> Vec<i64> {
         let request = InitProducerIdRequest { transactional_id: None, ..Default::default() };
         let id = |node: &NodeId| {
@@ -401,7 +401,8 @@ fn assert_stable(world: &mut World, leader: NodeId, end: i64, aborted: &[i64]) {
     assert_eq!(data.aborted_transactions.iter().flatten().map(|it| it.first_offset).collect::<Vec<_>>(), aborted);
 }
 
-/// The coordinator loses `lost`, which gets a running instance and writes offset 0. At most one new instance fails then.
+/// The coordinator loses `lost`, which gets a running instance and writes offset 0. At most one new instance fails
+/// then.
 fn assert_next_record_is_stored(aborted: &[i64], lost: impl FnOnce(&mut World, NodeId, Producer)) {
     let (mut world, leader) = single_replica();
     let producer = Producer::start(&mut world, leader);

@@ -23,7 +23,7 @@ fn write(world: &mut World, value: &str) {
 }
 
 fn snapshot(world: &mut World, node: NodeId) -> Disk {
-    // A follower learns the commit index with a heartbeat, and writes it later still.
+    // Wait until followers have learned the commit index from a heartbeat and persisted it.
     world.run_for(Duration::from_secs(2));
     world.nodes[&node].disk.clone()
 }
@@ -35,7 +35,7 @@ fn restore(world: &mut World, snapshots: &[Disk; 3]) {
     }
 }
 
-/// Node N has the records 1 to N.
+/// Takes disk snapshots in which node N has records 1 to N.
 fn staggered() -> (World, [Disk; 3]) {
     let mut world = World::formed(3);
     world.create_topic(3);
@@ -46,7 +46,7 @@ fn staggered() -> (World, [Disk; 3]) {
     (world, snapshots)
 }
 
-/// Starts the nodes, node 3 last. All get its records, and the others continue without it.
+/// Starts the nodes, node 3 last. Asserts that all replicate node 3's records and can continue without it.
 fn assert_continues_from_node_3(world: &mut World, records: &[&str]) {
     NODES[..2].iter().for_each(|node| world.start(*node));
     world.run_for(Duration::from_secs(5));
@@ -99,7 +99,7 @@ fn a_topic_that_only_the_newest_snapshot_has_is_kept() {
 }
 
 #[test]
-fn a_copy_with_other_records_is_replaced() {
+fn diverged_copy_is_replaced() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let common = NODES.map(|node| snapshot(&mut world, node));
@@ -127,7 +127,7 @@ fn a_copy_with_other_records_is_replaced() {
     assert_eq!(world.metadata(NODES[0], &[]).topics.len(), 2);
 }
 
-/// Snapshots of an idle cluster look like a full stop, so the operator has to say that they are restored.
+/// Disk snapshots of an idle cluster look like an ordinary shutdown, so the operator must declare the restore.
 #[test]
 fn producer_ids_from_after_the_snapshots_are_not_given_out_again() {
     let mut world = World::formed(3);

@@ -1,4 +1,4 @@
-//! What topics no longer keep is gone: for readers at once, and from the disks when nothing names it.
+//! Tests of retention and DeleteRecords. Records become unreadable at once, and files are removed once unreferenced.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use kauri_core::{
 
 const BATCH: usize = 200_000;
 
-/// Segments of three batches, and checkpoints that come often.
+/// Three batches per segment, and frequent checkpoints.
 fn small(config: &mut NodeConfig) {
     config.segment_bytes = 700_000;
     config.checkpoint_interval = Duration::from_secs(1);
@@ -84,7 +84,7 @@ fn deleted_records_are_gone_for_readers_and_then_from_the_disks() {
         let left = world.segments(node);
         assert!(left[0] > 6 && left[0] <= 10, "node {node} has {left:?}");
     }
-    // Everything, whatever that is by now.
+    // Offset -1 deletes up to the high watermark.
     assert_eq!(world.delete_records(connection, -1), Ok(21));
     for _ in 0..5 {
         world.write(leader, 1);
@@ -94,7 +94,7 @@ fn deleted_records_are_gone_for_readers_and_then_from_the_disks() {
     let stored = world.call(connection, &DescribeLogDirsRequest::default(), 4);
     let size = stored.results[0].topics[0].partitions[0].partition_size;
     assert!(size < 7 * BATCH as i64, "five are left: {size}");
-    // Also after a start.
+    // The log start offset survives a restart.
     world.kill(leader);
     world.start(leader);
     let leader = world.run_until_led(GROUP);
@@ -102,10 +102,10 @@ fn deleted_records_are_gone_for_readers_and_then_from_the_disks() {
     world.run_until_equal(GROUP);
 }
 
-/// A start that misses records has to know that they were deleted. Otherwise nobody can be given the state that it has, and
-/// if it is the only node that is up to date, nothing is ever committed again.
+/// Recovery must know that missing records were deleted. Otherwise the node cannot serve a snapshot, and if it is the
+/// only up-to-date replica, the group never commits again.
 #[test]
-fn what_is_gone_from_a_log_is_known_to_be_deleted_after_a_crash() {
+fn log_start_offset_survives_a_crash_during_deletion() {
     let mut world = World::formed_with(3, small);
     world.create_topic_with(&[("retention.ms", "-1")]);
     for round in 1..=8 {
@@ -124,7 +124,7 @@ fn what_is_gone_from_a_log_is_known_to_be_deleted_after_a_crash() {
     }
 }
 
-/// Nothing can grow on any disk: what is deleted makes room all the same, and everything goes on.
+/// Deletion must free space even when no file can grow on any node.
 #[test]
 fn deleting_records_makes_room_on_full_disks() {
     let mut world = World::formed_with(3, small);
@@ -142,13 +142,13 @@ fn deleting_records_makes_room_on_full_disks() {
         let left = world.segments(node);
         assert!(before[0] == 0 && left.iter().all(|base| *base > 9), "node {node} had {before:?} and has {left:?}");
     }
-    // No checkpoint knows of that: a start does.
+    // No checkpoint records the deletion, but recovery still restores it.
     world.kill(leader);
     world.start(leader);
     let leader = world.run_until_led(GROUP);
     assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 13);
     world.set_full(&all, false);
-    // A node with a full disk hands over what it leads.
+    // Wait for leadership to settle, because nodes with full disks hand it over.
     world.run_for(Duration::from_secs(5));
     let leader = world.run_until_led(GROUP);
     world.write(leader, 3);
@@ -169,7 +169,7 @@ impl World {
 }
 
 #[test]
-fn a_leader_with_room_refuses_what_no_majority_has_room_for() {
+fn leader_rejects_batches_when_a_majority_of_disks_is_full() {
     let mut world = World::formed_with(3, small);
     let leader = world.create_topic_with(&[("retention.ms", "-1")]);
     let others: Vec<NodeId> = world.nodes.keys().copied().filter(|node| *node != leader).collect();
@@ -193,10 +193,10 @@ fn a_leader_with_room_refuses_what_no_majority_has_room_for() {
     assert_eq!(world.produce(connection, batch(&["there is room"])).error_code, ErrorCode::None);
 }
 
-/// More is on its way to the others than they have set aside. It is in the leader's log only, and would be in the way of
-/// everything for ever.
+/// More data is in flight than the followers have reserved space for. Those entries exist only in the leader's log and
+/// would block all later entries forever.
 #[test]
-fn batches_that_nobody_else_has_room_for_keep_no_records_from_being_deleted() {
+fn batches_stuck_on_full_followers_do_not_block_delete_records() {
     let mut world = World::formed_with(3, small);
     let connection = world.connect(NodeId(1));
     let created = world.call(connection, &create_request(&[TOPIC], 15, 3), 7);
@@ -213,7 +213,7 @@ fn batches_that_nobody_else_has_room_for_keep_no_records_from_being_deleted() {
     };
     let terms = |world: &World| led.iter().map(|index| world.groups(leader)[&GroupId(*index as u64 + 1)].term).max();
     let before = terms(&world);
-    // Three quarters of a file.
+    // Fill three quarters of a WAL file.
     for fill in 0..7 {
         world.call(connection, &request(fill), 9);
     }
@@ -237,12 +237,12 @@ fn batches_that_nobody_else_has_room_for_keep_no_records_from_being_deleted() {
         let deleted = world.call(connection, &request, 2);
         assert_eq!(deleted.topics[0].partitions[0].error_code, ErrorCode::None);
     }
-    // Members change all the same.
+    // Membership changes also work on full disks.
     world.wipe(leader);
     world.run_until_refilled(GROUP, 3);
 }
 
-/// Segments cannot grow, and batches wait in memory until it is full; the write-ahead log has room.
+/// The WAL has space but segments cannot grow, so batches accumulate in memory up to its limit.
 #[test]
 fn a_disk_without_room_for_segments_refuses_batches_until_records_are_deleted() {
     let mut world = World::formed_with(1, |config| {
@@ -265,7 +265,7 @@ fn a_disk_without_room_for_segments_refuses_batches_until_records_are_deleted() 
 }
 
 #[test]
-fn old_records_go_by_size_and_by_time() {
+fn retention_deletes_by_size_and_by_time() {
     let mut world = World::formed_with(3, small);
     let leader = world.create_topic_with(&[("retention.bytes", "1000000"), ("retention.ms", "-1")]);
     world.write(leader, 20);
@@ -291,7 +291,7 @@ fn old_records_go_by_size_and_by_time() {
     assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 8, "all are old");
 }
 
-/// One clock is a year ahead: nothing is old for that.
+/// The leader's clock is a year ahead, which must not expire any record.
 #[test]
 fn a_wrong_clock_deletes_nothing() {
     let mut world = World::formed_with(3, small);
@@ -306,7 +306,7 @@ fn a_wrong_clock_deletes_nothing() {
 }
 
 impl World {
-    /// A node was away while records were deleted that it had and others that it lacks: it, and who leads.
+    /// Deletes records past the log end of a stopped follower, then starts it. Returns the world, leader and follower.
     fn with_one_who_missed_a_deletion() -> (Self, NodeId, NodeId) {
         let mut world = Self::formed_with(3, small);
         let leader = world.create_topic_with(&[("retention.ms", "-1")]);
@@ -326,10 +326,9 @@ impl World {
     }
 }
 
-/// Its disk may take long for the record of the new beginning. A node that asks for turn after turn meanwhile keeps this
-/// world busy for ever.
+/// A slow disk delays persisting the log reset. If the node busy-loops meanwhile, this test hangs.
 #[test]
-fn a_node_whose_log_begins_anew_waits_for_its_disk() {
+fn log_reset_on_a_slow_disk_does_not_busy_loop() {
     let (mut world, _, laggard) = World::with_one_who_missed_a_deletion();
     world.catch("the log begins anew", |world| {
         let broker = world.nodes[&laggard].shard.as_ref().and_then(|shard| shard.broker());
@@ -342,20 +341,20 @@ fn a_node_whose_log_begins_anew_waits_for_its_disk() {
 }
 
 #[test]
-fn a_node_that_missed_what_is_deleted_goes_on_where_the_others_begin() {
+fn follower_that_missed_a_deletion_resumes_at_the_new_log_start() {
     let (mut world, leader, laggard) = World::with_one_who_missed_a_deletion();
     world.run_until_equal(GROUP);
     assert!(world.inspect(laggard).received >= 1);
     world.write(leader, 1);
     world.run_for(Duration::from_secs(5));
     assert!(world.segments(laggard)[0] > 12, "{:?}", world.segments(laggard));
-    // It has everything that is left: the others are not needed to read it.
+    // The remaining records are readable without the old leader.
     world.kill(leader);
     let leader = world.run_until_led(GROUP);
     assert_eq!(world.list_offset(leader, EARLIEST_TIMESTAMP).offset, 17);
     let connection = world.connect(leader);
     assert_eq!(world.fetch(connection, 17).error_code, ErrorCode::None);
-    // And after a start, too.
+    // The follower still matches its peer after a restart.
     world.kill(laggard);
     world.start(laggard);
     world.run_until_equal(GROUP);

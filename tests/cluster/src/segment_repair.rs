@@ -1,4 +1,4 @@
-//! Damaged segments: served by whoever is intact, and repaired from the others under the same identity.
+//! Tests that damaged segment data is never served, and is repaired from peers without a new replica id.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn small(config: &mut NodeConfig) {
     config.scrub_interval = Duration::from_secs(5);
 }
 
-/// Nobody looks for damage.
+/// Disables the scrubber.
 fn unwatched(config: &mut NodeConfig) {
     small(config);
     config.scrub_bytes_per_second = 0;
@@ -62,7 +62,7 @@ impl World {
         self.nodes.get_mut(&node).unwrap().disk.flip(file, byte);
     }
 
-    /// Reads everything as a client does that tries again when it is told to; how often it was.
+    /// Reads all records, retrying on KAFKA_STORAGE_ERROR. Returns the number of retries.
     fn read_patiently(&mut self) -> usize {
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
@@ -92,7 +92,7 @@ impl World {
         self.nodes.keys().map(|node| self.groups(*node)[&GROUP].replica).collect()
     }
 
-    /// The files of the partition are the same on all nodes.
+    /// Asserts that the partition's segments are identical on all nodes.
     fn assert_equal_files(&self) {
         let files = |node: &NodeId| {
             let disk = &self.nodes[node].disk;
@@ -103,7 +103,7 @@ impl World {
     }
 }
 
-/// Every segment of the node is what its side file says.
+/// Asserts that every segment on the node matches the checksums in its side file.
 fn verify(world: &World, node: NodeId) {
     let disk = &world.nodes[&node].disk;
     for (file, length) in logs(world, node) {
@@ -143,11 +143,11 @@ fn a_move_does_not_drop_the_last_intact_copy() {
 }
 
 #[test]
-fn a_reader_waits_until_what_it_reads_is_repaired() {
+fn fetch_of_damaged_data_succeeds_after_repair() {
     let mut world = written(unwatched);
     let leader = world.run_until_led(GROUP);
     let replicas = world.replicas();
-    // Of the first segment the first chunk, of the second the end of one and the beginning of the next.
+    // Damage the first chunk of segment 0, and both sides of a chunk boundary in segment 1.
     for (segment, byte) in [(0, 10), (1, 131_071), (1, 131_072)] {
         world.flip(leader, segment, byte);
     }
@@ -161,9 +161,9 @@ fn a_reader_waits_until_what_it_reads_is_repaired() {
     world.assert_nothing_waits();
 }
 
-/// No replica has the chunk as it was, but each of its two batches is intact somewhere.
+/// No replica has an intact copy of the chunk, but each of its two batches is intact on some replica.
 #[test]
-fn a_chunk_that_is_damaged_everywhere_is_put_together_of_what_is_sound() {
+fn chunk_damaged_on_all_replicas_is_rebuilt_from_intact_batches() {
     let mut world = written(small);
     for (node, bytes) in [(1, [173, 3_133]), (2, [50_000, 65_535]), (3, [173, 60_000])] {
         bytes.into_iter().for_each(|byte| world.flip(NodeId(node), 0, byte));
@@ -208,9 +208,9 @@ fn two_unreadable_sectors(one: usize, other: usize) {
     world.assert_nothing_waits();
 }
 
-/// Whoever is asked for what it can read finds its own damage, and nobody else would.
+/// The scrubber is off, so followers find their own damage only while serving a repair request.
 #[test]
-fn who_helps_with_a_damaged_copy_is_repaired_too() {
+fn repair_source_repairs_its_own_damage() {
     let mut world = written(unwatched);
     for (node, byte) in [(1, 173), (2, 50_000), (3, 30_000)] {
         world.flip(NodeId(node), 0, byte);
@@ -222,9 +222,9 @@ fn who_helps_with_a_damaged_copy_is_repaired_too() {
     world.assert_nothing_waits();
 }
 
-/// What is sound nowhere stays marked, and nothing is made up.
+/// The chunk stays marked as damaged.
 #[test]
-fn what_is_sound_nowhere_is_not_made_up() {
+fn repair_fails_without_an_intact_copy() {
     let mut world = written(small);
     for (node, bytes) in [(1, [173, 3_133]), (2, [174, 65_535]), (3, [175, 30_000])] {
         bytes.into_iter().for_each(|byte| world.flip(NodeId(node), 0, byte));
@@ -237,9 +237,10 @@ fn what_is_sound_nowhere_is_not_made_up() {
 }
 
 #[test]
-fn only_batches_that_are_intact_nowhere_are_lost() {
+fn only_batches_damaged_on_all_replicas_are_lost() {
     let size = batch_of_bytes(5_000, 0).len();
-    // Batches 13 to 25 start in the second chunk. Bytes 7, 11 and 15 are in offset, length and epoch, outside of the CRC.
+    // Batches 13 to 25 start in the second chunk. Bytes 7, 11 and 15 are in offset, length and epoch, outside of the
+    // CRC.
     for (nodes, byte) in [(3, 7), (3, 11), (3, 15), (3, 2_000), (1, 7), (1, 15), (1, 2_000)] {
         let mut world = World::formed_with(nodes, small);
         let leader = world.create_topic(nodes.try_into().unwrap());
@@ -268,7 +269,7 @@ fn only_batches_that_are_intact_nowhere_are_lost() {
     }
 }
 
-/// Different sectors on two of three nodes, segments and side files, found by nobody but those who look for it.
+/// Two nodes have damage in different sectors of segments and side files. Only the scrubber reads them.
 #[test]
 fn damage_on_two_of_three_nodes_is_found_and_repaired() {
     let mut world = written(small);
@@ -294,7 +295,7 @@ fn damage_on_two_of_three_nodes_is_found_and_repaired() {
 }
 
 #[test]
-fn the_first_round_of_a_start_goes_through_all_partitions() {
+fn first_scrub_round_after_a_restart_covers_all_partitions() {
     let mut world = written(small);
     let leader = world.run_until_led(GROUP);
     world.create_topics(leader, &["a", "b", "c", "d", "e", "f", "g", "h"], 2, 3);
@@ -323,7 +324,7 @@ fn a_start_on_damaged_files_repairs_them() {
     world.nodes.get_mut(&victim).unwrap().disk.run(DiskAction::Remove { file: missing }).unwrap();
     world.start(victim);
     world.run_until_equal(GROUP);
-    // What was not in segments when the checkpoint was taken is written again, without haste.
+    // Allow time to rewrite the data that had not been flushed to segments at the last checkpoint.
     world.run_for(Duration::from_secs(60));
     let inspection = world.inspect(victim);
     assert_eq!(inspection.damaged, 0);
@@ -333,9 +334,9 @@ fn a_start_on_damaged_files_repairs_them() {
     assert_eq!(world.read_patiently(), 0);
 }
 
-/// Alone, what batches prove themselves is repaired, and the rest is served around it.
+/// A sole replica rebuilds checksums from batches with valid CRCs, and serves the batches around the damage.
 #[test]
-fn without_another_replica_nothing_is_made_up() {
+fn sole_replica_reports_damage_and_serves_intact_batches() {
     let mut world = World::formed_with(1, small);
     let node = world.create_topic(1);
     let connection = world.connect(node);
@@ -364,7 +365,7 @@ fn a_damaged_checkpoint_is_replaced_before_it_is_needed() {
     world.run_until("there is another one", |world| newest(world) > damaged);
 }
 
-/// A replica whose bytes and checksums agree with each other and not with those of the others.
+/// One replica's data matches its own checksums but differs from the other replicas.
 #[test]
 fn replicas_that_differ_are_reported_and_left_as_they_are() {
     let mut world = written(small);

@@ -1,4 +1,4 @@
-//! A user who takes all that it can get leaves room for another user.
+//! Tests of per-user resource limits: a greedy user must leave capacity for others.
 
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ impl Story {
         Self { world, eve, bob }
     }
 
-    /// Owners have to survive it.
+    /// Restarts the node from a checkpoint, which must preserve the user that owns each resource.
     fn restart(&mut self) {
         self.world.run_for(kauri_core::limits::CHECKPOINT_INTERVAL + Duration::from_secs(1));
         self.world.kill(NODE);
@@ -68,7 +68,7 @@ impl Story {
         [self.eve, self.bob] = ["eve", "bob"].map(|user| self.world.connect_as(NODE, user));
     }
 
-    /// Offsets of all partitions, each with so many bytes of metadata.
+    /// Commits offsets for all partitions, each with `bytes` bytes of metadata.
     fn commit(&mut self, connection: ConnectionId, group: &str, bytes: usize) -> ErrorCode {
         let committed_metadata = Some(Str::from("m".repeat(bytes)));
         let one = OffsetCommitRequestPartition { committed_metadata, ..Default::default() };
@@ -114,7 +114,7 @@ impl Story {
     }
 }
 
-/// Its response repeats the names, and is larger than all memory for responses.
+/// Builds a request whose response echoes long topic names and exceeds the response memory budget.
 fn long_names() -> ProduceRequest {
     let mut produce = produce_request(-1, Bytes::new());
     produce.topic_data[0].name = Str::from("t".repeat(i16::MAX as usize));
@@ -138,7 +138,7 @@ fn join(group: &str, member_id: Str) -> JoinGroupRequest {
 fn a_user_with_many_groups_does_not_fill_the_coordinator() {
     let mut story = Story::new();
     let group_bytes = PARTITIONS as usize * OFFSET_METADATA_BYTES_MAX;
-    // Known offsets may grow further than new ones, so Eve makes them known first.
+    // Updates of existing offsets have a higher limit than new offsets, so Eve creates them first.
     let groups: Vec<String> = (0..2 * GROUPS_BYTES_MAX / group_bytes).map(|number| format!("eve-{number}")).collect();
     groups.iter().for_each(|group| assert_eq!(story.commit(story.eve, group, 0), ErrorCode::None));
     let grown =
@@ -156,11 +156,11 @@ fn a_user_with_many_groups_does_not_fill_the_coordinator() {
 }
 
 #[test]
-fn a_user_who_asks_for_member_ids_takes_none_from_another_user() {
+fn pending_member_ids_of_one_user_do_not_evict_those_of_another() {
     let mut story = Story::new();
     let given = story.world.call(story.bob, &join("z", Str::default()), 9);
     assert_eq!(given.error_code, ErrorCode::MemberIdRequired);
-    // A long name counts as a hundred ids.
+    // With such a long group id, each pending member id counts as a hundred.
     for number in 0..200 {
         story.world.call(story.eve, &join(&format!("{number:025600}"), Str::default()), 9);
     }
@@ -236,7 +236,7 @@ fn a_batch_with_the_producer_id_of_another_user_is_refused() {
 }
 
 #[test]
-fn a_turn_starts_few_requests_of_one_user_and_all_its_connections_get_on() {
+fn requests_per_user_and_turn_are_limited_without_starving_connections() {
     let mut story = Story::new();
     let connections: Vec<_> = (0..100).map(|_| story.world.connect_as(NODE, "eve")).collect();
     for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
@@ -278,7 +278,7 @@ fn a_user_who_reads_no_response_delays_no_other_user() {
 }
 
 #[test]
-fn a_user_who_reads_no_response_gets_no_slow_reader_of_another_user_closed() {
+fn stalled_user_does_not_get_slow_readers_of_others_disconnected() {
     let mut story = Story::new();
     assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
     story.world.clients.get_mut(&story.bob).unwrap().stuck = true;
@@ -309,7 +309,7 @@ fn the_waiting_fetches_of_a_user_have_a_bounded_number_of_partitions() {
 }
 
 #[test]
-fn batches_that_wait_for_their_turn_are_written_when_their_client_closes() {
+fn queued_batches_are_written_after_the_client_disconnects() {
     let mut story = Story::new();
     for _ in 0..3000 {
         story.world.send(story.eve, &produce_request(0, batch_of_bytes(1, 1)), 9);

@@ -23,7 +23,7 @@ fn small(config: &mut NodeConfig) {
 fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
     let mut world = World::formed_with(3, small);
     let leader = world.create_topic(3);
-    // Three times what the WAL may take, from many clients in the same moment.
+    // Many clients send three times the WAL budget at once.
     let connections: Vec<_> = (0..120).map(|_| world.connect(leader)).collect();
     for (round, connection) in connections.iter().enumerate() {
         world.send(*connection, &produce_request(-1, batch_of_bytes(48_000, round as u8)), 9);
@@ -51,9 +51,9 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
     world.run_until_equal(GROUP);
 }
 
-/// One of three disks is full for a while. The others serve everything; it has no part in that, and comes back.
+/// While one of three disks is full, the other nodes serve all requests. The node catches up once it has space.
 #[test]
-fn a_node_with_a_full_disk_leads_nothing_and_takes_no_more() {
+fn node_with_a_full_disk_stops_leading_and_appending() {
     let mut world = World::formed_with(3, small);
     let full = world.create_topic(3);
     let set_full = |world: &mut World, is_full| {
@@ -89,16 +89,16 @@ fn a_node_with_a_full_disk_leads_nothing_and_takes_no_more() {
     world.run_until("it leads again what it is preferred for", |world| world.leader(GROUP) == Some(full));
 }
 
-/// Each node leads a partition, and filled its log with what the others never got. None has room for all that another one
-/// would have it append at once, and each has to take some of it for anything to go on.
+/// Each node leads a partition and fills its WAL with unreplicated entries. No node has space for a peer's whole
+/// backlog, so each must accept part of it to make progress.
 #[test]
-fn logs_that_are_full_of_what_others_lack_come_together() {
+fn wals_full_of_unreplicated_entries_converge() {
     full_logs_come_together(Duration::ZERO);
 }
 
-/// By then the leaders have stepped down, and checkpoints carry their entries.
+/// After the delay, the leaders have stepped down and checkpoints hold their unreplicated entries.
 #[test]
-fn logs_that_were_full_of_what_others_lack_come_together_later_too() {
+fn wals_full_of_unreplicated_entries_converge_after_leaders_step_down() {
     full_logs_come_together(Duration::from_secs(4));
 }
 

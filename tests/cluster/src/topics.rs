@@ -1,4 +1,4 @@
-//! Topics that come and go.
+//! Tests of creating, configuring, describing and deleting topics.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use kauri_core::{
 };
 
 #[test]
-fn whoever_is_told_of_a_new_topic_can_produce() {
+fn new_topic_has_leaders_when_creation_returns() {
     let mut world = World::formed(3);
     for (round, node) in [1, 2, 3].into_iter().map(NodeId).enumerate() {
         let name = format!("{TOPIC}{round}");
@@ -41,7 +41,7 @@ fn whoever_is_told_of_a_new_topic_can_produce() {
 }
 
 #[test]
-fn a_name_that_was_freed_can_be_used_through_a_node_that_has_not_heard_of_it() {
+fn deleted_topic_can_be_recreated_through_a_stale_node() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let leader = world.run_until_led(GroupId::METADATA);
@@ -62,7 +62,7 @@ fn a_name_that_was_freed_can_be_used_through_a_node_that_has_not_heard_of_it() {
 
 const LARGEST: &str = "max.message.bytes";
 
-/// What a node says of a configuration of the topic, and whether that was set.
+/// Returns a topic config's value on `node`, and whether the topic sets it explicitly.
 fn described(world: &mut World, node: NodeId, name: &str) -> (String, bool) {
     let resource =
         DescribeConfigsResource { resource_type: 2, resource_name: Str::from(TOPIC), configuration_keys: None };
@@ -89,7 +89,7 @@ fn change(world: &mut World, node: NodeId, changes: &[(&'static str, i8, Option<
 }
 
 #[test]
-fn a_changed_configuration_is_in_force_for_producers_and_shown_by_whoever_changed_it() {
+fn config_change_applies_to_producers_and_is_visible_on_the_same_node() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let producer = world.connect(leader);
@@ -109,7 +109,7 @@ fn a_changed_configuration_is_in_force_for_producers_and_shown_by_whoever_change
 }
 
 #[test]
-fn a_change_that_is_not_possible_changes_nothing() {
+fn invalid_config_change_has_no_effect() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     for (changes, error) in [
@@ -126,7 +126,7 @@ fn a_change_that_is_not_possible_changes_nothing() {
 }
 
 #[test]
-fn the_older_request_replaces_everything_that_was_set() {
+fn alter_configs_replaces_all_overrides() {
     let mut world = World::formed(1);
     let node = world.create_topic(1);
     assert_eq!(change(&mut world, node, &[(LARGEST, 0, Some("10"))]), ErrorCode::None);
@@ -142,7 +142,7 @@ fn the_older_request_replaces_everything_that_was_set() {
 }
 
 #[test]
-fn a_topic_that_came_and_went_between_two_images_leaves_no_replica() {
+fn topic_created_and_deleted_between_metadata_images_leaves_no_replica() {
     let mut world = World::formed_with(3, |config| config.checkpoint_interval = Duration::from_secs(5));
     world.create_topics(NodeId(1), &["older"], 1, 3);
     world.run_for(Duration::from_secs(12));
@@ -152,7 +152,7 @@ fn a_topic_that_came_and_went_between_two_images_leaves_no_replica() {
     world.run_until("every node has a replica", |world| {
         world.nodes.keys().all(|node| world.groups(*node).contains_key(&brief))
     });
-    // Its checkpoint is older than the topic, and its log holds the replica.
+    // Node 3's checkpoint predates the topic, but its WAL contains the replica.
     world.kill(NodeId(3));
     let connection = world.connect(NodeId(1));
     let deleted = world.call(connection, &delete_request(), 6);
@@ -164,7 +164,7 @@ fn a_topic_that_came_and_went_between_two_images_leaves_no_replica() {
 }
 
 #[test]
-fn replicas_of_a_new_topic_are_in_sync_until_something_else_is_known() {
+fn replicas_of_a_new_topic_start_in_sync() {
     let mut world = World::formed(3);
     world.create_topics(NodeId(1), &[TOPIC], 3, 3);
     for _ in 0..40 {
@@ -183,9 +183,9 @@ fn replicas_of_a_new_topic_are_in_sync_until_something_else_is_known() {
 }
 
 #[test]
-fn a_topic_that_comes_before_all_nodes_are_there_waits_for_them() {
+fn topic_creation_waits_for_founders_to_register() {
     let mut world = World::new(3);
-    // It takes part in forming the cluster, and ends before it registers.
+    // Node 3 helps to form the cluster, then dies before it registers.
     while !world.groups(NodeId(1)).contains_key(&GroupId::METADATA) {
         world.step(NodeId(3));
     }
@@ -225,7 +225,7 @@ fn topics_that_are_created_together_are_spread() {
 }
 
 #[test]
-fn a_request_cannot_ask_for_more_partitions_than_a_cluster_digests() {
+fn partitions_per_create_request_are_limited() {
     let mut world = World::formed(1);
     let answer = world.create_topics(NodeId(1), &["a", "b"], 6000, 1);
     let errors: Vec<ErrorCode> = answer.topics.iter().map(|topic| topic.error_code).collect();
@@ -244,7 +244,7 @@ fn a_topic_that_is_asked_for_a_thousand_times_is_described_once() {
 }
 
 #[test]
-fn a_topic_is_created_by_asking_for_it() {
+fn metadata_request_auto_creates_a_topic() {
     let mut world = World::formed(3);
     let metadata = world.metadata(NodeId(3), &["asked", "b d"]);
     let error =
@@ -254,7 +254,7 @@ fn a_topic_is_created_by_asking_for_it() {
 }
 
 #[test]
-fn calls_of_a_node_that_is_cut_off_end_and_say_what_is_known() {
+fn create_topics_on_an_isolated_controller_reports_its_true_outcome() {
     let mut world = World::formed(3);
     let leader = world.run_until_led(GroupId::METADATA);
     world.isolate(leader);
@@ -307,7 +307,7 @@ fn a_topic_can_be_created_while_one_of_its_nodes_is_down() {
 }
 
 #[test]
-fn many_coordinators_asked_for_are_explained_only_so_often() {
+fn find_coordinator_limits_error_messages_per_response() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
     let coordinator_keys = (0..1000).map(|key| Str::from(key.to_string().as_str())).collect();
@@ -352,7 +352,7 @@ fn a_topic_gets_more_partitions_that_can_be_written_at_once() {
 }
 
 #[test]
-fn a_preferred_leader_is_elected_when_somebody_asks() {
+fn elect_leaders_elects_the_preferred_leader() {
     let mut world = World::formed_with(3, |config| config.preferred_leader_after = Duration::from_secs(600));
     let preferred = world.create_topic(3);
     world.kill(preferred);
@@ -419,7 +419,7 @@ fn any_node_describes_the_metadata_group() {
     world.assert_nothing_waits();
 }
 
-/// A leader whose link to a replica was made anew does not know where that is, and an idle partition gives no occasion to ask.
+/// After a reconnect the leader does not know the follower's progress, and an idle partition has no append to probe it.
 #[test]
 fn an_idle_partition_goes_back_to_its_preferred_leader_after_a_link_broke() {
     let mut world = World::formed_with(3, |config| config.preferred_leader_after = Duration::from_secs(15));
@@ -438,9 +438,9 @@ fn an_idle_partition_goes_back_to_its_preferred_leader_after_a_link_broke() {
     assert_eq!(world.leader(GROUP), Some(preferred));
 }
 
-/// The answer to a forwarded command is sent once: who gives up on a full way leaves the client without one.
+/// The response to a forwarded command is sent only once, so it must not be dropped when the send window is full.
 #[test]
-fn topics_are_created_through_any_node_while_the_ways_between_nodes_are_full() {
+fn forwarded_topic_creation_succeeds_with_full_send_windows() {
     use kauri_core::marks::{Rare, RareSites};
 
     let mut world = World::formed(3);
@@ -479,7 +479,7 @@ fn a_creation_whose_partitions_get_no_leader_in_time_does_not_succeed() {
 
 #[test]
 fn clients_never_see_a_partition_count_that_the_topic_did_not_have() {
-    // One of the two nodes does not get the first new partition.
+    // Try both other nodes, so that in one run the dead node does not host the first new partition.
     for distance in [0, 1] {
         let mut world = World::formed(3);
         let controller = world.run_until_led(GroupId::METADATA);

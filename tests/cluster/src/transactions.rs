@@ -1,4 +1,4 @@
-//! Transactions from the first request to what a consumer sees, and the late requests that break them in Apache Kafka.
+//! End-to-end tests of transactions, including the delayed requests that break them in Apache Kafka.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub(super) fn abort_by_operator((producer_id, producer_epoch): Identity) -> Writ
     }
 }
 
-/// One node, and a producer that has started.
+/// One node and an initialized transactional producer.
 struct Story {
     world: World,
     connection: ConnectionId,
@@ -95,7 +95,7 @@ impl Story {
         self.world.call(self.connection, request, version)
     }
 
-    /// A connection that is opened a moment later, and whose correlation ids follow this one.
+    /// Waits briefly, then opens a connection whose correlation ids start after `correlation`.
     fn connect_counting_from(&mut self, correlation: i32) -> ConnectionId {
         self.world.run_for(Duration::from_millis(10));
         let connection = self.world.connect(NodeId(1));
@@ -110,7 +110,7 @@ impl Story {
         self.connection = self.world.connect(NodeId(1));
     }
 
-    /// On a connection that the producer has left.
+    /// Sends a request on another connection, as if it were delayed on one that the producer abandoned.
     fn late<R: RequestMessage>(&mut self, request: &R, version: i16) {
         let connection = self.world.connect(NodeId(1));
         self.world.call(connection, request, version);
@@ -154,7 +154,8 @@ impl Story {
         only_data(self.call(&FetchRequest { isolation_level: 1, ..fetch_request(offset, 0, 0) }, 12))
     }
 
-    /// What a read_committed consumer gets of this one producer, and whether it is at the high watermark then.
+    /// Returns the values that a read_committed consumer sees, and whether the last stable offset is the high
+    /// watermark.
     fn committed(&mut self) -> (Vec<String>, bool) {
         self.world.run_for(Duration::from_millis(100));
         let told = self.fetch(0);
@@ -178,7 +179,7 @@ fn stable(values: &[&str]) -> (Vec<String>, bool) {
 }
 
 #[test]
-fn records_and_offsets_show_with_the_commit_in_both_versions() {
+fn commit_makes_records_and_offsets_visible_in_both_versions() {
     for (produce, other) in [(11, 4), (12, 5)] {
         let mut story = Story::new();
         for (round, (value, is_commit)) in (0..).zip([("a", false), ("b", true), ("c", false)]) {
@@ -216,7 +217,7 @@ fn a_commit_ahead_of_its_batches_may_be_repeated_once() {
 }
 
 #[test]
-fn a_late_end_does_not_end_the_next_transaction() {
+fn delayed_end_txn_does_not_end_the_next_transaction() {
     for is_commit in [true, false] {
         let mut story = Story::new();
         story.write(11, 0, "a");
@@ -240,7 +241,7 @@ fn a_late_add_partitions_opens_no_transaction_that_would_time_out() {
 }
 
 #[test]
-fn a_late_batch_does_not_take_the_place_of_the_true_one() {
+fn delayed_batch_does_not_displace_one_of_the_next_transaction() {
     let mut story = Story::new();
     story.write(11, 0, "a");
     story.end(4, false);
@@ -269,7 +270,7 @@ fn late_offsets_are_not_committed() {
 }
 
 #[test]
-fn a_new_coordinator_asks_for_a_repetition_only_if_the_epoch_had_an_earlier_transaction() {
+fn new_coordinator_requires_a_retry_only_after_an_earlier_transaction_in_the_epoch() {
     let mut story = Story::new();
     story.write(11, 0, "a");
     story.restart_node();
@@ -298,7 +299,7 @@ fn a_producer_that_reconnects_ends_each_transaction_at_its_first_attempt() {
 }
 
 #[test]
-fn a_late_end_is_not_taken_for_a_reconnect() {
+fn delayed_end_txn_is_not_mistaken_for_a_reconnect() {
     for sign in ["old connection", "old correlation id", "the producer is connected", "its correlation ids restart"] {
         let mut story = Story::new();
         story.write(11, 0, "a");
@@ -320,7 +321,7 @@ fn a_late_end_is_not_taken_for_a_reconnect() {
 }
 
 #[test]
-fn a_timeout_a_new_instance_and_an_operator_abort_and_fence() {
+fn abort_by_timeout_new_instance_or_operator_fences_the_producer() {
     let aborts: [fn(&mut Story); 3] = [
         |story| story.world.run_for(Duration::from_secs(31)),
         |story| assert_eq!(story.call(&init(30_000), 4).producer_epoch, 2),
@@ -400,7 +401,7 @@ fn a_fetch_that_repeats_a_partition_lists_a_bounded_number_of_aborted_transactio
 }
 
 #[test]
-fn a_member_that_lost_its_generation_sends_no_offsets() {
+fn txn_offset_commit_without_the_current_generation_is_rejected() {
     let mut story = Story::new();
     let protocols = vec![join_group::JoinGroupRequestProtocol { name: "any".into(), ..Default::default() }];
     let (group_id, protocol_type, session_timeout_ms) = ("g".into(), "any".into(), 10_000);
@@ -467,7 +468,7 @@ fn a_batch_for_an_unknown_topic_id_is_refused() {
 }
 
 #[test]
-fn a_write_that_names_the_producer_of_another_transactional_id_fails_alone() {
+fn forged_producer_id_fails_without_affecting_its_owner() {
     let mut story = Story::new();
     let (forger, producer) = (story.world.connect(NodeId(1)), story.producer);
     let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(producer, 9) };
@@ -482,7 +483,7 @@ fn offsets_cannot_enter_the_open_transaction_of_another_transactional_id() {
     let mut story = Story::new();
     assert_eq!(story.send_offset(5, 1), ErrorCode::None);
     let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(story.producer, 9) };
-    // The first request confirms the connection.
+    // Send twice, because the first request on a new connection may be rejected as delayed.
     story.call(&forged, 5);
     assert_eq!(story.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
     assert_eq!(story.send_offset(5, 2), ErrorCode::None);
@@ -509,7 +510,7 @@ fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
 }
 
 #[test]
-fn a_marker_passes_a_full_disk() {
+fn marker_is_written_despite_a_full_disk() {
     let mut story = Story::with(|config| {
         small(config);
         (config.segment_bytes, config.checkpoint_interval) = (700_000, Duration::from_secs(1));
@@ -527,7 +528,7 @@ fn a_marker_passes_a_full_disk() {
 }
 
 #[test]
-fn a_timeout_goes_on_under_the_next_coordinator() {
+fn transaction_timeout_keeps_running_across_coordinator_restarts() {
     let mut story = Story::new();
     for value in ["a", "b"] {
         assert_eq!(story.write(12, 0, value), ErrorCode::None);

@@ -1,4 +1,4 @@
-//! Replicas that missed more than the logs of the others still hold.
+//! Tests of snapshot transfer to replicas that need entries which their peers have compacted.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use kauri_core::{
 const BATCH: usize = 900_000;
 
 impl World {
-    /// Three batches, and a node that is down and missed them; the others have them in no log any more. The leader, and
-    /// that node.
+    /// Writes three batches while a follower is down, then compacts the Raft logs. Returns the world, leader and
+    /// follower.
     fn with_a_laggard() -> (Self, NodeId, NodeId) {
         let mut world = Self::formed(3);
         let leader = world.create_topic(3);
@@ -31,7 +31,7 @@ impl World {
         (world, leader, laggard)
     }
 
-    /// So many batches of 900 kB, and the groups' logs forgotten on all nodes that run.
+    /// Produces `batches` batches of 900 kB, then compacts the Raft logs on all running nodes.
     fn produce_and_compact(&mut self, batches: usize) {
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
@@ -63,7 +63,7 @@ impl World {
         *self.nodes.keys().find(|node| **node != leader).unwrap()
     }
 
-    /// Where the files of a replica end, whatever is applied of them.
+    /// Returns the end offset of the replica's stored data, whether or not it is applied.
     fn stored(&self, node: NodeId) -> Offset {
         self.groups(node)
             .remove(&GROUP)
@@ -77,7 +77,7 @@ impl World {
 }
 
 #[test]
-fn a_node_that_was_down_gets_what_the_log_no_longer_holds() {
+fn returning_node_catches_up_by_snapshot() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);
@@ -91,7 +91,7 @@ fn a_node_that_was_down_gets_what_the_log_no_longer_holds() {
     assert_eq!(world.groups(laggard)[&GROUP].role, Role::Follower);
     assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "nobody had to be elected");
 
-    // It takes part as before.
+    // The follower replicates normally again.
     let connection = world.connect(leader);
     assert_eq!(world.produce(connection, batch(&["more"])).error_code, ErrorCode::None);
     world.run_until_equal(GROUP);
@@ -106,9 +106,9 @@ fn small(config: &mut NodeConfig) {
     config.wal_budget_bytes = WAL_BUDGET;
 }
 
-/// Nothing is made up here: the others take checkpoints, and use their logs again.
+/// Compaction is not forced here: the peers take checkpoints and recycle their WAL files on their own.
 #[test]
-fn a_node_comes_back_after_three_times_what_the_logs_may_take() {
+fn node_catches_up_after_missing_three_wal_budgets() {
     let mut world = World::formed_with(3, small);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);
@@ -129,7 +129,7 @@ fn a_node_comes_back_after_three_times_what_the_logs_may_take() {
     }
     let (next, term) = (world.stored(leader), world.term(leader));
     world.start(laggard);
-    // What is written from now on is no reason to fall behind again.
+    // Writes during the transfer must not make the follower fall behind again.
     for _ in 0..20 {
         assert_eq!(world.produce(connection, batch_of_bytes(50_000, value)).error_code, ErrorCode::None);
         world.run_for(Duration::from_millis(50));
@@ -139,7 +139,7 @@ fn a_node_comes_back_after_three_times_what_the_logs_may_take() {
     assert!(world.inspect(laggard).received >= 1);
     assert_eq!((world.leader(GROUP), world.term(leader)), (Some(leader), term), "nobody had to be elected");
 
-    // The state that was transferred is in its own checkpoints.
+    // The follower's own checkpoints include the snapshot, so it survives a full restart.
     for node in 1..=3 {
         world.kill(NodeId(node));
     }
@@ -153,7 +153,7 @@ fn a_node_comes_back_after_three_times_what_the_logs_may_take() {
 }
 
 #[test]
-fn a_node_that_missed_metadata_gets_their_state() {
+fn lagging_node_receives_a_metadata_snapshot() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let leader = world.run_until_led(GroupId::METADATA);
@@ -180,7 +180,7 @@ fn a_node_that_missed_metadata_gets_their_state() {
 }
 
 #[test]
-fn a_node_that_only_learns_the_metadata_gets_their_state_too() {
+fn lagging_metadata_learner_receives_a_snapshot() {
     let mut world = World::formed_with(4, |config| {
         config.peers.iter_mut().find(|peer| peer.node == NodeId(4)).unwrap().voter = false;
     });
@@ -198,7 +198,7 @@ fn a_node_that_only_learns_the_metadata_gets_their_state_too() {
 }
 
 #[test]
-fn a_transfer_goes_on_while_clients_write() {
+fn snapshot_transfer_completes_while_clients_write() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);
@@ -221,7 +221,7 @@ fn a_transfer_goes_on_while_clients_write() {
 }
 
 #[test]
-fn another_leader_goes_on_with_a_transfer() {
+fn new_leader_resumes_a_snapshot_transfer() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);
@@ -241,7 +241,7 @@ fn another_leader_goes_on_with_a_transfer() {
 }
 
 #[test]
-fn a_receiver_that_ends_in_the_middle_goes_on_after_its_start() {
+fn snapshot_transfer_resumes_after_a_receiver_crash() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);
@@ -258,9 +258,9 @@ fn a_receiver_that_ends_in_the_middle_goes_on_after_its_start() {
     world.assert_nothing_waits();
 }
 
-/// The record of the switch is written whole or not at all, and nothing is acknowledged before it is.
+/// The WAL record that installs the snapshot is atomic, and the receiver acknowledges nothing before it is written.
 #[test]
-fn a_receiver_may_end_at_any_moment_of_its_switch() {
+fn receiver_may_crash_at_any_step_of_a_snapshot_install() {
     for moment in 0..40 {
         let (mut world, leader, laggard) = World::with_a_laggard();
         world.start(laggard);
@@ -291,10 +291,10 @@ fn a_receiver_may_end_at_any_moment_of_its_switch() {
     }
 }
 
-/// A start copies into one write of a new file what an earlier one wrote that came to no checkpoint. What follows the
-/// record of a switch there is not reflected by it: it was acknowledged.
+/// Recovery copies WAL records that no checkpoint covers into a single write in a new file. Entries after a snapshot
+/// install record in that write are not part of the snapshot, and must survive because they were acknowledged.
 #[test]
-fn what_a_replica_wrote_after_its_switch_is_there_after_restarts() {
+fn entries_after_a_snapshot_install_survive_restarts() {
     let (mut world, leader, laggard) = World::with_a_laggard();
     world.nodes.get_mut(&laggard).unwrap().disk.has_no_room_for_checkpoints = true;
     world.start(laggard);
@@ -321,9 +321,9 @@ fn what_a_replica_wrote_after_its_switch_is_there_after_restarts() {
     assert_eq!(world.read_all(), ["a", "b", "c", "d", "e", "f"]);
 }
 
-/// What was cut off in the middle is announced, asked and reported again.
+/// Announcements, requests and reports that the network partition dropped are resent.
 #[test]
-fn a_transfer_survives_that_the_pair_is_cut() {
+fn snapshot_transfer_survives_a_network_partition() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let laggard = world.follower(leader);

@@ -51,7 +51,7 @@ impl World {
         self.update_feature(KAURI_VERSION, NEW, false)
     }
 
-    /// As clients see it.
+    /// Returns the finalized feature level from ApiVersions.
     fn level(&mut self) -> i16 {
         let (client_software_name, client_software_version) = ("story".into(), "1".into());
         let request = ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() };
@@ -79,7 +79,7 @@ fn a_new_cluster_has_the_newest_level_of_its_founders() {
 }
 
 #[test]
-fn the_old_build_returns_until_the_level_is_finalized_and_then_changes_nothing() {
+fn downgrade_works_until_finalization_then_exits_without_writing() {
     let mut world = World::old();
     (1..=3).for_each(|node| world.install(node, false));
     assert!(world.image().upgraded_at().is_some());
@@ -113,7 +113,7 @@ fn a_node_that_is_down_counts_with_its_last_build() {
     world.kill(NodeId(3));
     world.append("down");
     assert_eq!(world.finalize(), ErrorCode::None);
-    // Its directory has the old level, so only its peers can tell it.
+    // Node 3's directory still has the old level, so it learns the finalized level only from its peers.
     world.restart_as(3, true);
     world.run_until_too_old(3);
     world.install(3, false);
@@ -130,7 +130,7 @@ fn an_old_build_cannot_join_a_newer_cluster() {
 }
 
 #[test]
-fn no_level_falls_and_no_unknown_one_is_accepted() {
+fn lower_and_unknown_feature_levels_are_rejected() {
     let mut world = World::formed(1);
     for (feature, level) in [(KAURI_VERSION, NEW), (TRANSACTION_VERSION, 2), ("share.version", 0)] {
         assert_eq!(world.update_feature(feature, level, false), ErrorCode::None, "{feature}");

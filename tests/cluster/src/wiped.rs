@@ -11,7 +11,7 @@ use kauri_core::{
 };
 
 impl World {
-    /// The process ends, and starts again on an empty disk. What was on the other one.
+    /// Restarts the node on an empty disk and returns the old disk.
     pub(super) fn wipe(&mut self, node: NodeId) -> Disk {
         self.kill(node);
         let disk = std::mem::take(&mut self.nodes.get_mut(&node).unwrap().disk);
@@ -23,7 +23,7 @@ impl World {
         self.groups(node).get(&group).map(|group| group.replica)
     }
 
-    /// Every node that shall have a replica of the group has one that votes, and nobody else belongs to it.
+    /// Runs until the group consists of exactly `nodes` voters, all running and with equal state.
     pub(super) fn run_until_refilled(&mut self, group: GroupId, nodes: usize) {
         self.run_until("the group has as many voters as it shall have", |world| {
             let replicas: Vec<_> = world.nodes.keys().filter_map(|node| world.groups(*node).remove(&group)).collect();
@@ -51,7 +51,7 @@ fn a_wiped_follower_is_refilled_under_a_new_replica_id_and_nobody_is_elected() {
     let connection = world.connect(leader);
     assert_eq!(world.produce(connection, batch(&["a"])).error_code, ErrorCode::None);
     world.run_for(Duration::from_secs(5));
-    // Two nodes lead something at most; another one leads nothing.
+    // There are two groups, so at least one of the three nodes leads neither.
     let controller = world.run_until_led(GroupId::METADATA);
     let leader = world.run_until_led(GROUP);
     let connection = world.connect(leader);
@@ -68,7 +68,7 @@ fn a_wiped_follower_is_refilled_under_a_new_replica_id_and_nobody_is_elected() {
     assert_eq!(world.produce(connection, batch(&["c"])).error_code, ErrorCode::None);
     world.run_until_equal(GROUP);
 
-    // It counts: with it, one of the others may go.
+    // The refilled replica counts toward the majority, so another node can fail.
     world.kill(leader);
     world.run_until_led(GROUP);
     assert_eq!(world.read_all(), ["a", "b", "c"]);
@@ -123,9 +123,8 @@ fn a_directory_that_was_replaced_never_comes_back() {
     world.assert_nothing_waits();
 }
 
-/// Wherever the process ends while its disk is refilled, the next start goes on from there.
 #[test]
-fn every_moment_of_refilling_may_be_the_last_of_a_process() {
+fn refill_resumes_after_a_crash_at_any_step() {
     for moment in (0..160).step_by(5) {
         let mut world = World::formed(3);
         let leader = world.create_topic(3);
@@ -145,9 +144,9 @@ fn every_moment_of_refilling_may_be_the_last_of_a_process() {
     }
 }
 
-/// The members still name the replica that was lost with the disk: there is nobody to be asked on the own node.
+/// The membership still lists the node's old replica, so the repair must not send a request to its own node.
 #[test]
-fn what_a_replaced_disk_loses_at_once_comes_from_the_others() {
+fn entry_damaged_during_a_refill_is_repaired_from_peers() {
     let mut lost = 0;
     for rounds in 6..24 {
         let mut world = World::formed(3);
@@ -164,7 +163,7 @@ fn what_a_replaced_disk_loses_at_once_comes_from_the_others() {
             assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
         }
         world.kill(victim);
-        // Not of the last write, which may have been cut short.
+        // Damage the second-to-last payload, because damage in the last write looks like a torn write.
         let payloads = world.payloads(victim, GROUP);
         if payloads.len() >= 3 {
             world.damage_payload(victim, payloads[payloads.keys().nth(payloads.len() - 2).unwrap()]);
@@ -178,7 +177,7 @@ fn what_a_replaced_disk_loses_at_once_comes_from_the_others() {
     assert!(lost > 3, "{lost}");
 }
 
-/// The node was down when another one lost its disk, and hears of it from the one that it could not know.
+/// A node that was down during a peer's disk replacement learns of it from a replica whose id it does not know.
 #[test]
 fn a_node_that_was_away_finds_a_leader_with_a_new_replica() {
     let mut world = World::formed(3);
@@ -202,7 +201,7 @@ fn a_node_that_was_away_finds_a_leader_with_a_new_replica() {
     world.assert_nothing_waits();
 }
 
-/// Replicas of a topic that was created while a node was away start as the creation says, whatever was replaced since.
+/// A node that missed a topic's creation starts its replica with the initial membership, despite later replacements.
 #[test]
 fn a_topic_created_and_moved_while_a_node_was_away() {
     let mut world = World::with_config(5, |_| {});

@@ -1,7 +1,7 @@
-//! Whole nodes with a clock that only this world moves, disks in memory and links without latency.
+//! The test harness: complete nodes with a virtual clock, in-memory disks and zero-latency links.
 //!
-//! Invariant: nothing happens but what a test asks for or a deadline of a node calls for, always in the same order;
-//! and a node that was polled until it was silent has nothing left to do (a turn that leaves work behind fails here).
+//! Invariant: only test actions and node deadlines cause events, always in the same order. An idle node must have no
+//! work left: the harness polls it once more and fails the test if that has any effect.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,36 +25,36 @@ use kauri_core::{
     time::{Monotonic, Now, Wall},
 };
 
-/// Rounds of one moment after which nodes are believed to keep each other busy for ever.
+/// After this many rounds at a single instant, the nodes are assumed to be in a livelock.
 const ROUNDS_MAX: usize = 100_000;
 
 pub(super) struct World {
     pub(super) now: Monotonic,
-    /// What the wall clocks of all nodes showed at the start.
+    /// Wall-clock time at monotonic time zero, in Unix milliseconds.
     pub(super) epoch: i64,
     /// How far the wall clocks of some nodes are ahead, in milliseconds.
     pub(super) ahead: BTreeMap<NodeId, i64>,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     links: BTreeMap<(NodeId, LinkId), (NodeId, LinkId)>,
-    /// Pairs between which nothing gets through, in this direction.
+    /// Directed pairs (from, to) whose messages are dropped.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     pub(super) clients: BTreeMap<ConnectionId, Client>,
-    /// Who has ever dialled whom.
+    /// Every (from, to) pair for which a dial was attempted.
     pub(super) dialled: BTreeSet<(NodeId, NodeId)>,
     next_link: u64,
     next_connection: u64,
-    /// Slices of everything that a node writes to its WAL and sends to peers and clients, while somebody looks.
+    /// If set, captures every slice that this node writes to its WAL, peers and clients.
     pub(super) seen: Option<(NodeId, Seen)>,
-    /// Nodes that were started with the addresses of all others to join.
+    /// Nodes that joined the cluster instead of founding it.
     joined: BTreeSet<NodeId>,
-    /// See [`World::add_machine`].
+    /// Machines that no other machine's configuration lists; see [`World::add_machine`].
     unlisted: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),
-    /// Messages find no room now and then although there is some: nothing but the next turn sends them.
+    /// Set while send windows spuriously report being full. An idle node may then still have messages to send.
     pub(super) windows_lie: bool,
-    /// Turns take so long for each byte that they write and send, and no node has a turn meanwhile.
+    /// Virtual time that a turn takes per byte written to the WAL or sent to peers. No other node runs meanwhile.
     pub(super) byte_takes: Duration,
-    /// How clients connect from now on.
+    /// The transport of new client connections.
     pub(super) transport: Transport,
 }
 
@@ -64,10 +64,10 @@ pub(super) struct Node {
     pub(super) disk: Disk,
     inbox: VecDeque<Input>,
     operations: VecDeque<DiskOperation>,
-    /// Disk operations wait.
+    /// While set, disk operations are queued but not executed.
     pub(super) disk_held: bool,
     pub(super) exit: Option<Exit>,
-    /// It starts as a build that knows only the first feature level.
+    /// Starts the node as a build that supports only the first feature level.
     pub(super) has_old_build: bool,
     pub(super) place: Option<Place>,
     starts: u64,
@@ -86,13 +86,13 @@ pub(super) struct Place {
 #[derive(Default)]
 pub(super) struct Client {
     pub(super) node: NodeId,
-    /// Sent by the node and not looked at.
+    /// Response bytes that the test has not consumed yet.
     pub(super) received: Vec<u8>,
-    /// Does not read: the node hears of no written byte.
+    /// Simulates a client that stops reading: the node gets no write completions.
     pub(super) stuck: bool,
     pub(super) closed: bool,
     pub(super) next_correlation: i32,
-    /// Requests that were sent and not answered, in order: correlation id, API and version.
+    /// Correlation id and API version of each in-flight request, in order.
     pub(super) asked: VecDeque<(i32, i16)>,
     pub(super) credit: usize,
 }
@@ -139,7 +139,7 @@ impl World {
         world
     }
 
-    /// Starts a further node from an empty disk.
+    /// Starts a new node with an empty disk, configured to join the cluster.
     pub(super) fn join(&mut self, node: NodeId) {
         self.nodes.insert(node, Node::default());
         self.joined.insert(node);
@@ -149,7 +149,7 @@ impl World {
     /// Adds a machine that does not run yet. No other machine's configuration names it.
     pub(super) fn add_machine(&mut self, id: NodeId) -> &mut Node {
         self.unlisted.insert(id);
-        // Its seeds differ from those of other machines with the same node id.
+        // A high start count gives this machine different random seeds from others with the same node id.
         self.nodes.entry(id).or_insert_with(|| Node { starts: 1000, ..Node::default() })
     }
 
@@ -208,7 +208,7 @@ impl World {
         node.shard = Some(Shard::new(config, Logger::root(Discard, o!())));
     }
 
-    /// What a process on this disk finds, before anything else happens.
+    /// Runs recovery on `disk` outside the cluster, and returns the recovered state.
     pub(super) fn recovered(&self, id: NodeId, mut disk: Disk) -> Result<Inspection, Exit> {
         let mut shard = Shard::new(self.config(id), Logger::root(Discard, o!()));
         loop {
@@ -229,12 +229,12 @@ impl World {
         }
     }
 
-    /// Disk operations that were issued and not carried out.
+    /// Returns the number of queued disk operations.
     pub(super) fn pending(&self, node: NodeId) -> usize {
         self.nodes[&node].operations.len()
     }
 
-    /// The process ends at once: links and connections break, what was written stays.
+    /// Kills the process. Its links and connections close, and the writes that it issued persist.
     pub(super) fn kill(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.shard = None;
@@ -258,7 +258,7 @@ impl World {
         self.input(peer, Input::LinkDown { link: peer_link });
     }
 
-    /// Nothing gets through between the two any more, and nobody is told.
+    /// Silently drops all messages between the two nodes.
     pub(super) fn cut(&mut self, a: NodeId, b: NodeId) {
         self.cuts.insert((a, b));
         self.cuts.insert((b, a));
@@ -307,7 +307,7 @@ impl World {
         Now { monotonic, wall: Wall(wall.0 + self.ahead.get(&node).copied().unwrap_or_default()) }
     }
 
-    /// Lets everything happen that happens at this moment.
+    /// Runs all nodes until they are idle, without advancing to the next deadline.
     pub(super) fn settle(&mut self) {
         for _ in 0..ROUNDS_MAX {
             let mut moved = false;
@@ -480,7 +480,7 @@ impl World {
         }
     }
 
-    /// Runs until `condition` holds; how long that took.
+    /// Runs until `condition` holds, and returns the elapsed virtual time.
     pub(super) fn run_until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         let end = start + Duration::from_secs(60);
@@ -494,7 +494,7 @@ impl World {
         self.now.since(start)
     }
 
-    /// Runs until `condition` holds between two turns of any nodes, however short that is.
+    /// Like `run_until`, but checks `condition` after every turn of every node, to catch transient states.
     pub(super) fn catch(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         let end = self.now + Duration::from_secs(60);
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
@@ -539,12 +539,12 @@ impl World {
         self.leader(group).unwrap()
     }
 
-    /// All replicas of a group hold the same, and nothing is under way.
+    /// Runs until all running replicas of the group have applied the log and have equal state.
     pub(super) fn run_until_equal(&mut self, group: GroupId) {
         self.run_until("replicas are equal", |world| {
             let mut replicas = world.nodes.keys().filter_map(|node| world.groups(*node).remove(&group));
             let Some(first) = replicas.next() else { return false };
-            // One that begins later has another checksum of what it has.
+            // Checksums are comparable only if they start at the same offset.
             let is_equal = |a: &Content, b: &Content| {
                 (a.next_offset, a.bytes) == (b.next_offset, b.bytes)
                     && (a.counted_from != b.counted_from || a.crc == b.crc)
@@ -560,7 +560,7 @@ impl World {
         });
     }
 
-    /// Nobody waits for anything on any node.
+    /// Asserts that no node has outstanding requests, watches or deadlines.
     pub(super) fn assert_nothing_waits(&mut self) {
         self.run_for(Duration::from_secs(1));
         for node in self.nodes.values() {
@@ -580,8 +580,8 @@ fn frames(mut bytes: Bytes) -> Vec<Bytes> {
 }
 
 impl World {
-    /// One turn of every node with what arrived so far; `victim` comes first and executes at most one disk operation,
-    /// so that a test can stop it between any two.
+    /// Runs one turn on every node. `victim` goes first and executes at most one disk operation, so that a test can
+    /// kill it between any two.
     pub(super) fn step(&mut self, victim: NodeId) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().filter(|id| *id != victim).collect();
         let node = self.nodes.get_mut(&victim).unwrap();

@@ -1,6 +1,6 @@
 //! Commands to a mounted file system, over a Unix socket.
 //!
-//! A connection carries one line and its answer, which begins with `ok` or `error`:
+//! Each connection carries one command line and one response, which starts with `ok` or `error`:
 //!
 //! ```text
 //! off KEEP SEED      drops what was not synced, but for what KEEP and SEED choose; every request fails from now on
@@ -37,17 +37,17 @@ enum Command {
     Unmount,
 }
 
-/// Whoever answers commands.
+/// Serves commands on the control socket.
 #[derive(Debug)]
 pub(crate) struct Server {
     listener: UnixListener,
     shared: Arc<Shared>,
     mountpoint: PathBuf,
-    /// Locked while the answer to `unmount` is on its way: the process must not end before.
+    /// Held while responding to `unmount`, so that the process does not exit before the response is sent.
     answering: Arc<Mutex<()>>,
 }
 
-/// Sends one command; what was answered behind `ok`.
+/// Sends one command and returns the response text after `ok`.
 pub(crate) fn send(socket: &Path, command: &str) -> Result<String, String> {
     let exchange = || -> io::Result<String> {
         let mut stream = UnixStream::connect(socket)?;
@@ -65,7 +65,7 @@ pub(crate) fn send(socket: &Path, command: &str) -> Result<String, String> {
 }
 
 impl Server {
-    /// Takes the place of a socket that an earlier process left behind.
+    /// Binds the socket, replacing a stale one from an earlier process.
     pub(crate) fn bind(socket: &Path, shared: Arc<Shared>, mountpoint: PathBuf) -> io::Result<Self> {
         match std::fs::remove_file(socket) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -75,12 +75,12 @@ impl Server {
         Ok(Self { listener, shared, mountpoint, answering: Arc::default() })
     }
 
-    /// What whoever ends the process must lock before.
+    /// Returns the mutex to lock before exiting the process.
     pub(crate) fn answering(&self) -> Arc<Mutex<()>> {
         Arc::clone(&self.answering)
     }
 
-    /// Answers until the file system is unmounted, which ends the process.
+    /// Serves commands until an `unmount` succeeds, then exits the process.
     pub(crate) fn run(&self) {
         for connection in self.listener.incoming() {
             match connection.and_then(|stream| self.serve(stream)) {
@@ -91,12 +91,12 @@ impl Server {
         }
     }
 
-    /// Whether the file system is gone.
+    /// Handles one connection. Returns whether it unmounted the file system.
     fn serve(&self, stream: UnixStream) -> io::Result<bool> {
         let mut line = String::new();
         let mut reader = BufReader::new(stream);
         if reader.read_line(&mut line)? == 0 {
-            // Somebody wanted to know whether there is a file system.
+            // A connection without a command is a readiness probe.
             return Ok(false);
         }
         let mut stream = reader.into_inner();
@@ -145,7 +145,7 @@ impl Server {
 }
 
 impl State {
-    /// What the disk answers to a cut; all handles are ones from before then.
+    /// Cuts the power, invalidates all open handles, and returns the response line.
     fn cut(&mut self, keep: Keep, seed: u64) -> String {
         let result = self.disk.cut(keep, seed);
         self.forget_handles();
@@ -156,10 +156,10 @@ impl State {
     }
 }
 
-/// Unmounts even if files are open: whoever has them gets errors.
+/// Unmounts even if files are open. Later operations on those files fail.
 pub(crate) fn detach(mountpoint: &Path) -> io::Result<()> {
     match unmount(mountpoint, UnmountFlags::DETACH) {
-        // Somebody was faster.
+        // Already unmounted.
         Err(Errno::INVAL) => Ok(()),
         result => Ok(result?),
     }

@@ -1,7 +1,7 @@
 //! The disk as a FUSE file system.
 //!
-//! Invariant: the kernel caches nothing (no data, no attributes, no names), so that after a cut it shows what the disk
-//! has and nothing else. Handles from before a cut answer EIO for ever.
+//! Invariant: the kernel caches no data, attributes or names, so nothing stale is visible after a power cut. Handles
+//! opened before a cut always return EIO.
 
 use std::{
     collections::BTreeMap,
@@ -25,11 +25,11 @@ use rustix::{
 
 use crate::disk::{Attributes, Disk, DiskError, NodeId, NodeKind, SECTOR_BYTES};
 
-/// For how long the kernel may believe what it was told.
+/// The TTL of the kernel's attribute and name caches.
 const NO_TIME: Duration = Duration::ZERO;
 const BLOCK_BYTES: u32 = 4096;
 
-/// What the file system and whoever cuts its power share.
+/// State shared between the FUSE handlers and the control server.
 #[derive(Debug)]
 pub(crate) struct Shared {
     state: Mutex<State>,
@@ -48,7 +48,7 @@ struct Handle {
     append: bool,
     /// Whether every write is also a sync (O_SYNC, O_DSYNC).
     synchronous: bool,
-    /// What a directory held when it was opened, with its kinds.
+    /// For a directory, its entries at the time it was opened.
     listing: Vec<(OsString, NodeId, NodeKind)>,
 }
 
@@ -66,13 +66,13 @@ impl Shared {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic is a broken invariant: nothing may be answered after it.
+        // A poisoned lock means a broken invariant, so stop serving requests.
         self.state.lock().expect("no holder of the lock panicked")
     }
 }
 
 impl State {
-    /// Makes every handle one from before.
+    /// Invalidates all open handles.
     pub(crate) fn forget_handles(&mut self) {
         self.handles.clear();
     }
@@ -102,7 +102,7 @@ impl State {
         }
     }
 
-    /// An entry that the kernel is told of, which counts as a use.
+    /// Returns a node's attributes for an entry reply, and counts the kernel's new reference.
     fn entry(&mut self, node: NodeId) -> Result<FileAttr, DiskError> {
         let attributes = attributes(&self.disk.attributes(node)?);
         self.disk.retain(node);
@@ -294,7 +294,7 @@ impl Filesystem for PowerFs {
         let flags = open_flags(flags);
         let mut state = self.lock();
         let created = match state.disk.create(node(parent), name, NodeKind::File, mode & !umask) {
-            // Somebody was faster.
+            // Another process created the file first.
             Err(DiskError::Exists) if !flags.contains(OFlags::EXCL) => state.disk.lookup(node(parent), name),
             created => created,
         };
@@ -372,7 +372,7 @@ impl Filesystem for PowerFs {
         finish(self.lock().close(handle), reply);
     }
 
-    /// fdatasync is no less than fsync: the length of a file is part of its data.
+    /// fdatasync behaves like fsync, because the file length counts as data.
     fn fsync(&self, _request: &Request, _inode: INodeNo, handle: FileHandle, _data_only: bool, reply: ReplyEmpty) {
         finish(self.sync_handle(handle), reply);
     }
@@ -460,7 +460,7 @@ fn node(inode: INodeNo) -> NodeId {
     NodeId(inode.0)
 }
 
-/// Flags that this file system does not know mean nothing to it.
+/// Unknown flags are kept but have no effect.
 fn open_flags(flags: i32) -> OFlags {
     OFlags::from_bits_retain(flags as u32)
 }

@@ -1,9 +1,9 @@
 //! `powerfs`: a file system whose power can be cut.
 //!
 //! Passes a directory through, but holds everything that was not synced in memory and drops it on command. Invariant:
-//! the backing directory holds what was synced, and nothing else. Syncs are fsync, fdatasync, and writes to files opened
-//! with O_SYNC or O_DSYNC; sync, syncfs and RWF_DSYNC do not reach a FUSE file system and make nothing durable. Not
-//! modelled: hard and symbolic links, modes and times after a cut, and drives that lie about their syncs.
+//! the backing directory holds what was synced, and nothing else. Syncs are fsync, fdatasync, and writes to files
+//! opened with O_SYNC or O_DSYNC; sync, syncfs and RWF_DSYNC do not reach a FUSE file system and make nothing durable.
+//! Not modelled: hard and symbolic links, modes and times after a cut, and drives that lie about their syncs.
 #![forbid(unsafe_code)]
 #![expect(clippy::disallowed_methods, reason = "a file system lives in real time, on threads of its own")]
 
@@ -51,7 +51,7 @@ powerfs status --control SOCKET
   says what is not synced
 powerfs unmount --control SOCKET";
 
-/// Syncs wait without keeping others from their work.
+/// Several FUSE threads, so that a delayed sync does not block other requests.
 const THREADS: usize = 8;
 
 #[derive(Debug, Default)]
@@ -147,14 +147,14 @@ fn mount(backing: &Path, mountpoint: &Path, socket: &Path, arguments: &Arguments
     config.mount_options = vec![MountOption::FSName("powerfs".to_owned()), MountOption::NoDev, MountOption::NoSuid];
     config.n_threads = Some(THREADS);
     let session = Session::new(filesystem, &mountpoint, &config)?;
-    // Whoever reaches the socket may rely on the mount.
+    // Bind after mounting, so that a successful connect means the mount is ready.
     let server = Server::bind(socket, Arc::clone(&shared), mountpoint.clone())?;
     let answering = server.answering();
     start("control", move || server.run())?;
     if arguments.while_input {
         let mountpoint = mountpoint.clone();
         start("input", move || {
-            // An input that cannot be read has ended too.
+            // Treat a read error like the end of input.
             drop(io::copy(&mut io::stdin(), &mut io::sink()));
             end(&mountpoint);
         })?;
@@ -169,7 +169,7 @@ fn mount(backing: &Path, mountpoint: &Path, socket: &Path, arguments: &Arguments
         start("commit", move || repeat(period, &shared, Disk::sync_all_entries))?;
     }
     if let Some(period) = arguments.write_back {
-        // What was changed is written back after half of the period to all of it.
+        // Running twice per period writes each change back within half a period to one period.
         start("write-back", move || repeat(period / 2, &shared, Disk::write_back))?;
     }
     session.run()?;

@@ -1,4 +1,4 @@
-//! Random numbers from a seed, so that a cut can be made again.
+//! A seeded random number generator, which makes power cuts reproducible.
 //!
 //! The generator is SplitMix64: small, and good enough to choose what survives.
 
@@ -18,7 +18,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// Less than `bound`, which is not zero.
+    /// Returns a number below `bound`, which must not be zero.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }

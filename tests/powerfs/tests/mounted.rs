@@ -1,6 +1,6 @@
-//! The self-test: what is written to a mount, and what is there after a power cut.
+//! Tests of which writes to a real powerfs mount survive a power cut.
 //!
-//! Needs /dev/fuse and the right to mount, and fails without.
+//! The tests fail without /dev/fuse and permission to mount.
 #![expect(clippy::disallowed_methods, reason = "a mount is waited for in real time")]
 
 use std::{
@@ -19,7 +19,7 @@ use rustix::fs::{FallocateFlags, OFlags};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A mounted directory. What the mount shows is below `path`.
+/// A running powerfs, mounted at `path`.
 struct Mount {
     path: PathBuf,
     socket: PathBuf,
@@ -100,7 +100,7 @@ fn names(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn bytes_written_without_a_sync_are_gone_and_with_a_sync_they_stay() {
+fn only_synced_bytes_survive_a_power_cut() {
     let mount = Mount::new(&[]);
     for (name, sync) in [("fsync", File::sync_all as fn(&File) -> _), ("fdatasync", File::sync_data)] {
         let mut file = mount.file(name);
@@ -188,7 +188,7 @@ fn a_removal_lasts_when_the_directory_is_synced() {
 }
 
 #[test]
-fn what_was_open_at_the_cut_answers_errors_for_ever() {
+fn handles_open_during_a_power_cut_return_eio() {
     let mount = Mount::new(&[]);
     let file = mount.file("file");
     file.sync_all().unwrap();
@@ -227,7 +227,7 @@ fn preallocated_files_and_direct_writes() {
     rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 1 << 20).unwrap();
     file.sync_all().unwrap();
     mount.sync_root();
-    // Vectors of pieces of any length, as a WAL is written.
+    // Use vectored writes with slices of varying length, as the WAL does.
     let pieces: Vec<Vec<u8>> = (0..700).map(|number| vec![number as u8; number % 97]).collect();
     let slices: Vec<_> = pieces.iter().map(|piece| std::io::IoSlice::new(piece)).collect();
     let mut written = 0;
@@ -267,7 +267,7 @@ fn appending_truncating_and_large_writes() {
 }
 
 #[test]
-fn torn_cuts_keep_any_sectors_and_what_was_synced() {
+fn torn_cut_keeps_synced_data_and_random_unsynced_sectors() {
     let mount = Mount::new(&[]);
     let file = mount.file("file");
     file.write_all_at(&[1; 64 << 10], 0).unwrap();
@@ -314,7 +314,7 @@ fn directories_are_listed_whole() {
 }
 
 #[test]
-fn a_process_that_is_asked_to_end_unmounts() {
+fn sigterm_unmounts() {
     let mut mount = Mount::new(&[]);
     mount.file("file").write_all(b"data").unwrap();
     let process = rustix::process::Pid::from_child(&mount.process);

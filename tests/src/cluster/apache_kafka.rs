@@ -1,7 +1,7 @@
 //! Clusters of Apache Kafka, whose brokers can be killed and started again.
 //!
-//! Each node is a combined broker and controller, with its files in one temporary directory. That is removed at the end, unless
-//! the thread panics.
+//! Each node is a combined broker and controller, with its files in one temporary directory. The directory is removed
+//! at the end, unless the thread panics.
 
 use std::{
     fs,
@@ -31,8 +31,8 @@ pub struct ApacheKafka {
 }
 
 impl ApacheKafka {
-    /// Waits until every broker knows all. `jars` is the directory that `tests/apache-kafka/fetch` has filled, and `properties`
-    /// are further lines for each broker.
+    /// Starts the brokers and waits until they know each other. `jars` is the directory that `tests/apache-kafka/fetch`
+    /// has filled, and `properties` are further lines for each broker.
     pub fn start(jars: &Path, nodes: usize, properties: &str) -> Self {
         let addresses: Vec<String> = free_ports(2 * nodes).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let (clients, controllers) = addresses.split_at(nodes);
@@ -63,7 +63,7 @@ impl ApacheKafka {
         cluster
     }
 
-    /// For clients: all addresses, with commas.
+    /// The client addresses, separated by commas.
     pub fn bootstrap(&self) -> String {
         self.addresses.join(",")
     }
@@ -96,7 +96,7 @@ impl ApacheKafka {
 
     fn java(&self, class: &str) -> Command {
         let mut command = Command::new("java");
-        // These brokers live for a minute: the optimising compiler would only take processors from them.
+        // These brokers are short-lived, so the optimising JIT compiler would only waste CPU time.
         command.args(["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
         command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]).arg(self.jars.join("*")).arg(class);
         command

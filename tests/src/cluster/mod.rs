@@ -1,7 +1,7 @@
 //! The launcher: starts clusters of separate processes for all scenarios and scripts.
 //!
-//! Each node is a `kauri server` with a configuration file, a data directory and a log in one temporary directory, which
-//! is removed at the end, unless the thread panics.
+//! Each node is a `kauri server` with a configuration file, a data directory and a log in one temporary directory,
+//! which is removed at the end, unless the thread panics.
 
 mod apache_kafka;
 mod node;
@@ -27,29 +27,29 @@ use crate::{
     patience::until,
 };
 
-/// A cluster that forms, or starts again, needs much less; the machine may be busy.
+/// Timeout for a cluster to start. It is generous because the machine may be busy.
 pub const READY_PATIENCE: Duration = Duration::from_secs(60);
-/// How long one look at a node may take: somebody else may have its port and say nothing.
+/// Timeout of one readiness probe: another process may have taken the port, and never respond.
 const LOOK_PATIENCE: Duration = Duration::from_secs(1);
-/// Attempts to find ports that nobody takes meanwhile.
+/// How often a start is tried with new ports when another process has taken one.
 const ATTEMPTS: usize = 5;
 
-/// What a cluster is made of.
+/// Options for the nodes of a cluster.
 #[derive(Debug, Default)]
 pub struct Setup {
     /// Further lines for each node's configuration file. `{node}` is replaced by the node's id.
     pub configuration: String,
-    /// The addresses that the nodes tell clients, in the order of their ids. Without them they tell their own.
+    /// The advertised addresses, in order of node id. If empty, nodes advertise their listeners.
     pub advertised: Vec<String>,
-    /// Whether the power of its disks can be cut.
+    /// Puts each data directory on a [`PowerDisk`].
     pub has_power_disks: bool,
     /// Puts each data directory on a tmpfs of this size.
     pub tmpfs_bytes: Option<u64>,
     /// Whether node N is in the rack `rack-N`.
     pub racks: bool,
-    /// Another binary than the usual one.
+    /// Overrides [`binary`].
     pub binary: Option<PathBuf>,
-    /// Variables for its processes.
+    /// Environment variables of the nodes.
     pub environment: Vec<(String, String)>,
 }
 
@@ -66,12 +66,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts so many nodes and waits until they serve.
+    /// Starts the nodes and waits until they serve.
     pub fn start(nodes: usize) -> Self {
         Self::start_with(nodes, "")
     }
 
-    /// With further lines for each node's configuration file.
+    /// Like [`Self::start`], with further lines for each node's configuration file.
     pub fn start_with(nodes: usize, configuration: &str) -> Self {
         Self::start_as(nodes, &Setup::with(configuration))
     }
@@ -80,7 +80,7 @@ impl Cluster {
         Self::start_on(nodes, setup, || free_ports(2 * nodes))
     }
 
-    /// Does not wait until the nodes serve: for those that need a login.
+    /// Starts the nodes without the readiness probe, which cannot log in to a secured cluster.
     pub fn start_unchecked(nodes: usize, setup: &Setup) -> Self {
         let mut cluster = Self::configure(nodes, setup, &free_ports(2 * nodes));
         cluster.nodes.iter_mut().for_each(Node::start);
@@ -108,7 +108,7 @@ impl Cluster {
         self.node(id)
     }
 
-    /// On ports that are proposed anew for each attempt: those of clients first, then those of peers.
+    /// Calls `propose` for the ports of each attempt: client ports first, then peer ports.
     fn start_on(nodes: usize, setup: &Setup, mut propose: impl FnMut() -> Vec<u16>) -> Self {
         for _ in 0..ATTEMPTS {
             let mut cluster = Self::configure(nodes, setup, &propose());
@@ -161,7 +161,7 @@ impl Cluster {
         })
     }
 
-    /// For clients: all addresses, with commas.
+    /// The client addresses, separated by commas.
     pub fn bootstrap(&self) -> String {
         let addresses: Vec<&str> = self.nodes.iter().map(|node| node.address.as_str()).collect();
         addresses.join(",")
@@ -175,7 +175,7 @@ impl Cluster {
         self.nodes.iter_mut().find(|node| node.id == id).unwrap_or_else(|| panic!("there is a node {id}"))
     }
 
-    /// The most memory that each node's process ever had.
+    /// The peak resident memory of each node.
     pub fn peak_memory_bytes(&self) -> Vec<u64> {
         self.nodes.iter().map(Node::peak_memory_bytes).collect()
     }
@@ -194,7 +194,7 @@ impl Cluster {
         self.nodes.iter().for_each(Node::verify_log);
     }
 
-    /// Every node must still be the process that was started.
+    /// Panics if a node has exited.
     pub fn assert_all_running(&mut self) {
         for node in &mut self.nodes {
             assert!(node.is_running(), "node {} ended: see {}", node.id, node.log.display());
@@ -216,7 +216,7 @@ impl Drop for Cluster {
     }
 }
 
-/// What the nodes complained about last, for whoever reads only the output.
+/// The last warnings and errors in each log, for the output of a failed test.
 fn complaints(directory: &Path) -> Vec<String> {
     const LINES: usize = 20;
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
@@ -228,7 +228,7 @@ fn complaints(directory: &Path) -> Vec<String> {
     let mut lines = Vec::new();
     for log in logs {
         let text = String::from_utf8_lossy(&fs::read(&log).unwrap_or_default()).into_owned();
-        // Every record says how severe it is; what does not is a panic or the sentence of an exit.
+        // Lines without a log level are kept: they are panics or exit messages.
         let all: Vec<&str> =
             text.lines().filter(|line| !line.contains(" INFO ") && !line.contains(" DEBUG ")).collect();
         lines.push(format!("--- {}, {} warnings and errors", log.display(), all.len()));
@@ -245,12 +245,12 @@ pub fn binary() -> PathBuf {
     }
 }
 
-/// How a node is started that the kernel ends with this process, however that ends. To be called on the main thread.
+/// A command whose process the kernel kills when this process exits. Spawn it on the main thread.
 pub fn with_parent(program: &Path) -> Command {
     let simulator = beside_this_program("kauri-sim", "build it with `cargo build --release -p kauri-sim`");
     let mut command = Command::new(simulator);
     command.arg("with-parent").arg(std::process::id().to_string()).arg(program);
-    // Variables that tests read are no configuration.
+    // A node would refuse the KAURI_ variables of the tests as unknown settings.
     command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "RUST_BACKTRACE"));
     command
 }

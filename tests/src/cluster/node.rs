@@ -17,20 +17,20 @@ const STOP_PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct Node {
     pub id: i32,
-    /// Where clients reach it.
+    /// The address of the client listener.
     pub address: String,
-    /// Where peers reach it.
+    /// The address of the peer listener.
     pub peer_address: String,
-    /// Where it tells how it is, by HTTP: its port for clients on another address of this machine.
+    /// The address of the metrics listener: the client port on another loopback address.
     pub metrics: String,
     pub data_directory: PathBuf,
-    /// Everything its processes wrote to standard error, one after the other.
+    /// The output of the node, appended across restarts.
     pub log: PathBuf,
     config: PathBuf,
     binary: PathBuf,
     environment: Vec<(String, String)>,
     process: Option<Process>,
-    /// What the data directory lies on, if its power can be cut. Unmounted after the process has ended.
+    /// The disk of the data directory, if its power can be cut. Unmounted after the process has ended.
     disk: Option<PowerDisk>,
     _tmpfs: Option<Tmpfs>,
 }
@@ -78,7 +78,7 @@ impl Node {
         self.start_with(&[]);
     }
 
-    /// The flags override its configuration.
+    /// Starts the process with flags that override the configuration file.
     pub fn start_with(&mut self, flags: &[&str]) {
         assert!(self.process.is_none(), "node {} runs already", self.id);
         let mut command = Command::new(&self.binary);
@@ -92,12 +92,12 @@ impl Node {
         self.process = Some(Process::spawn_logged(&mut command, &self.log));
     }
 
-    /// Whether the process runs; a paused one does.
+    /// Whether the process is alive, even if it is paused.
     pub fn is_running(&mut self) -> bool {
         self.process.as_mut().is_some_and(|process| process.ended().is_none())
     }
 
-    /// How the process ended by itself, if it did.
+    /// The exit status, if the process has exited by itself.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.process.as_mut()?.ended()
     }
@@ -107,12 +107,12 @@ impl Node {
         self.process.take().expect("a node that is killed runs").kill();
     }
 
-    /// The disk that its data directory lies on. Only one that was asked for is there.
+    /// The disk of the data directory. Panics without [`Setup::has_power_disks`].
     pub fn disk(&self) -> &PowerDisk {
         self.disk.as_ref().expect("this cluster was started with disks whose power can be cut")
     }
 
-    /// SIGTERM, and the wait for the end that follows.
+    /// Sends SIGTERM and waits for the exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.process().signal(Signal::TERM);
         let mut process = self.process.take().expect("it was signalled");
@@ -152,7 +152,7 @@ impl Node {
         Duration::from_secs(ticks(14) + ticks(15)) / rustix::param::clock_ticks_per_second() as u32
     }
 
-    /// A connection as a client opens it.
+    /// Opens a client connection.
     pub fn connect(&self) -> Connection {
         Connection::open(&self.address).unwrap_or_else(|error| panic!("node {} takes no connection: {error}", self.id))
     }

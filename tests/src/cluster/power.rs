@@ -18,13 +18,13 @@ const MOUNT_PATIENCE: Duration = Duration::from_secs(20);
 /// How long a sync takes: about what a good drive needs.
 const SYNC_MILLISECONDS: &str = "2";
 
-/// What a cut leaves of what was not synced.
+/// The unsynced data that survives a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     Nothing,
-    /// Everything before some moment.
+    /// All changes up to a random point.
     Prefix,
-    /// Any sectors of any writes, and any names.
+    /// Random sectors and directory entries.
     Torn,
 }
 
@@ -47,7 +47,7 @@ pub struct PowerDisk {
 }
 
 impl PowerDisk {
-    /// Mounts an empty disk at `mountpoint`, which is made. What is durable lies in a directory beside it.
+    /// Creates `mountpoint` and mounts an empty disk there. A sibling directory holds the durable data.
     pub fn mount(mountpoint: &Path) -> Self {
         let backing = mountpoint.with_extension("durable");
         let socket = mountpoint.with_extension("power");
@@ -72,8 +72,8 @@ impl PowerDisk {
         Self { socket, process }
     }
 
-    /// Cuts the power of several disks in the same moment, each with its seed; for each, how many changes were not synced
-    /// and how many of them survived. Every request fails from now on.
+    /// Cuts the power of several disks at once, each with its seed. All later I/O fails. Returns a report for each disk
+    /// of how many changes were unsynced, and how many of them survived.
     pub fn switch_off(disks: &[(&Self, u64)], keep: Keep) -> Vec<String> {
         let asked: Vec<(&Self, UnixStream)> =
             disks.iter().map(|(disk, seed)| (*disk, disk.ask(&format!("off {} {seed}", keep.name())))).collect();
@@ -93,7 +93,7 @@ impl PowerDisk {
         ask().unwrap_or_else(|error| panic!("{} takes no command: {error}", self.socket.display()))
     }
 
-    /// What is answered behind `ok`.
+    /// Reads a response, and returns the text after `ok`.
     fn answer(&self, stream: UnixStream) -> String {
         let mut answer = String::new();
         let read = BufReader::new(stream).read_line(&mut answer);
@@ -104,13 +104,13 @@ impl PowerDisk {
 
 impl Drop for PowerDisk {
     fn drop(&mut self) {
-        // It ends with its input, unless it has ended already.
+        // powerfs exits when its standard input closes.
         drop(self.process.stdin.take());
         drop(self.process.wait());
     }
 }
 
-/// The `powerfs` binary: the one named by KAURI_POWERFS, or else one that lies beside this program.
+/// The `powerfs` binary: the one named by KAURI_POWERFS, or else the one beside this program.
 fn binary() -> PathBuf {
     match std::env::var_os("KAURI_POWERFS") {
         Some(path) => PathBuf::from(path),

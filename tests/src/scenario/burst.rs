@@ -1,4 +1,4 @@
-//! Thousands of clients that come within a second, all to one node: its peers must not take it for dead.
+//! Thousands of clients connect to one node within a second. Its peers must not declare it dead.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::{
 
 const TOPIC: &str = "burst";
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What a node logs when it takes another one for dead.
+/// The log message of a node that declares a peer dead.
 const VERDICT: &str = "a node cannot be reached";
 
 pub(super) fn run(extent: Extent) {
@@ -47,7 +47,7 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// All of them connect and ask; when the last one was connected, and how many were answered and not closed.
+/// Each client connects and sends a request. Returns the time of the last connect, and the number of responses.
 async fn arrive(address: &str, clients: usize) -> (Duration, usize) {
     let request = request_frame(&MetadataRequest::default(), 12, 1, Some("burst".into())).expect("it has a frame");
     let request = request.concat();
@@ -64,7 +64,7 @@ async fn arrive(address: &str, clients: usize) -> (Duration, usize) {
                 stream.read_exact(&mut vec![0; length as usize]).await
             };
             let answered = timeout(PATIENCE, ask).await.expect("a client is answered or closed").is_ok();
-            // Nobody leaves before all have come.
+            // Keep the connection open until all clients are done.
             Some((connected, answered, stream))
         });
     }
@@ -73,7 +73,7 @@ async fn arrive(address: &str, clients: usize) -> (Duration, usize) {
     (last, all.iter().filter(|(_, answered, _)| *answered).count())
 }
 
-/// How often nodes took others for dead.
+/// How often each node has declared a peer dead.
 fn verdicts(nodes: &[Node]) -> Vec<usize> {
     nodes.iter().map(|node| node.read_log().matches(VERDICT).count()).collect()
 }

@@ -1,8 +1,7 @@
-//! A node that was away while more was written than its peers' write-ahead logs hold: it catches up by state transfer,
-//! while writing goes on.
+//! A node is down while more is written than its peers' WALs hold. It catches up by snapshot while producers continue.
 //!
-//! What is shown: no group that is written elects a leader meanwhile, no node's log is ever larger than its budget, the
-//! segments of all nodes are equal byte for byte as far as they go, and `kauri log verify` finds nothing.
+//! Checks that no written partition changes its leader, no WAL exceeds its budget, the common prefixes of all segments
+//! are identical, and `kauri log verify` finds no damage.
 
 use std::{
     collections::BTreeMap,
@@ -26,18 +25,18 @@ use crate::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(300);
-/// The node that is away.
+/// The node that is killed.
 const AWAY: i32 = 3;
-/// Topics of one partition each, of which those are written that other nodes lead.
+/// Topics of one partition each. The test writes only to those that `AWAY` does not lead.
 const TOPICS: i32 = 6;
-/// The smallest files of the log, and the smallest budget.
+/// The minimum WAL file size and budget.
 const WAL_FILE_BYTES: u64 = 40 << 20;
 const BUDGET_BYTES: u64 = 8 * WAL_FILE_BYTES;
 const RECORD_BYTES: usize = 1000 << 10;
 const SAMPLE_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) fn run(extent: Extent) {
-    // Beyond 70 % of what the budget leaves for data a member that is behind gets the state instead of the log.
+    // A follower that lags by more than 70 % of the WAL's data budget gets a snapshot instead of entries.
     let bytes = match extent {
         Extent::Quick => BUDGET_BYTES,
         Extent::Full => 3 * BUDGET_BYTES,
@@ -50,7 +49,7 @@ pub(super) fn run(extent: Extent) {
     for topic in &topics {
         client.create_topic(topic, 1, 3);
     }
-    // The one that shall lead does after a moment; what the node that goes leads has an election, and is not written.
+    // Wait for the preferred leaders, then skip the partitions of `AWAY`, which will have elections.
     until("leaders as they should be", PATIENCE, || leaders_settled(&cluster, &topics));
     topics.retain(|topic| client.leader_id(topic, 0) != AWAY);
     assert!(topics.len() >= 2, "leaders are spread over the nodes");
@@ -88,7 +87,7 @@ pub(super) fn run(extent: Extent) {
     cluster.stop_and_verify();
     let compared = compare_segments(&directories);
     println!("{} MiB of segments are equal on all nodes", compared >> 20);
-    // What the log of a node still holds may not be in its segments yet.
+    // Records that are still in the WAL may not be in segments yet.
     assert!(compared > 0 && compared >= bytes.saturating_sub(BUDGET_BYTES), "what no log holds is in segments");
 }
 
@@ -100,7 +99,7 @@ impl Drop for Ending<'_> {
     }
 }
 
-/// The node goes, everything is written, the node comes back while writing goes on.
+/// Kills the node, writes `bytes`, and restarts the node while a producer continues.
 fn catch_up(cluster: &mut Cluster, topics: &[String], bytes: u64) {
     cluster.node(AWAY).kill();
     let alive = cluster.nodes.iter().filter(|node| node.id != AWAY).map(|node| node.address.clone());
@@ -146,7 +145,7 @@ fn catch_up(cluster: &mut Cluster, topics: &[String], bytes: u64) {
     until("replicas in sync", PATIENCE, || all_in_sync(cluster, topics));
 }
 
-/// One record that nothing compresses, different for each topic.
+/// A batch of one incompressible record, different for each topic.
 fn batch(topic: &str) -> Bytes {
     let seed = topic.bytes().fold(1u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(u32::from(byte)));
     let value: Vec<u8> =
@@ -182,13 +181,13 @@ fn all_in_sync(cluster: &Cluster, topics: &[String]) -> Option<()> {
     partitions.all(|found| found.isr_nodes.len() == 3).then_some(())
 }
 
-/// What the files of a directory take, which come and go meanwhile.
+/// The total size of a directory's files, which may be deleted concurrently.
 fn bytes_in(directory: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
     entries.filter_map(|entry| entry.ok()?.metadata().ok()).map(|metadata| metadata.len()).sum()
 }
 
-/// Compares each log file of a segment with those of the other nodes, as far as all of them go; the bytes that are equal.
+/// Asserts that each segment is equal on all nodes, up to its shortest copy. Returns the bytes compared.
 fn compare_segments(directories: &[PathBuf]) -> u64 {
     let mut compared = 0;
     for group in fs::read_dir(directories[0].join("groups")).expect("a node that wrote has groups") {

@@ -1,8 +1,7 @@
-//! A table of many keys in one compacted partition, changed all the time, read from the beginning again and again, on nodes of
-//! which one is killed.
+//! A producer updates many keys in a compacted partition, a consumer keeps rereading it, and a node is killed.
 //!
-//! Whoever reads must find for each key the last value that was acknowledged before it began, or a later one; and in the end the
-//! disks hold little more than the table.
+//! For each key, a read must find the last value acknowledged before the read began, or a later one. In the end the
+//! disks hold little more than the latest values.
 
 use std::{
     fs, io,
@@ -25,7 +24,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const VALUE_BYTES: usize = 100;
 const BATCH_RECORDS: u64 = 200;
 const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("segment.bytes", "4194304")];
-/// What a record takes beside its value, and what segments hold that are not finished.
+/// Allowance for record overhead and for active segments.
 const SLACK_BYTES: u64 = 12 << 20;
 
 pub(super) fn run(extent: Extent) {
@@ -54,7 +53,7 @@ pub(super) fn run(extent: Extent) {
             looks
         });
         let writer = scope.spawn(|| write(&bootstrap, records, &table));
-        // For so long all nodes are there, and then one is away: nothing is waited for.
+        // These sleeps set the length of the two phases. They wait for no condition.
         thread::sleep(Duration::from_secs(2));
         cluster.nodes[0].kill();
         thread::sleep(Duration::from_secs(2));
@@ -70,7 +69,7 @@ pub(super) fn run(extent: Extent) {
     });
 
     let began = Instant::now();
-    // As much again may have been written since, and not be worth a pass.
+    // Twice the table, because a dirty ratio below one half triggers no compaction.
     let most = 2 * (keys * (VALUE_BYTES + 40)) as u64 + SLACK_BYTES;
     let left = until("the partition compacted on all nodes", PATIENCE, || {
         let left: Vec<u64> = cluster.nodes.iter().map(|node| stored(&node.data_directory)).collect();
@@ -83,7 +82,7 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// Changes random keys; how long each batch took.
+/// Updates random keys, and returns the latency of each batch.
 fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration> {
     let mut client = Client::new(bootstrap, PATIENCE);
     let keys = table.lock().expect("nobody panicked").len() as u64;
@@ -144,6 +143,6 @@ fn stored(directory: &Path) -> u64 {
         }
         Ok(bytes)
     };
-    // A file may go while it is looked at: then another look is taken.
+    // A file may be deleted during the scan. The caller then polls again.
     sizes().unwrap_or(u64::MAX)
 }

@@ -1,9 +1,8 @@
-//! Two workers of Kafka Connect in distributed mode copy a file, line by line, through a topic into another file, while nodes
-//! and workers are killed.
+//! Two workers of Kafka Connect in distributed mode copy a file, line by line, through a topic into another file, while
+//! nodes and workers are killed.
 //!
-//! In the end every line has arrived, and the source, which runs exactly once (KIP-618), has written each line once.
-//! Connect keeps its own configuration, offsets and status in topics, and shares its work
-//! out by a protocol of its own: nothing of that is known here, and nothing is set that its users do not set.
+//! Every line must arrive, and the exactly-once source (KIP-618) must write each line once. The test uses only ordinary
+//! settings, and knows nothing of Connect's internal topics and rebalance protocol.
 
 use std::{
     collections::BTreeSet,
@@ -28,7 +27,7 @@ use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
 
 const TOPIC: &str = "lines";
 const GROUP: &str = "connect";
-/// A worker takes long to start, and for a while to be sure that another one is gone.
+/// Workers are slow to start, and to detect a dead worker.
 const PATIENCE: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(5);
 
@@ -56,7 +55,7 @@ pub(super) fn run(extent: Extent, jars: &str) {
         cluster.node(coordinator).start();
         cluster.wait_until_ready();
         let began = Instant::now();
-        // Whatever it did, the other one takes over; then it comes back.
+        // The other worker takes over the tasks of the killed one.
         let worker = round % workers.len();
         workers[worker].process.kill();
         writer.until_copied(&to);
@@ -77,7 +76,7 @@ pub(super) fn run(extent: Extent, jars: &str) {
     cluster.assert_all_running();
 }
 
-/// The numbers that stand in a file, which may end in the middle of one.
+/// The numbers in the complete lines of a file.
 fn lines(path: &Path) -> BTreeSet<usize> {
     let text = fs::read_to_string(path).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
@@ -124,7 +123,7 @@ impl Worker {
         self.until_it_says("GET /connectors HTTP/1.0\r\n\r\n");
     }
 
-    /// Asks until the answer is a success: workers refuse while they rebalance.
+    /// Repeats the request until it succeeds: workers refuse requests while they rebalance.
     fn until_it_says(&mut self, request: &str) {
         until("an answer of a worker", PATIENCE, || {
             if let Some(status) = self.process.ended() {
@@ -163,13 +162,13 @@ impl Writer {
         Self { thread, stops, path: path.to_owned() }
     }
 
-    /// Waits until something that is written from now on has arrived.
+    /// Waits until a line written after this call has been copied.
     fn until_copied(&self, to: &Path) {
         let last = lines(&self.path).last().copied().unwrap_or_default() + 1;
         until("a line that was just written", PATIENCE, || lines(to).contains(&last).then_some(()));
     }
 
-    /// How many lines there are.
+    /// Stops writing, and returns the number of lines.
     fn finish(self) -> usize {
         self.stops.store(true, Ordering::Release);
         self.thread.join().expect("the writer does not panic")

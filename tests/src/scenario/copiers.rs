@@ -1,7 +1,7 @@
 //! Programs copy a topic exactly once, while they and the nodes are killed.
 //!
-//! In the end a read_committed consumer sees each input record once, and no transaction is open. What a copier has to do is in
-//! tests/clients/README.md.
+//! In the end a read_committed consumer sees each input record once, and no transaction is open. What a copier has to
+//! do is in tests/clients/README.md.
 
 use std::{
     collections::BTreeMap,
@@ -25,12 +25,12 @@ use crate::{
 const INPUT: &str = "input";
 const OUTPUT: &str = "output";
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two input records.
+/// The pause between two input records.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The same behind the proxy. It closes a connection in most transactions, which costs a client up to a second, and copiers
-/// take at most 500 records per transaction.
+/// The pause between input records with the proxy. The proxy closes a connection in most transactions, which costs a
+/// client up to a second, and copiers take at most 500 records per transaction.
 const PAUSE_WITH_PROXY: Duration = Duration::from_millis(20);
-/// A program that counts does so by the record's number modulo this.
+/// A counting copier groups the records by their number modulo this value.
 const COUNTERS: u64 = 7;
 
 #[derive(clap::Args)]
@@ -123,7 +123,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
     cluster.assert_all_running();
 }
 
-/// Each number is there once. So is each count of each counter, if the values have counts.
+/// Asserts that the output has each number once, and each count of each counter once.
 fn judge(written: u64, output: &[Vec<u64>]) {
     let mut numbers: Vec<u64> = output.iter().map(|value| value[0]).collect();
     numbers.sort_unstable();
@@ -185,7 +185,7 @@ impl Copiers {
                     self.processes[number] = self.start(number);
                 }
             }
-            // Reading everything again must leave the copiers some processor time.
+            // Each poll reads the whole topic, so pause to leave the copiers some CPU time.
             thread::sleep(Duration::from_millis(300));
             (values(&self.bootstrap, OUTPUT, true)?.len() >= wanted).then_some(())
         });

@@ -1,4 +1,5 @@
-//! What `kauri doctor` says of a cluster that is well, lacks a node, lacks a majority, and has lost it for good.
+//! Checks `kauri doctor` on a cluster that is healthy, lacks a node, lacks a majority, and has lost its majority
+//! permanently.
 
 use std::{
     process::{Command, Output},
@@ -49,7 +50,7 @@ pub(super) fn run() {
     assert!(text.contains("run `kauri recover`"), "{text}");
 }
 
-/// Waits until it says this: nodes are found to be down after a moment. Then its exit code must be right.
+/// Polls until the output contains `what`, because failure detection takes a moment. Then checks the exit code.
 fn said(cluster: &Cluster, code: i32, what: &str) -> String {
     until(&format!("\"{what}\" from the doctor"), PATIENCE, || {
         let Output { status, stdout, .. } = examine(cluster);

@@ -1,7 +1,8 @@
-//! Nodes join, are drained and leave while an idempotent producer writes with acks=all. Everything is done with the commands
-//! that an operator has. Afterwards every acknowledged record is in the log once and in order.
+//! Nodes join, are drained and leave while an idempotent producer writes with acks=all. Everything is done with the
+//! commands that an operator has. Afterwards every acknowledged record is in the log once and in order.
 //!
-//! The full form has 300 partitions. Further scenarios measure a large move, a balancer at rest, and thirty nodes.
+//! The full form has 300 partitions, and adds upgrades, automatic ids and traffic balancing. Further scenarios measure
+//! a large move, a balancer at rest, and thirty nodes.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +32,7 @@ const PARTITIONS: i32 = 4;
 const PATIENCE: Duration = Duration::from_secs(300);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 const RECORDS: u64 = 500;
-/// One measurement of latency.
+/// The duration of one latency sample.
 const SAMPLE_SECONDS: &str = "10";
 
 pub(super) fn run(extent: Extent) {
@@ -45,7 +46,7 @@ pub(super) fn run(extent: Extent) {
     }
 }
 
-/// The counts are even, and node 1 leads all partitions that have producers.
+/// Balances traffic when replica counts are even, but node 1 leads all partitions that have producers.
 fn spread_traffic() {
     let mut cluster = Cluster::start_with(3, "traffic_window_ms = 10000\ntraffic_floor_bytes_per_second = 100000");
     let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
@@ -258,13 +259,13 @@ fn one_to_three_to_one() {
     writer.wait_for(RECORDS, PATIENCE);
     refuse_unsafe_stops(&mut cluster);
     let started = Instant::now();
-    // The first node goes too, so no byte of the beginning is left.
+    // Node 1 is removed too, so only copied data remains.
     kauri(&cluster, "node remove 1 2 --lower-replicas", 0);
     await_end(&mut cluster, 1);
     await_end(&mut cluster, 2);
     println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), started.elapsed().as_millis());
     verify(&mut cluster, writer);
-    // Only now: a client that loses all connections goes back to its bootstrap address, and the writer's is that of node 1.
+    // Restart only after the writer has ended: without connections it would fall back to the removed node 1.
     cluster.node(3).start();
     kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
 }
@@ -378,7 +379,7 @@ fn join_with_a_cluster_key() {
     admin(&cluster, "bench produce --topic secret --records 100");
     cluster.join_unchecked(&format!("cluster_key = {other:?}"));
     cluster.join_unchecked(&format!("cluster_key = {key:?}"));
-    // It keeps running, but is no address for commands.
+    // The node with the wrong key keeps running, but must not be a bootstrap address.
     let _stranger = cluster.nodes.remove(1);
     let ids = |cluster: &Cluster| -> Vec<String> {
         admin(cluster, "node list").lines().skip(1).map(|line| line[..1].to_owned()).collect()
@@ -393,13 +394,13 @@ fn join_with_a_cluster_key() {
 
 /// A fourth node is filled while producers write at half of the rate that they reached without a limit.
 pub(super) fn measure_a_move(extent: Extent) {
-    // Three quarters of it move. The full form needs 50 GiB of disk.
+    // Three quarters of the data move. The full form needs 50 GiB of disk.
     let gib: u64 = if extent == Extent::Full { 14 } else { 2 };
     let mut cluster = Cluster::start_with(3, "balance = \"suggest\"\nretention_check_interval_ms = 1000");
     let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
     client.create_topic("bulk", 12, 3);
     client.create_topic_with("load", 3, 3, &[("retention.bytes", "100000000"), ("segment.bytes", "33554432")]);
-    // These stay, so that the fourth node gets only partitions that do not grow.
+    // Pin these partitions, so that the fourth node gets only partitions that do not grow.
     for (partition, nodes) in ["1,2,3", "2,3,1", "3,1,2"].iter().enumerate() {
         kauri(&cluster, &format!("topic reassign load --partition {partition} --to {nodes}"), 0);
     }
@@ -423,7 +424,8 @@ pub(super) fn measure_a_move(extent: Extent) {
         took.as_secs_f64()
     });
     let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
-    // Not the bytes of the first plan: on a disk that is more than 75 % full, the balancer plans only a few moves at a time.
+    // Not the bytes of the first plan: on a disk that is more than 75 % full, the balancer plans only a few moves at a
+    // time.
     let (needed, in_gib) = (balance(&cluster).nodes[&4].bytes as f64, f64::from(1 << 30));
     println!("{:.2} GiB moved in {took:.0} s", needed / in_gib);
     println!(

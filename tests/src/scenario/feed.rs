@@ -1,4 +1,4 @@
-//! Records that come all the time, written by the SDK.
+//! A steady stream of records, written with the SDK.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::cluster::Cluster;
 
-/// Between two records: slow enough for any machine, and every partition has some all the time.
+/// The pause between two records: slow enough for any machine, yet no partition is idle.
 const PAUSE: Duration = Duration::from_millis(1);
 
 /// Writes to all partitions of a topic in turn until it is told to finish.
@@ -49,7 +49,7 @@ impl Feed {
         Self { runtime, task, stops }
     }
 
-    /// How many records were written.
+    /// Stops writing, and returns the number of records.
     pub(super) fn finish(self) -> usize {
         self.stops.store(true, Ordering::Release);
         self.runtime.block_on(self.task).expect("the feed does not panic")

@@ -1,7 +1,7 @@
-//! Sectors of the write-ahead logs and of the segments of two of three nodes go bad while all are stopped.
+//! Corrupts sectors in the WALs and segments of two of three nodes while all are stopped.
 //!
-//! What is lost on one node is intact on the others. Afterwards everything is served, no node needed more than what it
-//! lost, and on all disks everything is intact again.
+//! Each damaged sector is intact on another node. Afterwards all records are served, no node has needed a snapshot, and
+//! all disks are repaired.
 
 use std::{
     collections::BTreeMap,
@@ -25,9 +25,9 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The scrubber begins a minute after a start.
 const SCRUB_PATIENCE: Duration = Duration::from_secs(180);
 const SECTOR_BYTES: u64 = 512;
-/// A segment is repaired in such pieces.
+/// The unit of segment repair.
 const CHUNK_BYTES: u64 = 64 << 10;
-/// The scrubber shall not need minutes to find what nobody reads, and segments shall be full.
+/// A fast scrubber finds unread damage soon, and small segments fill up.
 const CONFIGURATION: &str = "scrub_bytes_per_second = 67108864\nsegment_bytes = 1048576\n";
 
 /// One payload in the log of a node.
@@ -50,7 +50,7 @@ pub(super) fn run(extent: Extent) {
     for round in 0..rounds {
         let values: Vec<String> =
             (0..records).map(|record: usize| format!("{round}-{record}-{}", "x".repeat(200))).collect();
-        // A command is a batch, and so an entry, for each partition at least.
+        // Each command writes at least one batch, and so one entry, to each partition.
         for part in values.chunks(records / 5) {
             let mut lines = part.join("\n");
             lines.push('\n');
@@ -96,14 +96,14 @@ pub(super) fn run(extent: Extent) {
     }
 }
 
-/// Stops all nodes in order, so that checkpoints vouch for everything in the segments, and damages those of two nodes.
-/// Readers find what the leaders lost, the scrubber the rest.
+/// Stops all nodes cleanly, so that checkpoints cover the segments, and corrupts segments on two nodes. Fetches find
+/// the damage on leaders, and the scrubber finds the rest.
 fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
     cluster.stop();
     let nodes = [(2, round), (3, round + 1)];
     let repaired = nodes.map(|(id, _)| chunks_repaired(cluster.node(id)));
     nodes.iter().for_each(|(id, chunk)| flip_chunks(cluster.node(*id), *chunk));
-    // What no checkpoint names is no damage: a start writes it again from the log.
+    // Bytes beyond the checkpoint do not count as damage: a start rewrites them from the WAL.
     let flipped = nodes.map(|(id, _)| damaged_chunks(&cluster.node(id).run_offline(&["log", "verify"])));
     assert!(flipped.iter().all(|chunks| *chunks > 0), "nothing in segments is damaged: {flipped:?}");
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -123,7 +123,7 @@ fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
     );
 }
 
-/// Everything is read, once.
+/// Asserts that the topic holds each written record once.
 pub(super) fn check_records(cluster: &Cluster, topic: &str, written: &[String]) {
     let read = kauri(cluster, topic, &["consume", "--exit"], Vec::new());
     let mut read: Vec<String> =
@@ -138,13 +138,13 @@ const IS_DAMAGED: &str = "payloads of the write-ahead log are damaged";
 const IS_WHOLE: &str = "all lost entries of a replica are repaired";
 const SWITCHED: &str = "installed a snapshot";
 
-/// How often a node's log says so.
+/// The number of log lines that contain `what`.
 fn told(node: &Node, what: &str) -> usize {
     let log = node.read_log();
     log.lines().filter(|line| line.contains(what)).count()
 }
 
-/// Chunks of segments that a node wrote again, as its log says.
+/// The number of segment chunks that the node has logged as repaired.
 fn chunks_repaired(node: &Node) -> u64 {
     let log = node.read_log();
     let said = log.lines().filter(|line| line.contains("damage of a segment is repaired"));
@@ -160,7 +160,7 @@ fn damaged_chunks(verified: &Output) -> u64 {
     text.lines().filter(|line| line.contains(".log is damaged at byte")).count() as u64
 }
 
-/// Turns a sector in one chunk of each segment that goes on behind it.
+/// Corrupts a sector in this chunk of each segment that is long enough.
 fn flip_chunks(node: &Node, chunk: u64) {
     let entries = |directory: &Path| {
         let entries = fs::read_dir(directory).expect("a stopped node has its directories");
@@ -191,9 +191,8 @@ pub(super) fn kauri(cluster: &Cluster, topic: &str, arguments: &[&str], input: V
     output
 }
 
-/// Where the payloads of entries of the topic lie, by group and index; the newest place of each. Only those behind a
-/// write, and with the last write: earlier ones may be part of a checkpoint. Not those of the last write: as long as
-/// nothing follows it, damage there cannot be told from a write that was cut short.
+/// Returns the newest location of each entry's payload by group and index, and the number of the last write. Skips
+/// writes up to `after`, which a checkpoint may cover, and the last write, where damage looks like a torn write.
 fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
     let dump = node.run_offline(&["log", "dump"]);
     assert!(dump.status.success(), "the log of node {} cannot be printed", node.id);
@@ -219,7 +218,7 @@ fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
     (payloads.into_iter().map(|(entry, (_, payload))| (entry, payload)).collect(), last)
 }
 
-/// Turns all bits of one sector, or of what of it belongs to the payload.
+/// Inverts one sector of the payload, or the whole payload if it covers no full sector.
 fn flip(payload: &Payload) {
     let end = payload.offset + payload.bytes;
     let sector = payload.offset.next_multiple_of(SECTOR_BYTES);

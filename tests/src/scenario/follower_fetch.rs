@@ -1,7 +1,8 @@
-//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops or is killed.
+//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops
+//! or is killed.
 //!
-//! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A consumer
-//! is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
+//! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A
+//! consumer is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
 
 use std::time::{Duration, Instant};
 
@@ -64,7 +65,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
         }
     };
 
-    // One round is there before the consumers, and they wait for the other one.
+    // The consumers find the first round as a backlog, and wait for the second.
     let backlog = write(&mut client);
     // Leaders rightly serve consumers until the followers of a new partition have responded.
     let first_leaders = until("a leader on each node that redirects to both followers", PATIENCE, || {

@@ -1,7 +1,7 @@
-//! A group of the SDK's consumers while its coordinator is killed again and again, and then one of its members.
+//! Repeatedly kills the coordinator of a group of SDK consumers, and then one member.
 //!
-//! Measured is how long members cannot commit. Shown is that a coordinator that fails over needs no rebalance, and that in
-//! the end every record was processed, whoever did it.
+//! Measures how long commits stall. Checks that a coordinator failover causes no rebalance, and that every record is
+//! processed.
 
 use std::{
     sync::{
@@ -26,7 +26,7 @@ const GROUP: &str = "workers";
 const PARTITIONS: i32 = 12;
 const MEMBERS: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A member commits after every so-manieth record.
+/// A member commits the offsets that are multiples of this value.
 const COMMIT_EVERY: i64 = 5;
 
 pub(super) fn run(extent: Extent) {
@@ -95,7 +95,7 @@ struct State {
     committed: Option<(Instant, Instant)>,
 }
 
-/// A consumer with a runtime of its own, so that it can end as a process does.
+/// A consumer with a runtime of its own, so that it can be killed like a process.
 struct Member {
     runtime: Runtime,
     task: JoinHandle<()>,
@@ -116,7 +116,7 @@ impl Member {
         *self.state.lock().expect("nobody panics with it")
     }
 
-    /// Its connections break, and nobody says why.
+    /// Drops the connections without leaving the group.
     fn kill(self) {
         self.runtime.shutdown_background();
     }

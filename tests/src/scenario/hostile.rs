@@ -1,7 +1,7 @@
-//! Bytes that no client sends, and clients that misbehave, beside one that does not.
+//! Sends malformed and abusive requests beside a well-behaved client.
 //!
-//! Through all of it the well-behaved client writes and reads, no record is lost, and the nodes' memory stays bounded.
-//! The limit of memory is that of normal work.
+//! The well-behaved client must keep writing and reading, and the nodes must stay within the memory limit of a normal
+//! load.
 
 use std::{
     io::{self, Read, Write},
@@ -37,7 +37,7 @@ use crate::{
 
 const TOPIC: &str = "hostile";
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What the nodes grant. All other attacks need fewer.
+/// The nodes' connection limit. Only `flood` exceeds it.
 const CONNECTIONS_PER_ADDRESS: usize = 600;
 /// The longest that the well-behaved client may wait for one write and one read.
 const LATENCY_MAX: Duration = Duration::from_secs(5);
@@ -102,7 +102,7 @@ pub(super) fn run(extent: Extent) {
     assert_memory(&cluster);
 }
 
-/// Does it to one node, so many times as long as the quick form.
+/// Attacks one node. The number scales the duration, and is 1 in the quick form.
 type Attack = fn(&Target, usize);
 
 struct Target {
@@ -120,10 +120,10 @@ impl Target {
         self.connect().stream
     }
 
-    /// Sends bytes and waits for the end of the connection, reading whatever is answered.
+    /// Sends bytes, and discards responses until the node closes the connection.
     fn send_until_closed(&self, bytes: &[u8]) {
         let mut stream = self.open();
-        // A node may close before it has everything.
+        // The node may close the connection before it has read all bytes.
         drop(stream.write_all(bytes));
         assert!(drain(&mut stream), "a connection with nonsense on it stays open");
     }
@@ -147,7 +147,7 @@ fn behave(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64) -> Served 
         let batch = builder.build(NO_PRODUCER).expect("a small batch fits");
         let offset = client.produce(TOPIC, partition, &batch);
         let found = client.fetch(TOPIC, partition, offset, 1 << 20);
-        // The log has the batch with other base offset and epoch, which stand in the first 16 bytes.
+        // Skip the first 16 bytes, where the broker sets the base offset and leader epoch.
         assert_eq!(found.get(16..batch.len()), batch.get(16..), "what was written is read");
         let elapsed = start.elapsed();
         slowest_ms.fetch_max(elapsed.as_millis() as u64, Ordering::Relaxed);
@@ -157,7 +157,7 @@ fn behave(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64) -> Served 
     served
 }
 
-/// Whether the other side closed, as opposed to staying silent until the patience of the socket ended.
+/// Reads until the node closes the connection. Returns false on a timeout.
 fn drain(stream: &mut TcpStream) -> bool {
     let mut buffer = vec![0; 1 << 16];
     loop {
@@ -182,7 +182,7 @@ fn header(key: i16, version: i16) -> Vec<u8> {
     [&key.to_be_bytes()[..], &version.to_be_bytes(), &7i32.to_be_bytes(), &(-1i16).to_be_bytes()].concat()
 }
 
-/// Numbers for attacks: the same in every run.
+/// A deterministic random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -203,7 +203,7 @@ impl Dice {
     }
 }
 
-/// Four bytes of body that promise two billion topics, in both encodings, and the same for other requests.
+/// Tiny requests whose array length claims two billion elements, in both encodings.
 fn arrays(target: &Target, scale: usize) {
     const PLAIN: [u8; 4] = i32::MAX.to_be_bytes();
     // The unsigned varint of 2^31, which stands for 2^31-1 elements.
@@ -215,7 +215,7 @@ fn arrays(target: &Target, scale: usize) {
         for version in 9..=12 {
             target.send_until_closed(&frame(&[&header(3, version), &[0], &COMPACT]));
         }
-        // CreateTopics, DeleteTopics and ListOffsets, behind the fields that come first.
+        // CreateTopics, DeleteTopics and ListOffsets, with the fields that precede the array.
         target.send_until_closed(&frame(&[&header(19, 2), &PLAIN]));
         target.send_until_closed(&frame(&[&header(20, 1), &PLAIN]));
         target.send_until_closed(&frame(&[&header(2, 1), &[0xff; 4], &PLAIN]));
@@ -226,7 +226,7 @@ fn lengths(target: &Target, scale: usize) {
     for _ in 0..10 * scale {
         for length in [-1, i32::MIN, i32::MAX, (100 << 20) + 1, 0, 1, 7] {
             let mut bytes = length.to_be_bytes().to_vec();
-            // Metadata, which may be far smaller than Produce.
+            // Metadata has a much lower size limit than Produce.
             bytes.extend_from_slice(&header(3, 9));
             let mut stream = target.open();
             drop(stream.write_all(&bytes));
@@ -240,7 +240,7 @@ fn lengths(target: &Target, scale: usize) {
     }
 }
 
-/// A valid request that ends too early, at every place.
+/// Valid requests, truncated at every position.
 fn truncated(target: &Target, scale: usize) {
     let mut builder = BatchBuilder::new(Compression::None);
     builder.append(0, Some(b"key"), Some(&[7; 100]), &[(b"header", Some(b"value"))]).expect("a small record fits");
@@ -298,7 +298,7 @@ fn produce_frame(batch: Bytes) -> Vec<u8> {
     request_frame(&request, 9, 1, None).expect("a small request fits").concat()
 }
 
-/// Batches with one byte changed, anywhere. Each gets an error or, where the byte does not matter, an answer.
+/// Batches with one corrupted byte, at every position. Each must get a response.
 fn damaged_batches(target: &Target, scale: usize) {
     let mut builder = BatchBuilder::new(Compression::None);
     for number in 0..3 {
@@ -317,7 +317,7 @@ fn damaged_batches(target: &Target, scale: usize) {
     }
 }
 
-/// Batches of up to 1 MiB that become 256 MiB, in which a search by time has to look.
+/// Batches of up to 1 MiB that decompress to as much as 256 MiB, and timestamp searches that must decompress them.
 fn bombs(target: &Target, scale: usize) {
     const TOPIC: &str = "bombs";
     let mut client = Client::new(&target.bootstrap, PATIENCE);
@@ -355,7 +355,7 @@ fn bombs(target: &Target, scale: usize) {
                         topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: vec![asked] }],
                         ..ListOffsetsRequest::default()
                     };
-                    // An offset, an error, "I do not lead": anything but silence.
+                    // Any response is fine, including an error.
                     target.connect().call(&request, 6).expect("a search is answered");
                 });
             }
@@ -363,7 +363,7 @@ fn bombs(target: &Target, scale: usize) {
     }
 }
 
-/// Holds connections that are misused in some way for a while.
+/// Keeps the connections open for `scale` seconds, and calls `meanwhile` on each every 100 ms.
 fn hold(connections: Vec<TcpStream>, scale: usize, mut meanwhile: impl FnMut(&mut TcpStream)) {
     let mut connections = connections;
     let start = Instant::now();
@@ -386,14 +386,14 @@ fn slow_loris(target: &Target, scale: usize) {
     });
 }
 
-/// Large produce requests of which only a part comes.
+/// Large produce requests that are never completed.
 fn unfinished(target: &Target, scale: usize) {
     let part = vec![0; 8 << 20];
     let connections = (0..24).map(|_| {
         let mut stream = target.open();
         let length = (90u32 << 20).to_be_bytes();
         stream.write_all(&[&length, &header(0, 9)[..]].concat()).expect("a node reads the beginning of a frame");
-        // The node stops reading when it has enough.
+        // The node stops reading when its memory budget is used up.
         stream.set_write_timeout(Some(Duration::from_millis(50))).expect("a time is accepted");
         drop(stream.write_all(&part));
         stream
@@ -401,7 +401,7 @@ fn unfinished(target: &Target, scale: usize) {
     hold(connections.collect(), scale, |_| {});
 }
 
-/// More connections from another address than one may have: those get nothing, and everybody else is served.
+/// Exceeds the connection limit from another address. The node must close the excess connections.
 fn flood(target: &Target, scale: usize) {
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime can be made");
     for _ in 0..scale {
@@ -414,7 +414,7 @@ fn flood(target: &Target, scale: usize) {
                     .expect("all of 127.0.0.0/8 is this machine");
                 let address = target.address.parse().expect("a node has an address");
                 match socket.connect(address).await {
-                    // The node has closed a connection too many before this side saw it established.
+                    // The node has closed an excess connection before this side saw it established.
                     Err(error)
                         if error.kind() == io::ErrorKind::ConnectionReset && open.len() >= CONNECTIONS_PER_ADDRESS => {}
                     result => open.push(result.expect("a listener takes connections")),
@@ -432,7 +432,7 @@ fn flood(target: &Target, scale: usize) {
     }
 }
 
-/// Connections that ask for much and read nothing of it.
+/// Connections that send large fetches and never read the responses.
 fn deaf(target: &Target, scale: usize) {
     const TOPIC: &str = "deaf";
     let mut client = Client::new(&target.bootstrap, PATIENCE);

@@ -1,6 +1,6 @@
-//! kill -9 while an idempotent producer writes with acks=all: of the node that leads, and of all nodes.
+//! Kills a leader, or all nodes, while an idempotent producer writes with acks=all.
 //!
-//! Afterwards every acknowledged record is in the log once and in order. Measured is how long a partition has no
+//! Afterwards every acknowledged record is in the log once and in order. The test measures how long a partition has no
 //! leader, how long a producer of librdkafka goes without an acknowledgement, and how long a restart takes.
 
 use std::time::{Duration, Instant};
@@ -15,8 +15,8 @@ use crate::{
 const TOPIC: &str = "killed";
 const PARTITIONS: i32 = 6;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Records of each partition acknowledged before a kill. A writer has up to 200 outstanding per partition, so this many
-/// after a kill were not all on their way before.
+/// Acknowledgements to wait for on each partition. This exceeds the writer's 200 records in flight, so it proves new
+/// progress.
 const RECORDS: u64 = 500;
 
 fn rounds(extent: Extent) -> usize {
@@ -102,7 +102,7 @@ fn start() -> (Cluster, Writer) {
     (cluster, writer)
 }
 
-/// Waits until every partition has a leader and all its replicas in sync, and the writer gets on.
+/// Waits until every partition has a leader and all its replicas in sync, and the writer makes progress.
 pub(super) fn settle(cluster: &Cluster, writer: &mut Writer, topic: &str, partitions: i32) {
     for node in &cluster.nodes {
         until("partitions in sync", PATIENCE, || {

@@ -1,8 +1,8 @@
 //! Very many groups, and very many members that join at once.
 //!
-//! Measured are how long groups need to come together, and what their heartbeats cost the nodes. Each member has a
-//! connection of its own, as a member must that waits for its group, and speaks the protocol itself: ten thousand whole
-//! consumers would measure this machine. The groups read nothing.
+//! Measures how long groups take to stabilise, and the cost of their heartbeats. Each member has its own connection,
+//! because JoinGroup blocks one. Members send raw requests and fetch nothing: ten thousand real consumers would
+//! overload the machine.
 
 use std::{
     collections::BTreeMap,
@@ -35,9 +35,9 @@ use crate::{
 };
 
 const MEMBERS: usize = 10;
-/// Of the group that comes together at once, and then once more.
+/// The number of members that join one group at once, in each of two waves.
 const CROWD: usize = 100;
-/// So many groups are there for each that may need more than one generation.
+/// At most one in this many groups may need a second generation.
 const GROUPS_PER_REPEATED: usize = 10;
 const PATIENCE: Duration = Duration::from_secs(120);
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Full => (1_000, Duration::from_secs(30)),
     };
     let mut cluster = Cluster::start(3);
-    // Its first question makes the topic that holds all groups.
+    // The first FindCoordinator request creates the offsets topic.
     Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id("first");
     let before: Vec<u64> = cluster.nodes.iter().map(Node::memory_bytes).collect();
     let runtime = runtime();
@@ -63,7 +63,7 @@ pub(super) fn run(extent: Extent) {
     println!("{groups} groups of {MEMBERS} members are stable after {:.1} s", began.elapsed().as_secs_f64());
     let again = all.stable(MEMBERS).values().filter(|generation| **generation > 1).count();
     println!("{again} of them needed more than one generation");
-    // Members look again for a coordinator that moved. If many have to, nodes took each other for dead under the crowd.
+    // A coordinator move costs a generation. Many moves mean that the load made nodes declare each other dead.
     assert!(again * GROUPS_PER_REPEATED <= groups, "{again} of {groups} groups did not stay with their coordinators");
 
     let used: Vec<Duration> = cluster.nodes.iter().map(Node::processor_time).collect();
@@ -91,7 +91,7 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// The last generation that each member was told its part of, by group and number.
+/// The generation of each member's last assignment, by group and member index.
 #[derive(Clone, Debug, Default)]
 struct Groups(Arc<Mutex<BTreeMap<String, Vec<i32>>>>);
 
@@ -113,7 +113,7 @@ impl Groups {
         }
     }
 
-    /// Groups in which so many members are in one generation, and which.
+    /// The groups in which exactly `members` members share a generation, with that generation.
     fn stable(&self, members: usize) -> BTreeMap<String, i32> {
         let groups = self.0.lock().expect("nobody panics with it");
         let is_stable = |generations: &Vec<i32>| {
@@ -149,7 +149,7 @@ impl Connection {
     }
 }
 
-/// A connection to whoever coordinates the group now. Leadership may move while thousands connect, and clients look again.
+/// Connects to the group's current coordinator, which may move under load.
 async fn coordinator(bootstrap: &str, group: &Str) -> io::Result<Connection> {
     let request = FindCoordinatorRequest { coordinator_keys: vec![group.clone()], ..Default::default() };
     loop {
@@ -163,7 +163,7 @@ async fn coordinator(bootstrap: &str, group: &Str) -> io::Result<Connection> {
     }
 }
 
-/// A member until its end: joins, and joins again whenever its group does.
+/// Runs a member: joins, sends heartbeats, and rejoins at each rebalance.
 async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()> {
     let name = Str::from(group);
     let mut connection = coordinator(bootstrap, &name).await?;
@@ -181,7 +181,7 @@ async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()
         let joined = connection.call(&request, 9).await?;
         member_id = joined.member_id.detached();
         match joined.error_code {
-            // Who has an id and did not join with it before the coordinator moved begins anew.
+            // The coordinator moved before this member joined with its id, so the member needs a new one.
             ErrorCode::UnknownMemberId => {
                 member_id = Str::default();
                 continue;
@@ -222,7 +222,7 @@ async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()
             match connection.call(&request, 4).await?.error_code {
                 ErrorCode::None => {}
                 ErrorCode::RebalanceInProgress => break,
-                // The next one knows all members.
+                // The new coordinator knows all members, so there is no need to rejoin.
                 ErrorCode::NotCoordinator => connection = coordinator(bootstrap, &name).await?,
                 error => return Err(io::Error::other(format!("Heartbeat: {error}"))),
             }

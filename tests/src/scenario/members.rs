@@ -1,8 +1,8 @@
-//! Members of a group that know nothing of Kauri: killed, paused and replaced, while nodes are killed too.
+//! Kills, pauses and replaces third-party members of a consumer group, and kills nodes.
 //!
-//! A member is any command that prints partition and offset of each record when it has processed it, and that leaves after
-//! SIGTERM (tests/clients/README.md). In the end every record was processed, each member had its part, and what the group
-//! has committed is the end of every partition.
+//! A member is any command that prints partition and offset of each record when it has processed it, and that leaves
+//! after SIGTERM (tests/clients/README.md). In the end every record was processed, each member had an equal share, and
+//! the group has committed the end of every partition.
 
 use std::{
     collections::BTreeMap,
@@ -51,7 +51,7 @@ pub(super) fn run(extent: Extent, command: &str) {
     for round in 0..rounds {
         work.until_all_get_on();
         let began = Instant::now();
-        // One is gone and another says nothing for longer than its session, and with them the node that would notice.
+        // Kill one member, pause another beyond its session timeout, and kill the coordinator.
         members.remove(0).kill();
         members[0].process.signal(Signal::STOP);
         let coordinator = Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id(GROUP);
@@ -70,8 +70,8 @@ pub(super) fn run(extent: Extent, command: &str) {
             began.elapsed().as_secs_f64()
         );
     }
-    // The Java client commits nothing for a partition while it validates its position with a new leader (KIP-320). So no
-    // leadership may be on its way back to the restarted node when the members leave.
+    // The Java client commits nothing for a partition while it validates its position with a new leader (KIP-320). So
+    // no leadership may be on its way back to the restarted node when the members leave.
     observer.elect_preferred_leaders(&cluster);
     work.until_all_get_on();
     let written = feed.finish();
@@ -84,7 +84,7 @@ pub(super) fn run(extent: Extent, command: &str) {
     cluster.assert_all_running();
 }
 
-/// Looks at the group from outside.
+/// Inspects the group through the admin API.
 struct Observer {
     runtime: Runtime,
     admin: kauri_client::Admin,
@@ -114,7 +114,7 @@ impl Observer {
         });
     }
 
-    /// Waits until so many members have the same number of partitions each.
+    /// Waits until the group has `members` members with the same number of partitions each.
     fn until_shared_by(&self, members: usize, processes: &mut [Member]) {
         let what = format!("a group in which {members} members share the partitions evenly");
         until(&what, PATIENCE, || {
@@ -136,11 +136,11 @@ impl Work {
     }
 
     fn ends(&self) -> BTreeMap<i32, i64> {
-        // Of the keys of one partition the last one stays.
+        // The keys are sorted, so the highest offset of each partition wins.
         self.records().keys().copied().collect()
     }
 
-    /// Waits until records of every partition are processed that nobody had seen before.
+    /// Waits until new records of every partition are processed.
     fn until_all_get_on(&self) {
         let before = self.ends();
         until("progress in all partitions", PATIENCE, || {
@@ -188,7 +188,7 @@ impl Member {
         self.reader.join().expect("the reader does not panic");
     }
 
-    /// Has it leave the group.
+    /// Sends SIGTERM, and waits until the member has left and exited.
     pub(super) fn end(mut self) {
         self.process.signal(Signal::TERM);
         until("the end of a member", PATIENCE, || self.process.ended());
@@ -196,7 +196,7 @@ impl Member {
     }
 }
 
-/// Partition and offset, whatever stands around them.
+/// The first two numbers in a line: partition and offset.
 fn numbers(line: &str) -> Option<(i32, i64)> {
     let mut numbers = line.split(|c: char| !c.is_ascii_digit()).filter(|word| !word.is_empty());
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))

@@ -1,4 +1,4 @@
-//! Much more data in and out of three nodes than they may have in memory.
+//! Checks the peak memory of three nodes under full load.
 //!
 //! Producers write as fast as they can, first with small batches and then with large ones, while one consumer follows
 //! and another reads everything from the beginning afterwards. Every byte that was sent must come back.
@@ -14,9 +14,9 @@ use crate::{cluster::Cluster, kafka::Client, rate::Rate};
 const TOPIC: &str = "memory";
 const PARTITIONS: i32 = 6;
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The default depends on the machine.
+/// A fixed memory setting, because the default depends on the machine.
 pub(super) const MEMORY: &str = "memory = \"1GiB\"\n";
-/// What the nodes' processes may need at most.
+/// The limit on each node's peak resident memory.
 pub(super) const PEAK_BYTES_MAX: u64 = 400 << 20;
 /// Records of 1 KiB in batches of these sizes.
 const BATCH_RECORDS: [usize; 3] = [8, 64, 700];
@@ -104,7 +104,7 @@ fn read(bootstrap: &str, partition: i32, records: usize) {
     }
 }
 
-/// Differs from record to record, and at both ends.
+/// A value whose first and last bytes both depend on the record.
 fn value(partition: i32, number: usize) -> Bytes {
     let word = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ partition as u64;
     Bytes::from(word.to_be_bytes().repeat(VALUE_BYTES / 8))

@@ -1,4 +1,4 @@
-//! What nodes tell Prometheus: that promtool takes it, and that it is true.
+//! Checks that promtool accepts the nodes' metrics, and that their values are right.
 
 use std::{
     io::{Read, Write},
@@ -50,7 +50,7 @@ pub(super) fn run() {
     assert_eq!(sum(&cluster, "kauri_group_committed_offset", &of_group), 3.0);
     assert!(sum(&cluster, "kauri_request_seconds_count", &[("api", "Produce")]) >= 1.0);
     assert!(sum(&cluster, "kauri_wal_write_seconds_count", &[]) >= 10.0);
-    // Nodes are asked one after the other, and leadership may move meanwhile: that is no error, but settles.
+    // Leaders may move between the scrapes of two nodes, so poll until the sums settle.
     let all = read(&cluster.nodes[1], "kauri_replicas", &[]);
     assert!(all >= 3.0, "{all} replicas on a node that has one of each partition, and of the metadata");
     await_sums("all partitions led, and in sync", &cluster.nodes, [all, 0.0, 0.0]);
@@ -68,7 +68,7 @@ pub(super) fn run() {
     cluster.assert_all_running();
 }
 
-/// Until partitions led, under-replicated and without a leader are as many as expected, by these nodes together.
+/// Waits until the nodes' sums of led, under-replicated and leaderless partitions equal `expected`.
 fn await_sums(what: &str, nodes: &[Node], expected: [f64; 3]) {
     let names = ["kauri_led_partitions", "kauri_under_replicated_partitions", "kauri_leaderless_partitions"];
     until(&format!("{what}: {expected:?} of {names:?}"), PATIENCE, || {
@@ -77,7 +77,7 @@ fn await_sums(what: &str, nodes: &[Node], expected: [f64; 3]) {
     });
 }
 
-/// Has promtool read it: format, names and units.
+/// Checks format, names and units with promtool.
 fn check(text: &str) {
     let mut promtool = Command::new("promtool")
         .args(["check", "metrics"])
@@ -92,7 +92,7 @@ fn sum(cluster: &Cluster, name: &str, labels: &[(&str, &str)]) -> f64 {
     cluster.nodes.iter().map(|node| read(node, name, labels)).sum()
 }
 
-/// Of all samples with these labels.
+/// The sum of the metric's samples with these labels.
 pub(super) fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
     let (_, text) = get(node, "/metrics");
     let samples = text.lines().filter_map(|line| {
@@ -104,7 +104,7 @@ pub(super) fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
     samples.sum()
 }
 
-/// Status and body.
+/// Sends an HTTP GET, and returns status and body.
 fn get(node: &Node, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(&node.metrics).expect("a node that runs tells how it is");
     stream.set_read_timeout(Some(PATIENCE)).expect("a socket has a timeout");

@@ -1,6 +1,7 @@
 //! The scenarios and their arguments.
 //!
-//! The table in tests/checks says which of them CI runs. tests/clients/README.md specifies members, senders and copiers.
+//! The table in tests/checks says which of them CI runs. tests/clients/README.md specifies members, senders and
+//! copiers.
 
 mod burst;
 mod catch_up;

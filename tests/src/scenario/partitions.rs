@@ -1,7 +1,6 @@
-//! Thousands of partitions with three replicas each on three nodes: how long it takes to create them, what they cost while
-//! nobody uses them, how long those of a killed node stop, and when it has caught up.
+//! Measures thousands of partitions with three replicas on three nodes: creation, idle cost, failover and catch-up.
 //!
-//! A partition counts as there when its leader tells its end, which needs a majority.
+//! A partition counts as available when its leader serves its end offset, which needs a majority.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,12 +24,12 @@ use crate::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(180);
-/// Larger numbers are several topics, as they are elsewhere.
+/// More partitions are split into several topics, as in real clusters.
 const TOPIC_PARTITIONS: i32 = 1_000;
-/// After a change, until nodes are taken to be idle.
+/// The time after a change until the nodes count as idle.
 const SETTLE: Duration = Duration::from_secs(10);
-/// Processor time of all nodes together while nothing happens, of one processor, for up to a thousand partitions and
-/// for more. At least twice the goals, because machines differ; without hibernation it is 10 % and 75 %.
+/// Idle CPU use of all nodes together, in percent of one processor, for up to a thousand partitions and for more. At
+/// least twice the goals, because machines differ; without hibernation it is 10 % and 75 %.
 const IDLE_PERCENT_MAX: [f64; 2] = [5.0, 20.0];
 /// How long partitions of a killed node may have no leader. Others notice within a second.
 const FAILOVER_MAX: Duration = Duration::from_secs(10);
@@ -87,13 +86,13 @@ fn measure(partitions: i32, idle: Duration) {
     println!("its replicas are in sync {:.2} s after its start", started.elapsed().as_secs_f64());
 }
 
-/// What the last of the nodes says.
+/// Metadata from the last node, which is never killed.
 fn look(cluster: &Cluster, topics: &[&str]) -> Option<MetadataResponse> {
     let node = cluster.nodes.last().expect("a cluster has nodes");
     metadata(&mut Connection::open(&node.address).ok()?, topics).ok()
 }
 
-/// Waits until the leaders of all partitions tell their ends.
+/// Waits until the leaders of all partitions serve their end offsets.
 fn serve(cluster: &Cluster, topics: &[(String, i32)]) {
     let all = topics.iter().flat_map(|(topic, count)| (0..*count).map(|index| (topic.clone(), index)));
     let mut missing: BTreeSet<(String, i32)> = all.collect();
@@ -120,7 +119,7 @@ fn serve(cluster: &Cluster, topics: &[(String, i32)]) {
     });
 }
 
-/// Which of these partitions a node tells the end of; `None` if it does not answer.
+/// The partitions whose end offset the node serves, or `None` if it does not respond.
 fn ends(node: &Node, topics: BTreeMap<String, Vec<i32>>) -> Option<Vec<(String, i32)>> {
     let asked =
         |partition_index| ListOffsetsPartition { partition_index, timestamp: LATEST_TIMESTAMP, ..Default::default() };

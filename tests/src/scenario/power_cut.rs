@@ -1,8 +1,7 @@
 //! Power cuts of one, two and all nodes while an idempotent producer writes with acks=all.
 //!
-//! The data directories lie on disks that drop what was not synced. Afterwards every acknowledged record is in the log
-//! once and in order. That this can fail is shown with a planted bug: a Kauri that acknowledges before its sync loses
-//! records to the same cuts.
+//! The data directories are on disks that drop unsynced data. Afterwards every acknowledged record is in the log once
+//! and in order. As a control, a planted bug that acknowledges before the sync must lose records.
 
 use std::{
     path::PathBuf,
@@ -24,20 +23,19 @@ const PARTITIONS: i32 = 6;
 const NODES: usize = 3;
 const PATIENCE: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 500;
-/// Small files, so that cuts meet the making of files too.
+/// Small files, so that cuts also hit file creation.
 const CONFIGURATION: &str = "wal_file_bytes = 41943040\nsegment_bytes = 4194304";
 
-/// One cut.
 #[derive(Clone, Debug)]
 struct Cut {
     number: usize,
-    /// Whose power is cut, as places in the cluster.
+    /// The indexes of the nodes that lose power.
     victims: Vec<usize>,
     keep: Keep,
 }
 
 impl Cut {
-    /// One, two and all of the nodes, other ones each time, with each way to keep something.
+    /// Rotates through the number of victims, the victims, and the `Keep` modes.
     fn nth(number: usize) -> Self {
         let count = number % NODES + 1;
         let victims = (0..count).map(|victim| (number / NODES + victim) % NODES).collect();
@@ -62,7 +60,7 @@ pub(super) fn run(extent: Extent) {
     let mut until_acknowledgement = Vec::new();
     for cut in (0..cuts).map(Cut::nth) {
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
-        // Not always so soon after everything was well.
+        // Vary the time between recovery and the next cut.
         writer.wait_for(RECORDS * (cut.number as u64 % 4), PATIENCE);
         let what = cut_power(&mut cluster, &cut);
         let started = Instant::now();
@@ -87,8 +85,8 @@ pub(super) fn run(extent: Extent) {
     println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
 }
 
-/// A build with planted bugs, with and without the bug: all nodes lose their power at once, and what was acknowledged
-/// by then is looked for. With the bug something must be missing, or else none of these tests shows anything.
+/// The control: cuts the power of all nodes, with and without a planted bug. The bug must lose acknowledged records, or
+/// else the power cuts prove nothing.
 pub(super) fn planted(extent: Extent) {
     let (sound, broken) = match extent {
         Extent::Quick => (2, 20),
@@ -97,7 +95,7 @@ pub(super) fn planted(extent: Extent) {
     let without = count_losses(None, sound, |_| false);
     println!("without the bug: {} acknowledged records, {} lost", without.acknowledged, without.lost);
     assert_eq!(without.lost, 0, "acknowledged records are lost without a bug");
-    // The quick form has seen enough with the first loss.
+    // The quick form stops at the first loss.
     let with = count_losses(Some("acknowledge-before-sync"), broken, |kept| extent == Extent::Quick && kept.lost > 0);
     println!("with acknowledgements before syncs: {} acknowledged records, {} lost", with.acknowledged, with.lost);
     assert!(with.lost > 0, "a Kauri that acknowledges before its sync lost nothing: power cuts are not noticed");
@@ -115,7 +113,7 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
     };
     let mut all = Kept::default();
     for number in 0..cuts {
-        // A cluster for each cut: what a node with the bug makes of its losses is not the question.
+        // A new cluster for each cut, because the behaviour after a loss is not under test.
         let mut cluster = Cluster::start_as(NODES, &setup);
         Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
         let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
@@ -136,10 +134,10 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
     all
 }
 
-/// Everywhere in the same moment; says what was cut. The power is on again then, and the processes have ended.
+/// Cuts the power of all victims at once, kills them, and restores the power. Returns a description.
 fn cut_power(cluster: &mut Cluster, cut: &Cut) -> String {
-    // The processes run on, so that the cut meets syncs on their way. Nothing they ask of their disks succeeds any more:
-    // what they acknowledge nevertheless was durable before, or is a bug that is found.
+    // The processes keep running, so that the cut hits syncs in flight. All I/O now fails, so a record that is still
+    // acknowledged must have been durable before.
     let victims = cut.victims.iter().map(|victim| &cluster.nodes[*victim]);
     let disks: Vec<(&PowerDisk, u64)> =
         victims.clone().zip(&cut.victims).map(|(node, victim)| (node.disk(), cut.seed(*victim))).collect();

@@ -1,7 +1,8 @@
 //! A TCP proxy that makes transactional requests arrive late.
 //!
-//! Now and then it holds such a request and closes the client's connection, so the client repeats the request on a new one.
-//! The held copy reaches the node later, on the old connection, when the next transaction may be open (KAFKA-17754).
+//! Now and then it holds such a request and closes the client's connection, so the client repeats the request on a new
+//! one. The held copy reaches the node later, on the old connection, when the next transaction may be open
+//! (KAFKA-17754).
 
 use std::{
     collections::BTreeMap,
@@ -143,8 +144,8 @@ fn transactional_api(request: &[u8]) -> Option<&'static str> {
         EndTxnRequest::API,
     ];
     let api = apis.into_iter().find(|api| api.key as i16 == key)?;
-    // Each of them begins with the transactional id, which is null in a plain Produce. It follows the client id, and in
-    // flexible versions an empty list of tagged fields.
+    // Each of these requests begins with the transactional id, which is null in a plain Produce. It follows the client
+    // id, and in flexible versions an empty list of tagged fields.
     let body = 14 + usize::try_from(i16_at(12)?).unwrap_or(0);
     let has_id = if api.is_flexible(version) { *request.get(body + 1)? != 0 } else { i16_at(body)? >= 0 };
     has_id.then_some(api.name)

@@ -1,8 +1,7 @@
-//! Two of three data directories are gone for good: `kauri recover` goes on with the third.
+//! Two of three data directories are lost permanently, and `kauri recover` continues from the third.
 //!
-//! All nodes are killed at once and two directories removed. The command says what it would do and changes nothing until
-//! it is told to; afterwards all three nodes start, two of them on empty directories, everything that was acknowledged is
-//! read, the two are refilled, and then the third one may go.
+//! The command must change nothing without `--yes`. Afterwards all nodes start, every acknowledged record is read, the
+//! two empty nodes catch up, and the cluster survives the loss of the third.
 
 use std::{
     collections::BTreeMap,
@@ -37,7 +36,7 @@ pub(super) fn run(extent: Extent) {
     let mut written: Vec<String> = Vec::new();
     let mut until_refilled = Vec::new();
     for round in 0..rounds {
-        // The first round loses the node that minted the cluster.
+        // The first round loses the node that created the cluster id.
         let survivor = 1 + (round + 2) % 3;
         let values = (0..records).map(|record| format!("{round}-{record}-{}", "x".repeat(100)));
         write(&cluster, values, &mut written);
@@ -111,7 +110,7 @@ fn write(cluster: &Cluster, values: impl Iterator<Item = String>, written: &mut 
     written.extend(values);
 }
 
-/// Every node has a replica of every partition that follows.
+/// Waits until every node is in the ISR of every partition.
 fn until_in_sync(cluster: &mut Cluster) {
     let witness = cluster.nodes[0].address.clone();
     let all = PARTITIONS as usize;

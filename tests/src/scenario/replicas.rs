@@ -1,8 +1,7 @@
-//! Thousands of replicas on one node: how long a start takes after kill -9, and what a replica costs that nobody uses.
+//! Thousands of replicas on one node: how long a start takes after kill -9, and the cost of an idle replica.
 //!
-//! Measured are the creation of the partitions, memory and processor time while nothing happens, once without a record
-//! and once with batches in every partition (enough of them that nearly every partition has segment files), and starts
-//! after kill -9 in both states. A start is over when every partition has told its end, which needs its own leader.
+//! Measures partition creation, idle memory and CPU time, and restarts: first with empty partitions, and then with a
+//! batch in each. A start is complete when every partition serves its end offset.
 
 use std::{
     fs,
@@ -31,16 +30,16 @@ use crate::{
 
 const TOPIC: &str = "replicas";
 const PATIENCE: Duration = Duration::from_secs(120);
-/// From the start of the process until every partition has told its end.
+/// The limit on the time from process start until every partition serves its end offset.
 const START_MAX: Duration = Duration::from_secs(5);
-/// What a replica may need that nobody uses.
+/// The memory limit of an idle replica.
 const REPLICA_BYTES_MAX: u64 = 50 << 10;
-/// Processor time while nothing happens, of one processor.
+/// The limit on idle CPU use, in percent of one processor.
 const IDLE_PERCENT_MAX: f64 = 25.0;
 const BATCH_BYTES: usize = 16 << 10;
-/// Bound of the batches of all partitions that a node keeps in memory for their readers.
+/// The size of a node's cache of recent batches.
 const HELD_BYTES_MAX: u64 = 64 << 20;
-/// A node is taken to have settled when it did little for so long.
+/// A node has settled when it uses little CPU time for this long.
 const SETTLE_WINDOW: Duration = Duration::from_secs(3);
 /// Partitions of one request.
 const REQUEST_PARTITIONS: i32 = 500;
@@ -76,7 +75,7 @@ pub(super) fn run(extent: Extent) {
     write(node, partitions);
     println!("{} KiB written to each partition in {:.2} s", BATCH_BYTES >> 10, wrote.elapsed().as_secs_f64());
     settle(node);
-    // What was just written is still in memory, unless there is too much of it.
+    // The new batches are still cached, up to the cache's limit.
     measure("with records", node, partitions, empty_node_bytes + held(partitions), idle);
     restarts("with records", node, partitions, 1);
     settle(node);
@@ -98,7 +97,7 @@ pub(super) fn run(extent: Extent) {
     assert!(used.wal_syncs <= used.wal_writes, "a write of the log needs more than one sync");
 }
 
-/// Waits until a node has written what it will not keep in memory, and a checkpoint.
+/// Waits until the node has finished flushing segments and writing a checkpoint.
 fn settle(node: &Node) {
     let mut before = node.processor_time();
     let mut looked = Instant::now();
@@ -111,12 +110,12 @@ fn settle(node: &Node) {
     });
 }
 
-/// What a node may keep of batches that were written a moment ago.
+/// The bytes of recent batches that a node may cache.
 fn held(partitions: i32) -> u64 {
     (u64::from(partitions.unsigned_abs()) * BATCH_BYTES as u64).min(HELD_BYTES_MAX)
 }
 
-/// Memory and processor time of a node that has nothing to do. `others`: bytes that are not for replicas.
+/// Checks the memory and CPU time of an idle node. `others` is the memory that does not count for replicas.
 fn measure(what: &str, node: &Node, partitions: i32, others: u64, time: Duration) {
     let before = node.processor_time();
     let started = Instant::now();
@@ -135,7 +134,7 @@ fn measure(what: &str, node: &Node, partitions: i32, others: u64, time: Duration
     assert!(percent <= IDLE_PERCENT_MAX, "an idle node needs more than {IDLE_PERCENT_MAX} % of a processor");
 }
 
-/// kill -9 and a start, several times.
+/// Kills and restarts the node several times, and checks the start time.
 fn restarts(what: &str, node: &mut Node, partitions: i32, end: i64) {
     for _ in 0..STARTS {
         node.kill();
@@ -161,7 +160,7 @@ fn restarts(what: &str, node: &mut Node, partitions: i32, end: i64) {
 fn write(node: &Node, partitions: i32) {
     let mut connection = node.connect();
     let mut builder = BatchBuilder::new(Compression::None);
-    // A multiple of nothing: a batch that compresses or aligns well would say less.
+    // An odd size and random bytes, because an aligned or compressible batch would be an easy case.
     let value: Vec<u8> = (0..BATCH_BYTES as u32 - 100).map(|n| (n.wrapping_mul(0x9e37_79b9) >> 24) as u8).collect();
     builder.append(0, None, Some(&value), &[]).expect("a record of some KiB fits");
     let batch: Bytes = builder.build(NO_PRODUCER).expect("a batch of some KiB fits");
@@ -194,7 +193,7 @@ fn write(node: &Node, partitions: i32) {
     }
 }
 
-/// Waits until every partition has told its end, which must be this.
+/// Waits until every partition serves its end offset, which must equal `end`.
 fn ends(node: &Node, partitions: i32, end: i64) {
     let mut connection = node.connect();
     let mut missing: Vec<i32> = (0..partitions).collect();
@@ -221,7 +220,7 @@ fn ends(node: &Node, partitions: i32, end: i64) {
     });
 }
 
-/// What a process told of its disk when it ended.
+/// The I/O counters that a node logs when it stops.
 struct DiskUse {
     wal_writes: u64,
     wal_syncs: u64,

@@ -1,9 +1,10 @@
 //! A node loses its data directory while an idempotent producer writes with acks=all: each node in turn, so that in the
-//! end no disk of the beginning is left.
+//! end no original disk is left.
 //!
-//! After each loss the node is started on an empty directory, is refilled by the others, and `kauri topic describe` shows
-//! it in sync again; partitions that it did not lead keep their leader's epoch all along. Afterwards every acknowledged
-//! record is in the log once and in order, also with one of the other nodes gone, and `kauri log verify` finds nothing.
+//! After each loss the node is started on an empty directory, is refilled by the others, and `kauri topic describe`
+//! shows it in sync again; partitions that it did not lead keep their leader's epoch all along. Afterwards every
+//! acknowledged record is in the log once and in order, also with one of the other nodes gone, and `kauri log verify`
+//! finds nothing.
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,7 @@ use crate::{
 const TOPIC: &str = "wiped";
 const PARTITIONS: i32 = 6;
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A node gets everything that was ever written, while others write as fast as they can.
+/// Long, because the node copies the whole log while a producer writes at full speed.
 const REFILL_PATIENCE: Duration = Duration::from_secs(300);
 const RECORDS: u64 = 500;
 
@@ -70,7 +71,7 @@ pub(super) fn run(extent: Extent) {
         until_refilled.push(refilled);
     }
     settle(&cluster, &mut writer, TOPIC, PARTITIONS);
-    // With one of them gone, everything that was acknowledged lies on disks that were empty once.
+    // Kill one node, so that reads depend on a refilled disk.
     cluster.node(2).kill();
     let verified = writer.verify(&cluster, TOPIC, PARTITIONS);
     cluster.node(2).start();
@@ -80,7 +81,7 @@ pub(super) fn run(extent: Extent) {
     println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
 }
 
-/// Leader and its epoch, by partition, once the first replica of each leads it: nobody hands leadership over then.
+/// Like `leaders`, but `None` until all preferred replicas lead. After that no leadership transfer is due.
 fn preferred_leaders(address: &str) -> Option<BTreeMap<i32, (i32, i32)>> {
     let mut connection = Connection::open(address).expect("a node that runs takes connections");
     let answer = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
@@ -89,7 +90,7 @@ fn preferred_leaders(address: &str) -> Option<BTreeMap<i32, (i32, i32)>> {
     is_preferred.then(|| leaders(address))
 }
 
-/// Leader and its epoch, by partition, as a node tells.
+/// The leader and leader epoch of each partition, from one node's metadata.
 fn leaders(address: &str) -> BTreeMap<i32, (i32, i32)> {
     let mut connection = Connection::open(address).expect("a node that runs takes connections");
     let answer = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
@@ -97,7 +98,7 @@ fn leaders(address: &str) -> BTreeMap<i32, (i32, i32)> {
     partitions.iter().map(|found| (found.partition_index, (found.leader_id, found.leader_epoch))).collect()
 }
 
-/// Of how many partitions of a topic `kauri topic describe` shows the node in sync.
+/// The number of partitions for which `kauri topic describe` shows the node in sync.
 pub(super) fn in_sync(bootstrap: &str, topic: &str, node: i32) -> usize {
     let output = Command::new(cluster::binary())
         .args(["topic", "describe", topic, "--bootstrap", bootstrap])

@@ -21,7 +21,7 @@ pub(super) struct Writer {
     acknowledgements: PathBuf,
 }
 
-/// What a writer says about one partition.
+/// The writer's progress on one partition.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Progress {
     pub(super) acknowledged: u64,
@@ -29,21 +29,21 @@ pub(super) struct Progress {
     pub(super) longest_gap: Duration,
 }
 
-/// What a log was found to hold.
+/// The record counts of a verified topic.
 #[derive(Debug, Default)]
 pub(super) struct Verified {
     pub(super) records: u64,
     pub(super) acknowledged: u64,
 }
 
-/// What a writer was told.
+/// The acknowledgements that a writer has received.
 #[derive(Debug)]
 pub(super) struct Acknowledged {
     /// Number and offset, by partition.
     records: BTreeMap<i32, Vec<(u64, i64)>>,
 }
 
-/// What became of acknowledged records.
+/// How many records were acknowledged, and how many of them are lost.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     pub(super) acknowledged: u64,
@@ -67,13 +67,13 @@ impl Writer {
         Self { process, commands, reports, acknowledgements }
     }
 
-    /// By partition.
+    /// The progress of each partition.
     pub(super) fn report(&mut self) -> Vec<Progress> {
         writeln!(self.commands, "report").expect("the writer runs");
         self.read_report()
     }
 
-    /// Waits for everything outstanding, ends the writer, and compares what it was told with what the log holds.
+    /// Flushes and stops the writer, and compares its acknowledgements with the log.
     pub(super) fn verify(mut self, cluster: &Cluster, topic: &str, partitions: i32) -> Verified {
         writeln!(self.commands, "stop").expect("the writer runs");
         self.read_report();
@@ -101,9 +101,9 @@ impl Writer {
         verified
     }
 
-    /// Ends the writer at once; what it was told until now.
+    /// Kills the writer, and returns its acknowledgements so far.
     pub(super) fn end(mut self) -> Acknowledged {
-        // With a report, what arrived by now is in the file.
+        // A report flushes the file of acknowledgements.
         self.report();
         self.acknowledged()
     }
@@ -120,8 +120,8 @@ impl Writer {
         Acknowledged { records }
     }
 
-    /// Waits until so many more records of each partition are acknowledged. The longest time without acknowledgement
-    /// meanwhile, or since the last report, by partition.
+    /// Waits for `records` more acknowledgements on each partition. Returns each partition's longest gap since the last
+    /// report.
     pub(super) fn wait_for(&mut self, records: u64, patience: Duration) -> Vec<Duration> {
         let first = self.report();
         let mut gaps: Vec<Duration> = first.iter().map(|partition| partition.longest_gap).collect();
@@ -148,7 +148,7 @@ impl Writer {
 }
 
 impl Acknowledged {
-    /// Looks for every record where it was acknowledged.
+    /// Counts the records that are missing at their acknowledged offset.
     pub(super) fn compare(&self, cluster: &Cluster, topic: &str, partitions: i32) -> Kept {
         let mut kept = Kept::default();
         let mut client = Client::new(&cluster.bootstrap(), Duration::from_secs(60));

@@ -1,4 +1,4 @@
-//! The page about APIs: which of Kafka's Kauri speaks, in which versions, and why not the others.
+//! Generates the page that lists the supported Kafka APIs and versions, and explains the missing ones.
 
 use std::fmt::Write as _;
 
@@ -19,7 +19,7 @@ struct KafkaApi {
     key: i16,
     name: &'static str,
     versions: (i16, i16),
-    /// What is special here, or why Kauri does not have it.
+    /// Differences from Kafka, or the reason why the API is missing.
     note: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! Tables of the documentation that are made from the code: `kauri-tests docs` writes them, and a test says when they are old.
+//! Pages that are generated from the code. `kauri-tests docs` writes them, and a tidy test fails if they are stale.
 
 mod apis;
 mod broker_configs;
@@ -8,7 +8,7 @@ mod topic_configs;
 use std::{io, path::Path};
 
 pub struct Page {
-    /// From the root of the repository.
+    /// Relative to the root of the repository.
     pub path: &'static str,
     pub make: fn() -> String,
 }

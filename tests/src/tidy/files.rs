@@ -5,15 +5,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Directories that hold what is built or downloaded.
+/// Directories of build output and downloads.
 const SKIPPED: [&str; 6] = [".git", "target", "node_modules", "__pycache__", "failures", "proptest-regressions"];
 
 #[derive(Debug)]
 pub(super) struct File {
-    /// From the root of the repository.
+    /// Relative to the root of the repository.
     pub(super) path: PathBuf,
     pub(super) bytes: usize,
-    /// Empty if it is no text.
+    /// Empty for a binary file.
     pub(super) text: String,
 }
 
@@ -30,14 +30,14 @@ impl File {
         self.path.iter().any(|component| component == name)
     }
 
-    /// Whether it holds nothing but tests.
+    /// Whether the file contains only tests.
     pub(super) fn is_test(&self) -> bool {
         self.path
             .iter()
             .any(|part| part == "tests" || part == "tests.rs" || part.to_string_lossy().ends_with("_tests.rs"))
     }
 
-    /// Lines that are compiled into what users run, with their numbers: no comments, no tests behind the code.
+    /// The numbered lines of product code, without comments and trailing test modules.
     pub(super) fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         self.text
             .lines()

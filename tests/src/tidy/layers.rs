@@ -24,7 +24,7 @@ const LAYERS: &[&[&str]] = &[
     &["config", "io", "limits", "marks", "metrics", "mutants", "resources", "rng", "security", "shares", "time", "ids"],
 ];
 
-/// `path: uses module`, for each use of a module that lies above.
+/// `path: uses module`, for each use of a module of a higher layer.
 pub(super) fn violations(files: &[File]) -> Vec<String> {
     let mut found = Vec::new();
     for file in files.iter().filter(|file| !file.is_test()) {

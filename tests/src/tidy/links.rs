@@ -18,7 +18,7 @@ pub(super) fn broken(documents: &[File]) -> Vec<String> {
     broken
 }
 
-/// What stands between `](` and `)`.
+/// The targets of Markdown links.
 fn links(text: &str) -> impl Iterator<Item = &str> {
     text.match_indices("](").filter_map(|(place, _)| text[place + 2..].split_once(')')).map(|(link, _)| link)
 }

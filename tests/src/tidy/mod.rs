@@ -10,12 +10,12 @@ mod links;
 use self::files::{File, repository};
 use crate::tables::{self, Page};
 
-/// A file beyond this has more than one subject.
+/// A longer file probably has more than one subject.
 const LINES_MAX: usize = 1000;
 /// Larger files do not belong into a repository of text.
 const BLOB_BYTES_MAX: usize = 1 << 20;
 
-/// Words that the pure crates may not contain, each with what to use instead.
+/// Words that the pure crates may not contain, each with its replacement.
 const BANNED_IN_PURE_CODE: [(&str, &str); 10] = [
     ("std::fs", "an effect"),
     ("std::net", "an effect"),
@@ -38,11 +38,11 @@ fn rust_files() -> Vec<File> {
     repository().into_iter().filter(File::is_rust).collect()
 }
 
-/// The core, its protocol, and the half of the client that is told the time.
+/// The sans-I/O code: the core, the protocol, and the pure half of the client.
 fn pure_files() -> Vec<File> {
     let is_pure = |file: &File| {
         file.is_below("core") && file.has_component("src")
-            // The other half of the client, and the file that names it.
+            // Except the client's tokio half, and lib.rs, which declares it.
             || file.is_below("client/src") && !file.is_below("client/src/tokio") && !file.is_below("client/src/lib.rs")
     };
     rust_files().into_iter().filter(is_pure).collect()
@@ -62,7 +62,7 @@ fn lines_with(files: &[File], words: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[test]
-fn the_core_and_the_pure_client_touch_nothing_of_the_world() {
+fn pure_code_uses_no_io_clock_or_thread() {
     assert_none("pure code touches the world", &lines_with(&pure_files(), &BANNED_IN_PURE_CODE));
 }
 
@@ -75,8 +75,8 @@ fn broker_has_one_impl_block_and_no_child_modules() {
 }
 
 #[test]
-fn nothing_pure_waits_by_sleeping_and_no_test_is_switched_off() {
-    // In two parts, so that this file is not found.
+fn pure_code_never_sleeps_and_no_test_is_ignored() {
+    // Split, so that the rule does not match this file.
     let ignored = (concat!("#[", "ignore"), "a test that runs");
     assert_none("tests are switched off", &lines_with(&rust_files(), &[ignored]));
     let sleeping: Vec<File> =
@@ -107,7 +107,7 @@ fn only_replication_depends_on_the_raft_crate() {
 }
 
 #[test]
-fn modules_of_the_core_use_only_what_lies_below_them() {
+fn core_modules_use_no_higher_layer() {
     let core: Vec<File> = rust_files()
         .into_iter()
         .filter(|file| file.is_below("core/src") || file.is_below("core/machines/src"))
@@ -116,7 +116,7 @@ fn modules_of_the_core_use_only_what_lies_below_them() {
 }
 
 #[test]
-fn files_have_one_subject() {
+fn files_are_not_too_long() {
     let long: Vec<String> = rust_files()
         .iter()
         .map(|file| (file, file.text.lines().count()))
@@ -127,7 +127,7 @@ fn files_have_one_subject() {
 }
 
 #[test]
-fn modules_say_what_they_own() {
+fn modules_begin_with_a_comment() {
     let silent: Vec<String> = rust_files()
         .iter()
         .filter(|file| file.has_component("src") && !file.is_test() && !file.text.starts_with("//!"))
@@ -137,7 +137,7 @@ fn modules_say_what_they_own() {
 }
 
 #[test]
-fn merges_are_finished() {
+fn no_file_has_conflict_markers() {
     let has_marks =
         |file: &&File| file.text.lines().any(|line| line.starts_with("<<<<<<< ") || line.starts_with(">>>>>>> "));
     let marked: Vec<String> =
@@ -146,7 +146,7 @@ fn merges_are_finished() {
 }
 
 #[test]
-fn the_repository_holds_text() {
+fn no_file_is_too_large() {
     let large: Vec<String> = repository()
         .iter()
         .filter(|file| file.bytes > BLOB_BYTES_MAX)
@@ -156,7 +156,7 @@ fn the_repository_holds_text() {
 }
 
 #[test]
-fn links_between_documents_lead_somewhere() {
+fn document_links_resolve() {
     let documents: Vec<File> =
         repository().into_iter().filter(|file| file.path.extension().is_some_and(|found| found == "md")).collect();
     assert!(!documents.is_empty());
@@ -164,7 +164,7 @@ fn links_between_documents_lead_somewhere() {
 }
 
 #[test]
-fn tables_of_the_documentation_are_those_of_the_code() {
+fn generated_pages_are_up_to_date() {
     let files = repository();
     for Page { path, make } in tables::PAGES {
         let page = files.iter().find(|file| file.is_below(path)).map(|file| file.text.as_str());
@@ -173,7 +173,7 @@ fn tables_of_the_documentation_are_those_of_the_code() {
 }
 
 #[test]
-fn planted_bugs_stand_in_the_table() {
+fn planted_bugs_are_documented() {
     let files = repository();
     let text = |path: &str| &files.iter().find(|file| file.is_below(path)).expect("it is in the repository").text;
     let table = text("docs/simulator/planted-bugs.md");

@@ -1,8 +1,7 @@
-//! How the leader of a group shares partitions out among its members.
+//! Partition assignors, which the leader of a consumer group runs.
 //!
-//! Pure: the same members and partitions give the same assignment, whoever leads. Invariant: every partition that somebody
-//! wants belongs to exactly one member that wants its topic; but a cooperative assignment leaves out what another member
-//! still has, until that one has given it back.
+//! Assignment is a pure function of members and partitions. Invariant: each partition of a subscribed topic goes to
+//! exactly one subscriber. A cooperative assignment withholds a partition until its previous owner has revoked it.
 
 mod range;
 mod round_robin;
@@ -17,16 +16,16 @@ use kauri_protocol::wire::Str;
 
 use super::protocol::{Place, Subscription, decode_sticky};
 
-/// Ways to share partitions out, as Kafka's own consumers know them: members of different clients understand each other.
+/// Kafka's assignment strategies. They interoperate with members that use other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignor {
-    /// Topic by topic, neighbouring partitions together: members get the same partitions of topics that are divided alike.
+    /// Consecutive partitions of each topic. A member gets the same partitions of topics with equal partition counts.
     Range,
-    /// One partition after the other, over all topics.
+    /// Round-robin over the partitions of all topics.
     RoundRobin,
-    /// As evenly as possible, and moving as little as possible. Everybody stops while the group rebalances.
+    /// As even as possible, with few moves. All members stop during a rebalance.
     Sticky,
-    /// As `Sticky`, but only partitions that move are given back, and the others are read meanwhile (KIP-429).
+    /// As `Sticky`, but members revoke only the partitions that move, and keep reading the others (KIP-429).
     CooperativeSticky,
 }
 
@@ -53,10 +52,10 @@ impl Assignor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) id: Str,
-    /// Of a static member.
+    /// Set for a static member.
     pub(super) instance_id: Option<Str>,
     pub(super) topics: BTreeSet<Str>,
-    /// What it has, or had before it joined; and since which generation.
+    /// The member's current or previous assignment, from `generation`.
     pub(super) owned: BTreeSet<Place>,
     pub(super) generation: i32,
 }
@@ -65,7 +64,7 @@ impl Member {
     pub(super) fn new(assignor: Assignor, id: Str, instance_id: Option<Str>, subscription: Subscription) -> Self {
         let Subscription { topics, user_data, owned, generation } = subscription;
         let (owned, generation) = match assignor {
-            // What cannot be read is not kept, and nothing worse.
+            // Malformed user data only loses stickiness.
             Assignor::Sticky => user_data.and_then(|data| decode_sticky(data).ok()).unwrap_or((BTreeSet::new(), -1)),
             Assignor::Range | Assignor::RoundRobin | Assignor::CooperativeSticky => (owned, generation),
         };
@@ -73,13 +72,13 @@ impl Member {
     }
 }
 
-/// What each member gets, by its id. `partitions` are the topics that exist, with the number of their partitions.
+/// Returns each member's assignment. `partitions` has the partition count of each existing topic.
 pub(super) fn assign(
     assignor: Assignor,
     mut members: Vec<Member>,
     partitions: &BTreeMap<Str, i32>,
 ) -> BTreeMap<Str, BTreeSet<Place>> {
-    // Static members come first and by their own names, so that they get the same in every generation.
+    // Sort static members first, by instance id, so that they get the same partitions in every generation.
     members.sort_by(|a, b| {
         let rank = |member: &Member| (Reverse(member.instance_id.is_some()), member.instance_id.clone());
         rank(a).cmp(&rank(b)).then_with(|| a.id.cmp(&b.id))
@@ -95,8 +94,7 @@ pub(super) fn assign(
     members.into_iter().map(|member| member.id).zip(shares).collect()
 }
 
-/// Whoever has such a partition learns from its own assignment that it is to give it back, and the group comes together
-/// once more.
+/// Withholds partitions that another member still owns. That member revokes them, which causes a second rebalance.
 fn leave_out_what_others_have(members: &[Member], shares: &mut [BTreeSet<Place>]) {
     let mut owners: BTreeMap<&Place, Vec<usize>> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {

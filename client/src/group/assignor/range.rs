@@ -1,4 +1,4 @@
-//! Topic by topic: each member gets neighbouring partitions, and the first members one more if they do not divide evenly.
+//! The range assignor: members get consecutive partitions of each topic, and the first members get the remainder.
 
 use std::collections::{BTreeMap, BTreeSet};
 

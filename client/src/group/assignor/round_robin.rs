@@ -1,4 +1,4 @@
-//! One partition after the other goes to the next member in turn that wants its topic.
+//! The round-robin assignor: each partition goes to the next member that subscribes to its topic.
 
 use std::collections::{BTreeMap, BTreeSet};
 

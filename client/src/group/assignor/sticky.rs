@@ -1,9 +1,8 @@
-//! As evenly as possible, and moving as little as possible.
+//! The sticky assignor: as even as possible, with few moves.
 //!
-//! Everybody keeps what they have; what nobody has goes to whoever has least; then partitions move from who has more to who
-//! has less, along chains of members if need be, until no chain makes the assignment more even. That is the most even one
-//! there is, also if members want different topics (Harvey and others, "Semi-matchings for bipartite graphs and load
-//! balancing", 2006).
+//! Members keep their partitions, and unowned partitions go to the least loaded subscriber. Then partitions move along
+//! chains of members until no chain improves the balance. The result is optimal even if subscriptions differ (Harvey et
+//! al., "Semi-matchings for bipartite graphs and load balancing", 2006).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,8 +24,8 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
     Balance { members, topics: partitions, shares }.reach()
 }
 
-/// What members have, if they still may. A partition that several claim belongs to the one who was assigned it last; if that
-/// was in the same generation, one of them must be wrong, and it begins anew.
+/// The owned partitions that members can keep. The newest generation wins a conflict; a tie leaves the partition
+/// unowned.
 fn kept(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Place>> {
     let mut claims: BTreeMap<&Place, (i32, Option<usize>)> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {
@@ -57,7 +56,7 @@ struct Balance<'a> {
 
 impl Balance<'_> {
     fn reach(mut self) -> Vec<BTreeSet<Place>> {
-        // Members from whom no chain leads to somebody with less. What these can reach is no way out for others either.
+        // Members without a chain to a less loaded member. Later searches can skip them.
         let mut settled = vec![false; self.members.len()];
         while let Some(from) =
             (0..self.members.len()).filter(|index| !settled[*index]).max_by_key(|index| self.shares[*index].len())
@@ -67,11 +66,11 @@ impl Balance<'_> {
         self.shares
     }
 
-    /// Takes one partition off a member, by the shortest chain to somebody who has at least two less; if there is none, the
-    /// member and all whom it could give to are settled.
+    /// Moves one partition along the shortest chain to a member with at least two fewer. If there is none, marks all
+    /// reached members as settled.
     fn relieve(&mut self, from: usize, settled: &mut [bool]) {
         let load = self.shares[from].len();
-        // How each member is reached: from whom, by which topic.
+        // The predecessor and topic by which the search reached each member.
         let mut ways: BTreeMap<usize, Option<(usize, Str)>> = BTreeMap::from([(from, None)]);
         let mut waiting = VecDeque::from([from]);
         while let Some(giver) = waiting.pop_front() {
@@ -106,7 +105,7 @@ impl Balance<'_> {
         }
     }
 
-    /// A partition that the taker had before, or else one that the giver did not have before either, moves nothing.
+    /// Prefers a partition that the taker owned before, then one that the giver did not own: neither adds a move.
     fn to_give(&self, giver: usize, taker: usize, topic: &Str) -> Place {
         let count = self.topics.get(topic).copied().unwrap_or_default();
         let of_topic = || self.shares[giver].range((topic.clone(), 0)..(topic.clone(), count));

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Members by name: "a: t u" wants topics t and u.
+/// Parses members: "a: t u" subscribes to topics t and u.
 fn members(members: &[&str]) -> Vec<Member> {
     let member = |text: &&str| {
         let (id, topics) = text.split_once(':').unwrap();
@@ -23,7 +23,7 @@ fn topics(topics: &[(&str, i32)]) -> BTreeMap<Str, i32> {
     topics.iter().map(|(topic, count)| (Str::from(*topic), *count)).collect()
 }
 
-/// "a: t0 t1 | b: t2".
+/// Formats an assignment as "a: t0 t1 | b: t2".
 fn text(shares: &BTreeMap<Str, BTreeSet<Place>>) -> String {
     let share = |(id, places): (&Str, &BTreeSet<Place>)| {
         let places: Vec<String> = places.iter().map(|(topic, partition)| format!("{topic}{partition}")).collect();
@@ -32,7 +32,7 @@ fn text(shares: &BTreeMap<Str, BTreeSet<Place>>) -> String {
     shares.iter().map(share).collect::<Vec<_>>().join(" | ")
 }
 
-/// The members of the next generation, as if everybody stayed.
+/// The same members in the next generation, owning their assignments.
 fn next(mut members: Vec<Member>, shares: &BTreeMap<Str, BTreeSet<Place>>, generation: i32) -> Vec<Member> {
     for member in &mut members {
         member.owned = shares[&member.id].clone();
@@ -42,7 +42,7 @@ fn next(mut members: Vec<Member>, shares: &BTreeMap<Str, BTreeSet<Place>>, gener
 }
 
 #[test]
-fn ranges_are_those_of_kafka() {
+fn range_assignment_matches_kafka() {
     let all = topics(&[("t", 3), ("u", 3)]);
     let shares = assign(Assignor::Range, members(&["a: t u", "b: t u"]), &all);
     assert_eq!(text(&shares), "a: t0 t1 u0 u1 | b: t2 u2");
@@ -51,7 +51,7 @@ fn ranges_are_those_of_kafka() {
 }
 
 #[test]
-fn turns_are_those_of_kafka() {
+fn round_robin_assignment_matches_kafka() {
     let all = topics(&[("t", 3), ("u", 3)]);
     let shares = assign(Assignor::RoundRobin, members(&["a: t u", "b: t u"]), &all);
     assert_eq!(text(&shares), "a: t0 t2 u1 | b: t1 u0 u2");
@@ -71,7 +71,7 @@ fn static_members_come_first_whatever_their_id() {
 }
 
 #[test]
-fn who_stays_keeps_what_he_had() {
+fn remaining_members_keep_their_partitions() {
     let all = topics(&[("t", 6)]);
     let two = members(&["a: t", "b: t"]);
     let shares = assign(Assignor::Sticky, two.clone(), &all);
@@ -86,7 +86,7 @@ fn who_stays_keeps_what_he_had() {
 }
 
 #[test]
-fn what_somebody_still_has_waits_for_the_next_generation() {
+fn owned_partitions_move_only_in_the_next_generation() {
     let all = topics(&[("t", 4)]);
     let alone = members(&["a: t"]);
     let shares = assign(Assignor::CooperativeSticky, alone.clone(), &all);
@@ -99,7 +99,7 @@ fn what_somebody_still_has_waits_for_the_next_generation() {
 }
 
 #[test]
-fn of_two_claims_the_younger_one_counts() {
+fn the_claim_of_the_newer_generation_wins() {
     let all = topics(&[("t", 2)]);
     let mut group = members(&["a: t", "b: t"]);
     group[0].owned = BTreeSet::from([("t".into(), 0), ("t".into(), 1)]);
@@ -116,7 +116,7 @@ fn of_two_claims_the_younger_one_counts() {
 
 #[test]
 fn load_is_shifted_along_a_chain() {
-    // Nobody can take t from a but b, who then hands u on to c.
+    // Only b can take a partition of t from a, and b then passes one of u to c.
     let mut group = members(&["a: t", "b: t u", "c: u"]);
     let all = topics(&[("t", 4), ("u", 2)]);
     group[0].owned = (0..3).map(|partition| ("t".into(), partition)).collect();
@@ -145,10 +145,9 @@ fn any_group() -> impl Strategy<Value = (Vec<Member>, BTreeMap<Str, i32>)> {
     })
 }
 
-/// The smallest sum of squared loads, found by trying everything that makes one partition's difference at a time, from many
-/// beginnings: moves of one partition by way of any other member.
+/// Whether the assignment has the smallest possible sum of squared loads.
 fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<Place>>) -> bool {
-    // By Harvey's theorem it is enough that nobody reaches somebody with two less.
+    // By Harvey's theorem it suffices that no chain leads to a member with two fewer partitions.
     let wants = |member: &Member, place: &Place| member.topics.contains(&place.0);
     members.iter().all(|from| {
         let mut reached = BTreeSet::from([&from.id]);
@@ -166,7 +165,7 @@ fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<Place>>) -> 
 
 proptest! {
     #[test]
-    fn everything_that_is_wanted_belongs_to_one_who_wants_it((members, partitions) in any_group()) {
+    fn each_subscribed_partition_goes_to_exactly_one_subscriber((members, partitions) in any_group()) {
         for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
             let shares = assign(assignor, members.clone(), &partitions);
             let mut given: Vec<&Place> = Vec::new();
@@ -186,17 +185,17 @@ proptest! {
     }
 
     #[test]
-    fn sticky_assignments_are_as_even_as_can_be_and_then_stay((members, partitions) in any_group()) {
+    fn sticky_assignments_are_balanced_and_stable((members, partitions) in any_group()) {
         let shares = assign(Assignor::Sticky, members.clone(), &partitions);
         prop_assert!(is_most_even(&members, &shares), "{}", text(&shares));
         let again = assign(Assignor::Sticky, next(members, &shares, 9), &partitions);
         prop_assert_eq!(again, shares);
     }
 
-    /// In the end everybody has what the sticky assignor would give, and at no time do two members have one partition.
+    /// The final assignment is balanced, and no partition ever has two owners.
     #[test]
-    fn cooperative_groups_come_to_rest((mut members, partitions) in any_group()) {
-        // Whoever joins has what it was assigned, and what was assigned in one generation has one owner.
+    fn cooperative_rebalances_converge((mut members, partitions) in any_group()) {
+        // Start from a consistent generation, in which each partition has one owner.
         members.iter_mut().for_each(|member| member.owned.clear());
         let mut shares = assign(Assignor::CooperativeSticky, members.clone(), &partitions);
         members = next(members, &shares, 1);

@@ -1,5 +1,5 @@
-//! What a cluster of brokers holds and answers: topics with one shared log per partition, leaders, idempotent producers
-//! judged by Kafka's rules, fetch sessions, and errors on demand.
+//! A model cluster: topics with one shared log per partition, leaders, idempotent producers judged by Kafka's rules,
+//! fetch sessions, and errors on demand.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -78,7 +78,7 @@ impl Partition {
             .collect()
     }
 
-    /// Appends as Kafka does, or says why not.
+    /// Appends a batch, with Kafka's checks.
     pub fn append(&mut self, batch: Bytes) -> Result<i64, ErrorCode> {
         let view = BatchView::new(batch).map_err(|_| ErrorCode::CorruptMessage)?;
         view.validate_crc().map_err(|_| ErrorCode::CorruptMessage)?;
@@ -123,10 +123,10 @@ impl Partition {
     }
 }
 
-/// How a broker misbehaves towards the next batches.
+/// An error injected into a Produce response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
-    /// The batch is appended, and the answer is this error nevertheless.
+    /// The batch is appended, but the response has this error.
     AfterAppend(ErrorCode),
     /// The batch is refused.
     Instead(ErrorCode),
@@ -139,7 +139,7 @@ struct Session {
     partitions: BTreeMap<(Str, i32), (i64, i32)>,
 }
 
-/// All brokers at once; what differs between them is whom they may answer.
+/// The shared state of all brokers. Their responses differ only by role.
 #[derive(Debug, Default)]
 pub struct Brokers {
     pub nodes: Vec<i32>,
@@ -148,13 +148,14 @@ pub struct Brokers {
     pub auto_create: Option<i32>,
     /// Topics that metadata denies.
     pub denied: Vec<Str>,
-    /// Answers of the next batches, by partition.
+    /// The errors for the next batches, by partition.
     pub lies: BTreeMap<(Str, i32), VecDeque<Lie>>,
     /// Whether errors name the leader.
     pub hints: bool,
-    /// Nodes whose metadata stays what it was.
+    /// Nodes that serve fixed, stale metadata.
     pub stale: BTreeMap<i32, MetadataResponse>,
-    /// A node that reaches no other one. It serves metadata, and fails with retriable errors what needs the controller.
+    /// A node that is cut off from its peers. It serves metadata, but requests that need the controller get retriable
+    /// errors.
     pub isolated: Option<i32>,
     pub next_producer_id: i64,
     /// Errors for the next requests for a producer id.
@@ -197,7 +198,8 @@ impl Brokers {
         self.sessions.clear();
     }
 
-    /// The answer of `node`; `None` for a fetch that found nothing, unless `patient` is over, and for a silent produce.
+    /// The response of `node`. `None` for a Produce with `acks=0`, a held join, or an empty fetch while `patient` is
+    /// set.
     pub fn answer(&mut self, node: i32, request: Request, patient: bool) -> Option<Response> {
         let (is_isolated, error_code) = (self.isolated == Some(node), ErrorCode::RequestTimedOut);
         Some(match request {
@@ -616,7 +618,7 @@ impl Brokers {
     }
 }
 
-/// The id of a topic, as far as names differ in their first letters and their lengths.
+/// Derives a topic id from the length and first letters of the name.
 fn id_of(name: &Str) -> Uuid {
     let mut id = [u8::try_from(name.len()).expect("a short name"); 16];
     let letters = name.as_bytes().iter().zip(&mut id[1..]);

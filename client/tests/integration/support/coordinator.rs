@@ -1,7 +1,6 @@
-//! The coordinator of one group, which all brokers know: Kafka's rules, as far as one client can meet them.
+//! A model of Kafka's group coordinator, for one consumer group and one real member.
 //!
-//! The client under test is a member among others that the test makes up: they always join at once, and one of them leads if
-//! the test says what it assigns.
+//! The other members are imaginary and always join at once. One of them leads if the test sets `assigns`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -44,27 +43,27 @@ pub struct Group {
     pub node: i32,
     phase: Phase,
     pub generation: i32,
-    /// The client's, once it has one.
+    /// The client's member id.
     member: Option<Str>,
     ids: u32,
     /// Another member leads, and assigns this to the client.
     pub assigns: Option<Places>,
-    /// What the client assigned to itself in this generation. A repeated request does not change it.
+    /// The client's assignment to itself in this generation. A repeated request does not change it.
     assigned: Bytes,
-    /// Somebody is slow: joins wait.
+    /// Holds JoinGroup requests, as if another member were slow.
     pub holds: bool,
-    /// The topics that the client named when it joined last, and what it said it had.
+    /// The encoded subscription of the client's last JoinGroup.
     pub subscription: Bytes,
     pub joins: usize,
     pub committed: BTreeMap<(Str, i32), i64>,
-    /// Every commit that counted.
+    /// All accepted commits.
     pub commits: Vec<BTreeMap<(Str, i32), i64>>,
     /// Errors for the next commits.
     pub commit_errors: VecDeque<ErrorCode>,
-    /// Of which commits are refused, because they do not exist.
+    /// Deleted topics, whose commits are refused.
     pub deleted: BTreeSet<Str>,
     pub left: bool,
-    /// It does not know yet what is committed.
+    /// OffsetFetch fails with COORDINATOR_LOAD_IN_PROGRESS.
     pub loads: bool,
 }
 
@@ -90,12 +89,12 @@ impl Group {
         }
     }
 
-    /// Somebody joins or leaves.
+    /// Starts a rebalance, as if another member had joined or left.
     pub fn rebalance(&mut self) {
         self.phase = Phase::Preparing;
     }
 
-    /// The client's session is over.
+    /// Expires the client's session.
     pub fn expel(&mut self) {
         self.member = None;
         self.phase = Phase::Preparing;
@@ -105,7 +104,7 @@ impl Group {
         self.phase == Phase::Stable
     }
 
-    /// `None` if the answer has to wait.
+    /// `None` if the request is held.
     pub fn answer(&mut self, node: i32, request: &Request) -> Option<Response> {
         let is_coordinator = node == self.node;
         Some(match request {

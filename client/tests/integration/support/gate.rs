@@ -1,4 +1,4 @@
-//! A broker's side of SASL, for user bob, and what it denies him. It panics at a request that a broker would hang up on.
+//! A broker's side of SASL and authorization, for user bob. It panics where a broker would close the connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use kauri_protocol::{
     },
 };
 
-/// Both his password and his token.
+/// Bob's password, which is also his token.
 pub const PASSWORD: &str = "pencil";
 const SALT: &[u8] = b"salt";
 

@@ -101,7 +101,7 @@ impl Machine for Drivers {
     }
 }
 
-/// What the application's future can do to the world.
+/// The test application's access to the world and its virtual clock.
 #[derive(Clone)]
 pub struct Stage {
     world: Rc<RefCell<World>>,
@@ -139,7 +139,7 @@ impl Stage {
     }
 }
 
-/// Ends with the application, as a process does: drivers that are not done are dropped.
+/// Runs until the application ends. Unfinished drivers are dropped, as at the exit of a process.
 pub fn run(world: World, application: impl AsyncFnOnce(&Stage)) -> World {
     let stage = Stage { world: Rc::new(RefCell::new(world)), host: TestHost::default(), alarms: Rc::default() };
     let mut drivers = Drivers { host: stage.host.clone(), all: Vec::new() };

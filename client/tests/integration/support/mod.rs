@@ -24,7 +24,7 @@ pub fn cases(full: u32) -> proptest::test_runner::Config {
     proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
 }
 
-/// What all state machines of the client have in common.
+/// The common interface of the client's state machines.
 pub trait Machine {
     fn handle(&mut self, now: Now, input: Input);
     fn poll(&mut self, now: Now, effects: &mut Effects);
@@ -50,7 +50,7 @@ macro_rules! machines {
 }
 machines! { Producer TransactionalProducer Consumer GroupConsumer kauri_client::cluster::Cluster }
 
-/// So many records, whose values count from `first` on and whose timestamps are ten times that.
+/// A batch of `count` records. Values count up from `first`, and each timestamp is ten times the value.
 pub fn batch(first: u64, count: u64, compression: Compression) -> BatchView {
     let mut builder = BatchBuilder::new(compression);
     for value in first..first + count {

@@ -1,7 +1,7 @@
 //! Time and network between one client and its brokers.
 //!
-//! Each direction of a connection delivers in order, after a delay. A broken connection loses what is under way, so
-//! that a request may have been carried out or not.
+//! Each direction of a connection delivers in order, after a delay. A broken connection loses bytes in transit, so a
+//! request may or may not have been executed.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -30,7 +30,7 @@ enum Event {
     Connected(ConnectionId),
     Refused(ConnectionId),
     Request(ConnectionId, Bytes),
-    /// A fetch that waits for records, until its time is over.
+    /// Another try of a held request, with its deadline.
     Patience(ConnectionId, Bytes, Monotonic),
     Response(ConnectionId, Bytes),
     Closed(ConnectionId),
@@ -43,12 +43,12 @@ struct Connection {
     to_broker: Monotonic,
     to_client: Monotonic,
     splitter: FrameSplitter,
-    /// A request is being answered; those behind it wait, as brokers answer in order.
+    /// A request is held. Later ones wait, because brokers respond in order.
     busy: bool,
     waiting: VecDeque<Bytes>,
-    /// Gone for the client; what it sent before may still reach the broker.
+    /// Closed for the client. Its earlier requests may still reach the broker.
     dead: bool,
-    /// The broker has lost it, and the client was not told.
+    /// The broker has lost the connection without closing it.
     loss: Option<Loss>,
 }
 
@@ -64,7 +64,7 @@ pub enum Loss {
 #[derive(Debug, Default, Clone, Copy)]
 pub struct NodeState {
     pub down: bool,
-    /// Takes everything and answers nothing.
+    /// The node accepts requests and never responds.
     pub mute: bool,
 }
 
@@ -79,13 +79,13 @@ pub struct World {
     effects: Effects,
     random: u64,
     pub delay_max: Duration,
-    /// How fast answers come, if that takes time.
+    /// The bandwidth for responses, if limited.
     pub bytes_per_second: Option<u32>,
     /// How often each broker was dialled.
     pub dials: BTreeMap<i32, usize>,
     pub requests: Vec<(i32, Request)>,
     pub keep_requests: bool,
-    /// Some bytes of every answer are wrong.
+    /// Flips bits in every response.
     pub corrupt: bool,
     /// Brokers demand a login.
     pub gate: Option<Gate>,
@@ -133,7 +133,7 @@ impl World {
         self.nodes.get_mut(&node).unwrap().mute = true;
     }
 
-    /// Breaks all connections of the node. Answers under way are lost; requests may still arrive.
+    /// Breaks all connections of the node. Responses in transit are lost; requests may still arrive.
     pub fn cut(&mut self, node: i32) {
         let cut: Vec<ConnectionId> =
             self.connections.iter().filter(|(_, it)| it.node == node && !it.dead).map(|(id, _)| *id).collect();
@@ -159,7 +159,7 @@ impl World {
         }
     }
 
-    /// Lets the machine act on what it was told.
+    /// Polls the machine and carries out its effects.
     pub fn settle(&mut self, machine: &mut impl Machine) {
         let mut effects = std::mem::take(&mut self.effects);
         machine.poll(self.now, &mut effects);
@@ -299,11 +299,11 @@ impl World {
         let header = RequestHeader::decode(&mut reader).unwrap();
         let request = Request::decode(header.api_key, &mut reader, header.api_version).unwrap();
         let patient = matches!(request, Request::Fetch(_)) && self.now.monotonic < until;
-        // A join that was held and given up must not count as one more.
+        // Do not count a held join that the client has abandoned.
         if !first && matches!(request, Request::JoinGroup(_)) && !self.is_alive(id) {
             return;
         }
-        // A group takes the time that it takes.
+        // A join is held for as long as the rebalance takes.
         let until = if matches!(request, Request::JoinGroup(_)) { self.now.monotonic + LONG } else { until };
         if first && self.keep_requests {
             self.requests.push((node, request.clone()));
@@ -322,7 +322,7 @@ impl World {
         connection.busy = answer.is_none() && !silent;
         if !connection.busy {
             let next = connection.waiting.pop_front();
-            // Those that wait came before any request that is still under way.
+            // Queued requests go before requests that are still in transit.
             next.into_iter().for_each(|frame| self.push(self.now.monotonic, Event::Request(id, frame)));
         }
         match answer {

@@ -14,12 +14,12 @@ pub(super) const RATE: ConfigKind = Long(0, i64::MAX);
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum ConfigKind {
     Boolean,
-    /// A boolean that may only be false: what it switches on does not exist.
+    /// A boolean that may only be false: the feature is not implemented.
     Off,
     Int(i32, i32),
     Long(i64, i64),
     Double(f64, f64),
-    /// One word of these.
+    /// One of these words.
     Choice(&'static [&'static str]),
     /// A comma-separated list of these words. It may be empty.
     Words(&'static [&'static str]),
@@ -71,7 +71,7 @@ impl ConfigKind {
         }
     }
 
-    /// A legal value as Kafka describes it, because tools compare the text; `None` if the value is not legal.
+    /// Normalizes a value to Kafka's spelling, because tools compare the text. `None` if the value is invalid.
     pub fn canonical(self, value: &str) -> Option<String> {
         let value = value.trim();
         if value.len() > self.bytes_max() {

@@ -37,17 +37,17 @@ pub struct PeerConfig {
     pub node: NodeId,
     /// `host:port` of its listener for peers. May change from one start to the next.
     pub address: String,
-    /// Whether it votes in the metadata group when the cluster forms; the others learn.
+    /// Whether the node is a voter or a learner of the metadata group when the cluster forms.
     pub voter: bool,
 }
 
 /// What the controller does about an uneven cluster. In every mode it empties the nodes that leave.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BalanceMode {
-    /// It plans moves and starts them.
+    /// Plan moves and start them.
     #[default]
     Auto,
-    /// It plans moves, and starts none.
+    /// Plan moves without starting them.
     Suggest,
     Off,
 }
@@ -90,7 +90,7 @@ pub struct EndpointError(pub String);
 impl NodeConfig {
     /// The name of the one listener for clients.
     pub const LISTENER: &'static str = "PLAINTEXT";
-    /// What this build calls itself.
+    /// The name of this build.
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
     /// Holds the largest snapshot and two full writes. A batch that is larger than a file extends it.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
@@ -109,12 +109,12 @@ impl NodeConfig {
         self.resources.connections = connections.min(Resources::connections_max(self.resources.machine));
     }
 
-    /// Of a topic whose creator names none: the configured one, or else 3, or fewer while the cluster has fewer nodes.
+    /// The default replication factor: the configured one, or else 3, or the number of nodes if there are fewer.
     pub fn replication_factor(&self) -> i16 {
         self.default_replication_factor.unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("at most 3"))
     }
 
-    /// Whether security is on, and not only rehearsed.
+    /// Whether security is on and not in migration mode.
     pub fn requires_login(&self) -> bool {
         self.security.as_ref().is_some_and(|security| security.mode == Mode::On)
     }
@@ -126,7 +126,7 @@ impl NodeConfig {
 
     /// Checks the relations between values that can change at run time.
     pub fn check_dynamic(&self) -> Result<(), ConfigError> {
-        // A node that joins does not know at its start how many there are.
+        // A joining node does not know the size of the cluster when it starts.
         let max =
             if self.join.is_empty() { limits::REPLICAS_MAX.min(self.cluster_nodes) } else { limits::REPLICAS_MAX };
         let factor = self.replication_factor();
@@ -139,7 +139,7 @@ impl NodeConfig {
         Ok(())
     }
 
-    /// The first thing wrong with this configuration, if anything is.
+    /// Validates the configuration and returns the first error.
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut nodes = BTreeSet::new();
         for peer in &self.peers {
@@ -207,7 +207,7 @@ impl FromStr for Endpoint {
         let port = port.parse().map_err(|_| error())?;
         let host = match host.strip_prefix('[') {
             Some(rest) => rest.strip_suffix(']').ok_or_else(error)?,
-            // More than one colon without brackets: where the address ends is a guess, and guesses are refused.
+            // An IPv6 address without brackets is ambiguous.
             None if host.contains([':', ']']) => return Err(error()),
             None => host,
         };

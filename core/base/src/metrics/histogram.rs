@@ -1,17 +1,18 @@
-//! How long things took.
+//! Histograms of durations.
 
 use std::time::Duration;
 
-/// Times, counted by how long they were.
+/// Counts durations in fixed buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
-    /// Of each bound those that are not above it, but above the one before; behind them those above all.
+    /// One count per bucket, not cumulative. The last bucket holds durations above all bounds.
     counts: [u64; Self::BOUNDS.len() + 1],
     sum: Duration,
 }
 
 impl Histogram {
-    /// In microseconds. A cheap sync takes a tenth of a millisecond; clients give up after half a minute.
+    /// Upper bounds of the buckets, in microseconds. A cheap sync takes a tenth of a millisecond; clients give up after
+    /// half a minute.
     const BOUNDS: [u64; 17] = [
         100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
         5_000_000, 10_000_000, 30_000_000,
@@ -23,7 +24,7 @@ impl Histogram {
         self.sum = self.sum.saturating_add(time);
     }
 
-    /// How many took up to each bound, which is in seconds.
+    /// Each bound in seconds, with the number of durations up to it.
     pub fn cumulative(&self) -> impl Iterator<Item = (f64, u64)> {
         let mut count = 0;
         Self::BOUNDS.iter().zip(self.counts).map(move |(bound, own)| {

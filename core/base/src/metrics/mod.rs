@@ -1,10 +1,10 @@
-//! Numbers that a node can be watched by.
+//! The metrics of a node.
 //!
-//! Owns what kinds of numbers there are and how requests are measured; each part counts its own things, and
-//! `broker/metrics.rs` gathers them. Does not own a format: drivers write whatever their reader wants, and know no name.
-//! Invariant: nothing decides by them. A counter only grows while its process lives.
+//! Owns the metric types and the measurement of requests. Each component counts its own events, the broker collects
+//! them, and drivers format them. Invariant: no decision depends on a metric, and a counter never decreases within a
+//! process.
 //!
-//! Names and units are as Prometheus wants them: seconds and bytes, `_total` behind counters.
+//! Names and units follow Prometheus: seconds, bytes, and the suffix `_total` for counters.
 
 mod histogram;
 mod requests;
@@ -18,7 +18,7 @@ pub use requests::Requests;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Family {
     pub name: &'static str,
-    /// One sentence.
+    /// A description in one sentence.
     pub help: &'static str,
     pub kind: Kind,
     pub samples: Vec<Sample>,

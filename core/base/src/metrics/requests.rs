@@ -1,7 +1,7 @@
-//! What clients asked for, how long it took and how much it was.
+//! Latency, size and errors of client requests, by API.
 //!
-//! The time of a request runs from the turn that takes it up to the turn that answers it: what a turn itself needs is not
-//! in it, and neither is a client that is slow to take its answer.
+//! Latency runs from the turn that starts a request to the turn that responds. It excludes the processing time within a
+//! turn, and the time that the client takes to read.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +23,7 @@ struct Answered {
 }
 
 impl Requests {
-    /// A request of so many bytes was answered with so many.
+    /// Records a completed request.
     pub fn answered(&mut self, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
         let answered = self.by_api.entry(api).or_default();
         answered.times.record(time);

@@ -56,7 +56,7 @@ pub trait AnyState: Any + Debug + Send {
     fn as_participant(&self) -> Option<&dyn Participant>;
     /// See [`Coordinator::recover`].
     fn recover_any(&mut self);
-    /// A leader that has taken up all open intents.
+    /// Creates the leader's state and resumes all open intents.
     fn lead(&self, context: &LeaderContext<'_>) -> Box<dyn AnyLeader>;
 }
 

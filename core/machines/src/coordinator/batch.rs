@@ -1,10 +1,11 @@
-//! The payload of a coordinator's Raft entry: all commands of one turn, each with the token of the request that waits for it.
+//! The payload of a coordinator's Raft entry: all commands of one turn, each with the token of the request that waits
+//! for it.
 
 use bytes::Bytes;
 use kauri_base::codec::{Codec, Encode};
 use kauri_replication::command::{Entry, WaiterToken};
 
-/// The kind in the header of these entries.
+/// The command kind in the header of every coordinator entry.
 pub const ENTRY_KIND: u8 = 1;
 
 #[derive(Debug, Default)]
@@ -20,7 +21,7 @@ impl Batch {
         command.encode(&mut self.bytes);
     }
 
-    /// Of the commands so far.
+    /// The encoded size of the commands so far.
     pub fn bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -36,7 +37,7 @@ impl Batch {
 /// The commands of a committed entry. Panics if it is malformed, which quarantines the replica.
 pub fn commands<C: Codec>(entry: &Entry) -> Vec<(WaiterToken, C)> {
     assert_eq!(entry.header.kind, ENTRY_KIND, "entries of coordinators are of one kind");
-    // What a leader appends only to make its history distinct.
+    // A new leader appends an empty command only to make its history hash distinct.
     if entry.data.is_empty() {
         return Vec::new();
     }

@@ -1,8 +1,8 @@
 //! Coordinators: the replicated state machines of internal topics, such as `__consumer_offsets`.
 //!
-//! Each partition of such a topic is a Raft group whose entries are batches of commands. It has no segments. A coordinator
-//! is one directory with an implementation of [`Coordinator`], and one line in [`REGISTRY`]. The broker then creates,
-//! checkpoints, transfers and recovers its replicas, and the [`runtime`] runs it on leaders.
+//! Each partition of such a topic is a Raft group whose entries are batches of commands. It has no segments. A
+//! coordinator is one directory with an implementation of [`Coordinator`], and one line in [`REGISTRY`]. The broker
+//! then creates, checkpoints, transfers and recovers its replicas, and the [`runtime`] runs it on leaders.
 //!
 //! Does not know connections or Kafka's messages: see `api/`.
 
@@ -36,7 +36,7 @@ pub static REGISTRY: &[Registered] =
 pub trait Coordinator:
     StateMachine<Response = Result<Self::Reply, Self::Refusal>, Intent: 'static> + Debug + Send + 'static
 {
-    /// Stands in the creation record of its Raft groups, and never changes.
+    /// Stored in the creation record of its Raft groups, and never changes.
     const KIND: MachineKind;
     /// The name of its internal topic.
     const TOPIC: &'static str;
@@ -46,16 +46,16 @@ pub trait Coordinator:
     type Refusal: Into<ErrorCode>;
     type Leader: Leader<Self>;
 
-    /// Its transactions, if they can write to it.
+    /// The open transactions, if transactions can write to this coordinator.
     fn participant(&self) -> Option<&dyn Participant> {
         None
     }
 
-    /// `kauri recover` continues from this state, and commands after it may be lost.
+    /// Called when `kauri recover` continues from this state. Later commands may have been lost.
     fn recover(&mut self) {}
 }
 
-/// What only the leader of a partition knows, such as timers. It is dropped when the leadership ends.
+/// The unreplicated state of a partition's leader, such as timers. It is dropped when the leadership ends.
 pub trait Leader<C: Coordinator>: Debug + Send + 'static {
     fn new(context: &LeaderContext<'_>) -> Self;
 
@@ -68,7 +68,7 @@ pub trait Leader<C: Coordinator>: Debug + Send + 'static {
     fn next_deadline(&self) -> Option<Monotonic>;
 }
 
-/// What a leader may know and apply may not.
+/// Node-local inputs that a leader may use and apply must not.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderContext<'a> {
     pub now: Now,
@@ -80,7 +80,7 @@ pub struct LeaderContext<'a> {
 }
 
 impl LeaderContext<'_> {
-    /// When a new leader first looks for what has expired. After a whole interval, frequent elections would prevent that.
+    /// The time of a new leader's first expiry check. It is early, so that frequent elections cannot prevent expiry.
     fn first_expiry_check(&self) -> Monotonic {
         self.now.monotonic + self.config.offsets_retention_check.min(FIRST_EXPIRY_CHECK)
     }
@@ -96,13 +96,13 @@ pub fn partition_for<C: Coordinator>(image: &MetadataImage, key: &str) -> Option
     partition_in(image, C::TOPIC, key)
 }
 
-/// The same by the name of the internal topic.
+/// Like [`partition_for`], by the name of the internal topic.
 pub fn partition_in(image: &MetadataImage, topic: &str, key: &str) -> Option<GroupId> {
     let topic = image.topic_by_name(topic)?;
     topic.partition(partition_of(key, topic.partitions.len())).map(|partition| partition.group)
 }
 
-/// Where Kafka puts a key: Java's hash of it, without the sign, modulo the number of partitions.
+/// Kafka's partition for a key: Java's hash of it, without the sign, modulo the number of partitions.
 fn partition_of(key: &str, partitions: usize) -> PartitionIndex {
     let hash = key.encode_utf16().fold(0i32, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()));
     let hash = if hash == i32::MIN { 0 } else { hash.abs() };
@@ -114,10 +114,9 @@ fn partition_of(key: &str, partitions: usize) -> PartitionIndex {
 mod tests {
     use super::*;
 
-    /// As Java has them: `Math.abs("...".hashCode()) % 50`; the last one's hash is the smallest number, which has no
-    /// positive counterpart.
+    /// The expected values are Java's `Math.abs("...".hashCode()) % 50`. The last name hashes to `i32::MIN`.
     #[test]
-    fn groups_are_where_kafka_has_them() {
+    fn groups_map_to_the_same_partitions_as_in_kafka() {
         for (group, partition) in [("", 0), ("a", 47), ("test", 48), ("group-1", 49), ("polygenelubricants", 0)] {
             assert_eq!(partition_of(group, 50), PartitionIndex(partition), "{group}");
         }

@@ -1,8 +1,8 @@
 //! Runs coordinators of any kind on the partitions that this node leads.
 //!
-//! Owns their [`Leader`](super::Leader)s, the batches of commands that are not proposed yet, and the requests that wait for a
-//! reply, each under a token. Invariant: a waiting request gets exactly one result: the reply to a command of this
-//! leadership, or NOT_COORDINATOR. Does not own the replicated state, and proposes nothing itself.
+//! Owns their [`Leader`](super::Leader)s, the batches of commands that are not proposed yet, and the requests that wait
+//! for a reply, each under a token. Invariant: a waiting request gets exactly one result: the reply to a command of
+//! this leadership, or NOT_COORDINATOR. Does not own the replicated state, and proposes nothing itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub struct Runtime {
     results: Vec<(Caller, Result<AnyReply, ErrorCode>)>,
 }
 
-/// Who gets the result of a command.
+/// The recipient of a command's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     Client(Waiter),
@@ -47,7 +47,7 @@ struct Led {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     pub partition: GroupId,
-    /// The first and the last one.
+    /// The first and the last token in the entry.
     tokens: Option<(WaiterToken, WaiterToken)>,
 }
 
@@ -86,7 +86,7 @@ impl Led {
 }
 
 impl Runtime {
-    /// This node leads the partition in `term`, and has applied all earlier entries.
+    /// Called when this node leads the partition in `term`, and has applied all earlier entries.
     pub fn lead(&mut self, context: &LeaderContext<'_>, partition: GroupId, term: Term, state: &dyn AnyState) {
         self.resign(partition);
         let batches = Batches { partition, entries: Vec::new() };
@@ -166,7 +166,7 @@ impl Runtime {
         }
     }
 
-    /// This leadership will not apply the entry.
+    /// Fails the requests of an entry that this leader will not apply.
     pub fn fail(&mut self, Ticket { partition, tokens }: Ticket) {
         let Some((first, last)) = tokens else { return };
         while let Some((&(_, token), _)) = self.waiting.range((partition, first)..=(partition, last)).next() {
@@ -187,7 +187,7 @@ impl Runtime {
         std::mem::take(&mut self.results).into_iter()
     }
 
-    /// How many commands requests wait for.
+    /// The number of commands whose result is awaited.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }

@@ -1,7 +1,6 @@
-//! Changes of what is set for a topic or a broker (KIP-339).
+//! Incremental changes to the configuration of a topic or broker (KIP-339).
 //!
-//! They are decided at apply, beside what is set then: of two clients that append to one list at a time, neither undoes the
-//! other's work.
+//! Changes are evaluated at apply against the current value, so concurrent appends to a list both take effect.
 
 use std::collections::BTreeSet;
 
@@ -23,9 +22,9 @@ pub enum ConfigOperation {
     Set(String),
     /// Back to the default.
     Delete,
-    /// Adds the words that a list does not have.
+    /// Adds these comma-separated items to a list, unless they are present.
     Append(String),
-    /// Takes these words out of a list.
+    /// Removes these comma-separated items from a list.
     Subtract(String),
 }
 
@@ -35,7 +34,7 @@ impl ConfigChange {
         let mut list: Vec<&str> = words_of(current).collect();
         match &self.operation {
             ConfigOperation::Delete => return Ok(None),
-            // The command carries the text as it came, however short the resulting value is.
+            // Bound the input too: it goes into the log even if the resulting value is short.
             ConfigOperation::Set(text) | ConfigOperation::Append(text) | ConfigOperation::Subtract(text)
                 if text.len() > kind.bytes_max() =>
             {
@@ -90,7 +89,7 @@ impl Codec for ConfigChange {
 }
 
 impl TopicConfigs {
-    /// What is set after these changes.
+    /// The configuration after these changes.
     pub fn changed(&self, changes: &[ConfigChange]) -> Result<Self, Refusal> {
         let mut configs = self.clone();
         for change in changes {
@@ -104,7 +103,7 @@ impl TopicConfigs {
     }
 }
 
-/// A refused name as it goes back to its sender: no longer than a real name.
+/// Truncates a refused name for the error message.
 pub(super) fn shown(name: &str) -> String {
     name.chars().take(100).collect()
 }
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_named_stays() {
+    fn unchanged_keys_keep_their_values() {
         let before = TopicConfigs::new([("retention.ms", "5"), ("segment.ms", "7")]).unwrap();
         let after = before
             .changed(&[

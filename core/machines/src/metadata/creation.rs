@@ -1,8 +1,8 @@
-//! The creation record of a group: what a replica needs in order to exist.
+//! The creation record of a Raft group, from which each of its replicas starts.
 //!
 //! It is durable in the WAL before the replica does anything, and it is the only source of an initial membership: the
-//! replicas it names start with exactly that membership, and nobody else ever does. It names directory ids, so that
-//! a node whose disk was replaced does not take the place of the replica it lost.
+//! replicas it names start with exactly that membership, and all others start empty. It names directory ids, so that a
+//! node whose disk was replaced does not take the place of the replica it lost.
 
 use kauri_base::{
     codec::{Codec, CodecError},
@@ -18,13 +18,13 @@ record! {
         pub group: GroupId,
         /// `None` for the metadata group.
         pub topic: Option<(TopicId, PartitionIndex)>,
-        /// The term that its first members start in. Higher than the leader epochs of topics that were deleted before:
-        /// clients that know a topic of the same name do not go back to lower ones.
+        /// The initial term. It exceeds the leader epochs of deleted topics, because clients that knew a topic of the
+        /// same name ignore lower epochs.
         pub first_term: Term,
         /// Ordered by preference: the first voter is the preferred leader.
         pub members: Vec<GroupMember>,
-        /// What was configured when the topic was created. Only for matters of this replica alone, such as the size of
-        /// its files, until it has an image; what influences apply comes as a command.
+        /// The topic's configuration at creation. Used only for local settings, such as the segment size, until the
+        /// node has an image. Settings that affect apply arrive as a command.
         pub configs: TopicConfigs,
     }
 
@@ -33,7 +33,7 @@ record! {
         pub replica: ReplicaId,
         pub node: NodeId,
         pub directory: DirectoryId,
-        /// Otherwise a learner.
+        /// False for a learner.
         pub voter: bool,
     }
 }
@@ -55,13 +55,13 @@ impl GroupCreation {
         self.members.iter().find(|member| member.replica == replica)
     }
 
-    /// The lowest id of its first replicas. If a rollback of the metadata gives a group id out twice, the later group has the
-    /// higher origin.
+    /// The lowest id of its first replicas. If a rollback of the metadata gives a group id out twice, the later group
+    /// has the higher origin.
     pub fn origin(&self) -> ReplicaId {
         self.members.iter().map(|member| member.replica).min().unwrap_or_default()
     }
 
-    /// The replica that should lead when all are well.
+    /// The replica that should lead when all replicas are healthy.
     pub fn preferred_leader(&self) -> Option<ReplicaId> {
         self.members.iter().find(|member| member.voter).map(|member| member.replica)
     }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn no_prefix_is_a_record() {
+    fn a_truncated_record_is_rejected() {
         let bytes = creation().encode();
         for end in 0..bytes.len() {
             assert!(GroupCreation::decode(&bytes[..end]).is_err());

@@ -1,11 +1,11 @@
 //! Broker configurations that clients change at run time (KIP-226).
 //!
-//! Owns the table of such configurations and the values that are set, for the cluster and for single nodes. A value for a
-//! node overrides one for the cluster, which overrides the node's file. Defaults of topics exist for the cluster only,
-//! because all replicas of a partition must use the same value.
+//! Owns the table of such configurations and the values that are set, for the cluster and for single nodes. A value for
+//! a node overrides one for the cluster, which overrides the node's file. Defaults of topics exist for the cluster
+//! only, because all replicas of a partition must use the same value.
 //!
-//! Invariant: a [`DynamicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling. Does
-//! not describe brokers to clients: `broker::broker_config` does.
+//! Invariant: a [`DynamicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling.
+//! Does not describe brokers to clients: `broker::broker_config` does.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 

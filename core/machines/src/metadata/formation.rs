@@ -1,18 +1,16 @@
-//! How a cluster comes into being, once.
+//! Cluster formation: the one-time bootstrap of a new cluster.
 //!
-//! The configuration names the nodes and which of them vote in the metadata group. The voter with the lowest id asks
-//! every configured node whether it is empty and configured alike; when all said so, and only then, it mints the
-//! cluster id and the record that names every node's data directory. The record is durable before it is sent, and
-//! durable at each receiver before that takes part.
+//! The configuration lists the nodes and the voters of the metadata group. The voter with the lowest id, the *minter*,
+//! asks every node whether it is empty and has the same configuration. When all confirm, it generates the cluster id
+//! and a formation record with every node's data directory. Each node persists the record before it sends or uses it.
 //!
-//! Invariant: two cluster ids are never minted for the same data directories. An answer "empty" is a promise to one
-//! directory of the asking node: its giver accepts no record that was minted by another one, so that a record still
-//! under way from a disk that was wiped meanwhile is not taken. A directory that belongs to a cluster never leaves it.
+//! Invariant: a data directory belongs to at most one cluster, for ever. An `Empty` response is a promise to the
+//! minter's current directory: the node then ignores a delayed record from an earlier, wiped directory of the minter.
 //!
-//! A node whose directory the record does not name was wiped, or is new: it belongs to that cluster all the same, forms no
-//! other, and has to be taken in by the metadata group. A node that is configured to join a cluster never forms one.
+//! A wiped or new node, whose directory is not in the record, still adopts the cluster id. The metadata group must then
+//! admit it. A node that is configured to join never forms a cluster.
 //!
-//! Does not know links or files: it is told what arrived and what became durable.
+//! Does no I/O: the caller reports received messages and completed writes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,12 +30,12 @@ use kauri_log::identity::Identity;
 use super::creation::{GroupCreation, GroupMember};
 use crate::metadata::TopicConfigs;
 
-/// Questions are repeated in this interval until all nodes have answered.
+/// The retry interval of [`Message::Ask`].
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// While no cluster forms, whoever reads the log is told in this interval.
+/// The interval of warnings while the cluster has not formed.
 const TELL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a cluster was formed with.
+/// The id and the initial members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormationRecord {
     pub cluster: ClusterId,
@@ -46,19 +44,19 @@ pub struct FormationRecord {
 }
 
 record! {
-    /// What nodes say to each other about it.
+    /// The messages of the formation protocol.
     #[derive(Clone, Debug, PartialEq, Eq)]
     enum Message {
-        /// Are you empty, and configured like this? `directory` is the asking node's.
+        /// Asks whether the receiver is empty and has this configuration hash. `directory` is the sender's.
         Ask { configuration: u64, directory: DirectoryId } = 1,
-        /// Yes; `directory` is the answering node's, `to` the asking node's.
+        /// Confirms an `Ask`. `directory` is the sender's, and `to` the requester's.
         Empty { configuration: u64, directory: DirectoryId, to: DirectoryId } = 2,
         /// The node with data directory `by` belongs to this cluster.
         Formed { by: DirectoryId, record: FormationRecord } = 3,
     }
 }
 
-/// What shall be done, in this order.
+/// An action for the caller, which must keep their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Make this durable, then call [`Formation::durable`].
@@ -67,13 +65,13 @@ pub enum Step {
         to: NodeId,
         bytes: Bytes,
     },
-    /// Something an operator should know while the cluster does not form.
+    /// Log why the cluster cannot form.
     Warn(String),
     /// The cluster has not formed for a while. An operator should know which nodes cannot be reached.
     StillWaiting,
 }
 
-/// See the module head.
+/// One node's state machine for cluster formation.
 #[derive(Debug)]
 pub struct Formation {
     own: NodeId,
@@ -83,9 +81,9 @@ pub struct Formation {
     nodes: BTreeMap<NodeId, bool>,
     /// The voter with the lowest id; `None` on a node that joins.
     minter: Option<NodeId>,
-    /// Nodes that belong to a cluster and have introduced themselves.
+    /// Nodes that belong to a cluster and have sent a hello.
     contacts: BTreeSet<NodeId>,
-    /// On the node that minted the record in this start: the nodes that have not said yet that they hold it.
+    /// On the minter, until it restarts: the nodes that have not confirmed the record yet.
     unconfirmed: BTreeSet<NodeId>,
     state: State,
     mint: Stream,
@@ -95,13 +93,13 @@ pub struct Formation {
 #[derive(Debug)]
 enum State {
     Empty {
-        /// Directories that answered, on the node that asks.
+        /// On the minter: the directories of the nodes that responded in this round.
         answers: BTreeMap<NodeId, DirectoryId>,
         ask_at: Monotonic,
-        /// The first round of questions has begun.
+        /// The first round of requests has begun.
         has_asked: bool,
         tell_at: Monotonic,
-        /// The directory of the minting node that this node promised itself to.
+        /// The minter's directory, once this node has responded to it.
         promised: Option<DirectoryId>,
     },
     /// Waits for the record to be durable.
@@ -111,8 +109,7 @@ enum State {
 
 const VERSION: u8 = 1;
 
-/// What nodes must have in common to form a cluster: which nodes there are, and which vote. Not their addresses, which
-/// may change.
+/// Hashes the node ids and voter flags, on which all nodes must agree. Addresses may change and are left out.
 pub fn configuration_hash(config: &NodeConfig) -> u64 {
     let nodes: BTreeMap<NodeId, bool> = config.peers.iter().map(|peer| (peer.node, peer.voter)).collect();
     let bytes: Vec<u8> = nodes.into_iter().flat_map(|node| node.to_bytes()).collect();
@@ -175,11 +172,11 @@ impl Message {
 }
 
 impl Formation {
-    /// Starts from what this node's identity says: empty, or a member of a cluster for ever.
+    /// Starts as an empty node or as a member of a cluster, according to the identity file.
     ///
     /// # Errors
     ///
-    /// A formation that cannot be read: it was durable, so this is damage or a newer build's.
+    /// Fails if the stored formation record is damaged or from a newer build.
     pub fn new(now: Now, config: &NodeConfig, identity: &Identity, mint: Stream) -> Result<Self, CodecError> {
         let state = match identity.cluster {
             None => State::Empty {
@@ -222,7 +219,7 @@ impl Formation {
         Message::Formed { by: self.directory, record: record.clone() }.encode()
     }
 
-    /// A peer introduced itself.
+    /// Handles a peer's hello.
     pub fn hello(&mut self, from: NodeId, configuration: u64, empty: bool) {
         match &self.state {
             State::Formed(_) if empty && planted!(FormedCallsItselfEmpty) => {}
@@ -242,7 +239,7 @@ impl Formation {
         }
     }
 
-    /// A peer can be reached. The question of this round was lost if it had no link then.
+    /// Resends this round's request to a peer that has just connected.
     pub fn peer_up(&mut self, node: NodeId) {
         if matches!(self.state, State::Empty { has_asked: true, .. }) && self.nodes.contains_key(&node) {
             let ask = Message::Ask { configuration: self.configuration, directory: self.directory };
@@ -250,7 +247,7 @@ impl Formation {
         }
     }
 
-    /// A peer sent bytes about formation. Returns true once, on the node that minted the record, when all nodes hold it.
+    /// Handles a peer's message. Returns true once, on the node that minted the record, when all nodes hold it.
     pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<bool, CodecError> {
         let message = Message::from_versioned(bytes, "a message about formation", VERSION)?;
         let minter = self.minter;
@@ -290,12 +287,11 @@ impl Formation {
         Ok(false)
     }
 
-    /// A record arrived at this empty node, told by another one that belongs to that cluster.
+    /// Handles a formation record that a member of that cluster sent to this empty node.
     fn join(&mut self, record: FormationRecord, (from, by): (NodeId, DirectoryId), promised: Option<DirectoryId>) {
-        // The record's minter was given the answer of this directory, or of one this node had before; but an older record
-        // of a minter whose disk was wiped since must not win over the promise given to its successor. The successor itself
-        // releases from it: it forms nothing once it belongs to a cluster. And whoever was wiped as well belongs to a
-        // cluster that another node has, which promises the successor nothing.
+        // A record from a wiped directory of the minter must not override the promise to its new directory, unless the
+        // new one cannot form a cluster any more. That is so if it sent the record itself. It is also so if this node
+        // was wiped too and another node holds the record, because that node will not respond `Empty`.
         let minted_by = self.minter.and_then(|minter| record.member(minter)).map(|member| member.directory);
         let was_wiped = !record.names(self.own, self.directory);
         let is_released = if Some(from) == self.minter { promised == Some(by) } else { was_wiped };
@@ -355,8 +351,8 @@ impl Formation {
     }
 
     pub fn poll(&mut self, now: Now) -> Vec<Step> {
-        // Every empty node asks, because one that missed the record gets it in answer; only the minter is answered by
-        // empty nodes.
+        // Every empty node sends `Ask`, to get a record that it may have missed. Empty nodes respond only to the
+        // minter.
         let mints = self.minter == Some(self.own);
         if let State::Empty { answers, ask_at, has_asked, tell_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
@@ -366,14 +362,15 @@ impl Formation {
                 *tell_at = now.monotonic + TELL_INTERVAL;
                 self.steps.push(Step::StillWaiting);
             }
-            // Answers of a round that did not complete may be outdated: everybody is asked again.
+            // The responses of an incomplete round may be stale.
             answers.clear();
             let ask = Message::Ask { configuration: self.configuration, directory: self.directory }.encode();
             let contacts = self.contacts.iter().filter(|node| !self.nodes.contains_key(node));
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
                 self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
             }
-            // A node that is alone in its configuration needs no other node's promise, but one has told it of a cluster.
+            // A single configured node needs no promises, but must not form a cluster once a member of one has
+            // contacted it.
             if mints && (self.nodes.len() > 1 || self.contacts.is_empty()) {
                 self.mint_if_complete();
             }

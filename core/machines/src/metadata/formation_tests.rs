@@ -1,4 +1,4 @@
-//! Clusters of formations in memory: messages are delivered, lost, repeated and delayed; nodes crash and are wiped.
+//! Cluster formation in memory: messages are delivered, lost, repeated and delayed; nodes crash and are wiped.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ struct Node {
     formation: Formation,
     identity: Identity,
     config: NodeConfig,
-    /// Being made durable.
+    /// The record that is being persisted.
     pending: Option<FormationRecord>,
 }
 
@@ -98,7 +98,7 @@ impl World {
         self.poll(id);
     }
 
-    /// The process ends and starts again; what was not durable is gone.
+    /// Restarts the node, which loses its unsynced state.
     fn crash(&mut self, id: i32) {
         let node = self.nodes.get_mut(&NodeId(id)).unwrap();
         node.pending = None;
@@ -114,7 +114,7 @@ impl World {
         self.crash(id);
     }
 
-    /// The node introduces itself to all others, and they to it.
+    /// Exchanges hellos between the node and all others.
     fn hello(&mut self, id: i32) {
         let about = |node: &Node| (configuration_hash(&node.config), node.identity.cluster.is_none());
         let (configuration, empty) = about(&self.nodes[&NodeId(id)]);
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// Time passes without faults until nothing moves.
+    /// Runs without faults until the nodes are idle.
     fn settle(&mut self) {
         for _ in 0..20 {
             self.now.monotonic = self.now.monotonic + ASK_INTERVAL;
@@ -196,7 +196,7 @@ fn nothing_forms_while_a_node_is_missing_or_configured_otherwise() {
 }
 
 #[test]
-fn who_waits_for_long_says_so_now_and_then() {
+fn a_waiting_node_warns_periodically() {
     let (config, mut now) = (config(2, THREE), Now::default());
     let mut formation = start(&config, &identity(2, 2), now);
     let mut told = 0;
@@ -253,7 +253,7 @@ fn a_node_that_every_message_missed_asks_for_the_record() {
 }
 
 #[test]
-fn a_wiped_node_joins_the_cluster_that_there_is_and_forms_none() {
+fn a_wiped_node_joins_the_existing_cluster() {
     let mut world = World::new(THREE);
     world.settle();
     let before = world.clusters();
@@ -272,7 +272,7 @@ fn a_wiped_node_joins_the_cluster_that_there_is_and_forms_none() {
 
 /// The record reached one node only; another one has promised itself to the wiped minter's new directory.
 #[test]
-fn a_minter_that_was_wiped_releases_who_promised_itself_to_it() {
+fn a_wiped_minter_releases_promises_when_it_learns_of_the_cluster() {
     let mut world = World::new(&[(1, true), (2, true), (3, true)]);
     world.poll(1);
     while !world.network.is_empty() {
@@ -315,8 +315,7 @@ proptest! {
                 9 => { world.network.pop_front(); }
                 10 => world.crash(id),
                 _ => {
-                    // A wiped node's links are new: what it sent before does not arrive after its first hello there,
-                    // but what others sent it may.
+                    // A wiped node has new links, so its old messages are lost. Old messages to it may still arrive.
                     if place % 8 == 0 {
                         world.network.retain(|(from, _, _)| from.0 != id);
                         world.wipe(id);

@@ -1,7 +1,7 @@
 //! The immutable image of the cluster that a node reads.
 //!
-//! The replicated state hands out clones of the image it holds; a clone costs a few reference counts. Whoever keeps an
-//! older one compares it with a newer one by [`MetadataImage::changes_since`], which skips what is shared.
+//! Cloning an image only increments a few reference counts. [`MetadataImage::changes_since`] compares two images and
+//! skips their shared parts.
 //!
 //! Invariant: every group id below the counter belongs to exactly one live topic or is in `deleted`. So a group is
 //! known to be deleted only if an image proves it; an image that merely does not list a group proves nothing.
@@ -37,7 +37,7 @@ pub struct MetadataImage {
     pub(super) version: ImageVersion,
     pub(super) cluster: Option<ClusterId>,
     pub(super) nodes: Arc<BTreeMap<NodeId, Arc<Node>>>,
-    /// The number of [`MetadataImage::metadata_members`].
+    /// The assignment number of [`MetadataImage::metadata_members`].
     pub(super) assignment: AssignmentNumber,
     /// The data directories of removed nodes.
     pub(super) removed: Arc<BTreeMap<DirectoryId, NodeId>>,
@@ -49,7 +49,7 @@ pub struct MetadataImage {
     pub(super) security: SecurityState,
 }
 
-/// All topics, by what they are looked up with.
+/// All topics, with their lookup indexes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Topics {
     pub(super) by_id: BTreeMap<TopicId, Arc<Topic>>,
@@ -59,29 +59,29 @@ pub(super) struct Topics {
     /// The first group of each [`Run`].
     pub(super) runs: BTreeMap<GroupId, (TopicId, PartitionIndex)>,
     pub(super) partition_count: usize,
-    /// The sums of each [`Footprint`].
+    /// The sums of the fields of all [`Footprint`]s, by owner.
     bytes: Shares,
     text_bytes: Shares,
-    /// Only of topics that have an owner.
+    /// Counts only topics that have an owner.
     partitions: Shares,
 }
 
-/// The partitions that users share, for each node. Three nodes on two processors served others well with 30,000, and stalled
-/// with 70,000.
+/// The partition budget of all users, per node. Three nodes on two processors stayed responsive with 30,000 partitions,
+/// and stalled with 70,000.
 const SHARED_PARTITIONS_PER_NODE: usize = 16_000;
 
-/// What a topic takes of the metadata.
+/// A topic's usage of the metadata limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Footprint {
-    /// About its size in an image. Moves do not change it.
+    /// The approximate encoded size. Moves do not change it.
     bytes: usize,
-    /// Of its configurations that are free text.
+    /// The size of the free-text configuration values.
     text_bytes: usize,
     partitions: usize,
 }
 
 impl Footprint {
-    /// With three replicas.
+    /// The approximate encoded size of a partition with three replicas.
     const PARTITION_BYTES: usize = 128;
 
     pub(super) fn new(name: &TopicName, configs: &TopicConfigs, partitions: usize) -> Self {
@@ -94,7 +94,7 @@ impl Footprint {
     }
 }
 
-/// Partitions of a topic that came together: their groups follow each other.
+/// Partitions of one topic with consecutive group ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Run {
     pub(super) first: GroupId,
@@ -104,39 +104,40 @@ pub(super) struct Run {
 }
 
 record! {
-    /// Ids of the groups of deleted topics, as ranges: first to last, both included, never touching each other. Groups that
-    /// come together have consecutive ids, so that the set stays small however many topics come and go.
+    /// The group ids of deleted topics, as inclusive, non-adjacent ranges. Groups that are created together have
+    /// consecutive ids, so the set stays small.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct DeletedGroups(pub(super) BTreeMap<GroupId, GroupId>);
 }
 
 impl MetadataImage {
-    /// What a node knows before it heard of any cluster.
+    /// The image before the cluster is formed.
     pub fn empty() -> Self {
         Self::default()
     }
 
-    /// The index of the entry that last changed what readers see. Zero: nothing yet.
+    /// The log index of the last change to the image; zero if there was none.
     pub fn version(&self) -> ImageVersion {
         self.version
     }
 
-    /// The level of the cluster: that of the metadata group. Leaders raise their groups to it.
+    /// The cluster's feature level. Leaders raise their groups to it.
     pub fn level(&self) -> FeatureLevel {
         self.level
     }
 
-    /// The highest level that every node knows.
+    /// The highest feature level that every node supports.
     pub fn common_level(&self) -> FeatureLevel {
         self.nodes().map(Node::newest_level).min().unwrap_or_default()
     }
 
-    /// Since when every node knows a higher level than the cluster has.
+    /// The time since which all nodes support a feature level above the cluster's.
     pub fn upgraded_at(&self) -> Option<Wall> {
         self.upgraded_at
     }
 
-    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all nodes have registered.
+    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all nodes have
+    /// registered.
     pub fn transaction_version(&self) -> u8 {
         self.transaction_version
     }
@@ -165,7 +166,7 @@ impl MetadataImage {
         self.nodes.values().map(Arc::as_ref)
     }
 
-    /// Where the replicas of the metadata group shall be, in the order of the nodes.
+    /// The target members of the metadata group, ordered by node.
     pub fn metadata_members(&self) -> Vec<GroupMember> {
         let member = |node: &Node| GroupMember {
             replica: node.metadata_replica,
@@ -215,7 +216,7 @@ impl MetadataImage {
         topic.partition(index)
     }
 
-    /// The replicas of partitions that the node has or is to get, including those that leave it.
+    /// The number of partition replicas on the node, including incoming and leaving ones.
     pub fn replicas_on(&self, node: NodeId) -> usize {
         self.partitions().flat_map(Partition::all_replicas).filter(|replica| replica.node == node).count()
     }
@@ -237,7 +238,6 @@ impl MetadataImage {
         self.topics.by_name.values().map(|id| &self.topics.by_id[id])
     }
 
-    /// Partitions of all topics.
     pub fn partition_count(&self) -> usize {
         self.topics.partition_count
     }
@@ -251,27 +251,27 @@ impl MetadataImage {
         let (first, (topic, index)) = self.topics.runs.range(..=group).next_back()?;
         let topic = &self.topics.by_id[topic];
         let index = PartitionIndex(i32::try_from(group.0 - first.0).ok()?.checked_add(index.0)?);
-        // It may lie behind the run.
+        // The group id may be past the end of the run.
         topic.partition(index).filter(|partition| partition.group == group).map(|_| (topic, index))
     }
 
-    /// Proof that the group existed and its topic was deleted.
+    /// Whether the group existed and its topic was deleted.
     pub fn is_deleted(&self, group: GroupId) -> bool {
         self.deleted.contains(group)
     }
 
-    /// Whether topics may have been deleted since an earlier image, also those that came after it.
+    /// Whether topics may have been deleted since `earlier`, including topics that were created after it.
     pub fn has_deletions_since(&self, earlier: &Self) -> bool {
         !Arc::ptr_eq(&self.deleted, &earlier.deleted)
     }
 
-    /// What the first replicas of a live group start from.
+    /// The creation record of a live group.
     pub fn creation(&self, group: GroupId) -> Option<GroupCreation> {
         let (topic, index) = self.topic_of_group(group)?;
         topic.creation(index)
     }
 
-    /// What changed between `earlier` and this image. Costs a walk over both topic lists, and nothing for topics that
+    /// The changes between `earlier` and this image. Costs a walk over both topic lists, and nothing for topics that
     /// did not change.
     pub fn changes_since(&self, earlier: &Self) -> MetadataDelta {
         let mut delta = MetadataDelta::default();
@@ -291,8 +291,8 @@ impl MetadataImage {
         delta
     }
 
-    /// Who owns a topic after `user` has changed its size, if there is room for that. Whoever makes it larger takes it over, so
-    /// that nobody can use up the share of its creator.
+    /// Checks the limits for a resized topic, and returns its new owner. A user who enlarges a topic becomes its owner,
+    /// and so cannot use up the creator's share.
     pub(super) fn check_change(
         &self,
         topic: &Topic,
@@ -360,7 +360,7 @@ impl Topics {
 }
 
 impl Topic {
-    /// Its partitions as they came, in the order of their index.
+    /// Splits the partitions into runs, ordered by index.
     pub(super) fn runs(&self) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for (partition, index) in self.partitions.iter().zip(0..) {
@@ -374,7 +374,7 @@ impl Topic {
         runs
     }
 
-    /// What the first replicas of a partition's group start from.
+    /// The creation record of a partition's group.
     pub fn creation(&self, index: PartitionIndex) -> Option<GroupCreation> {
         let partition = self.partition(index)?;
         let member = |replica: &Replica| GroupMember {
@@ -394,21 +394,21 @@ impl Topic {
     }
 }
 
-/// What changed from one image to a later one.
+/// The changes between two images.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataDelta {
     pub created: Vec<Arc<Topic>>,
-    /// As they are now.
+    /// The new versions of changed topics.
     pub changed: Vec<Arc<Topic>>,
-    /// As they were.
+    /// The deleted topics as the earlier image had them.
     pub deleted: Vec<Arc<Topic>>,
     /// Nodes that joined, left or changed.
     pub nodes: Vec<NodeId>,
 }
 
 impl MetadataDelta {
-    /// Groups of new and changed topics that a node with this data directory must host, and its replica of each: one
-    /// that the creation names, or one that joins later and starts empty. The caller skips what it hosts already.
+    /// The replicas of new and changed topics that this node and directory must host, with their creation records.
+    /// Includes replicas that the node already has.
     pub fn creations(&self, node: NodeId, directory: DirectoryId) -> impl Iterator<Item = (GroupCreation, ReplicaId)> {
         self.created.iter().chain(&self.changed).flat_map(move |topic| {
             let hosted = topic.partitions.iter().zip(0..);
@@ -418,7 +418,7 @@ impl MetadataDelta {
         })
     }
 
-    /// Groups that are deleted for good. The caller skips what it does not host.
+    /// The groups of deleted topics, including groups that this node does not host.
     pub fn deletions(&self) -> impl Iterator<Item = GroupId> {
         self.deleted.iter().flat_map(|topic| topic.partitions.iter().map(|partition| partition.group))
     }
@@ -449,7 +449,7 @@ impl DeletedGroups {
     }
 }
 
-/// Walks two sorted maps side by side and names every key whose values are not the same allocation or differ.
+/// Calls `found` for each key whose values differ between two maps. Shared allocations are not compared.
 fn differences<K: Ord, V: PartialEq>(
     before: &BTreeMap<K, Arc<V>>,
     after: &BTreeMap<K, Arc<V>>,
@@ -517,7 +517,7 @@ mod tests {
         }
 
         #[test]
-        fn differences_are_those_of_the_maps(before: BTreeMap<u8, u8>, after: BTreeMap<u8, u8>) {
+        fn differences_reports_exactly_the_changed_keys(before: BTreeMap<u8, u8>, after: BTreeMap<u8, u8>) {
             let arcs = |map: &BTreeMap<u8, u8>| map.iter().map(|(k, v)| (*k, Arc::new((*k, *v)))).collect::<BTreeMap<_, _>>();
             let mut found = BTreeSet::new();
             differences(&arcs(&before), &arcs(&after), |old, new| {

@@ -1,11 +1,10 @@
-//! Who leads what, as nodes tell each other.
+//! The table of group leaders, which nodes spread by gossip.
 //!
-//! Leadership changes far more often than topics do, and losing track of it costs a client one more request, nothing
-//! else: so it does not go through the metadata group. The node of a leader tells all other nodes what changed, and
-//! everything it leads when it connects to one.
+//! Leadership changes often, and a stale entry costs a client only a retry, so it bypasses the metadata group. A node
+//! broadcasts the changes of its own leaderships, and sends a full digest to each peer that connects.
 //!
-//! Invariant: what is known of a group never goes backwards. A higher term wins; within a term, which has one leader
-//! only, the leader numbers what it says. Deleted groups never come back.
+//! Invariant: a group's record never goes backwards. The higher term wins, then the higher sequence number. Deleted
+//! groups never come back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +17,15 @@ use kauri_base::{
 
 use super::image::MetadataImage;
 
-/// What is known of a group's leader.
+/// The latest announcement from a group's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
-    /// See [`GroupCreation::origin`](super::GroupCreation::origin). Terms of different origins say nothing about each other.
+    /// See [`GroupCreation::origin`](super::GroupCreation::origin). Terms of different origins are not comparable.
     origin: ReplicaId,
     pub term: Term,
-    /// Counts what the leader said in this term.
+    /// Orders the announcements within a term.
     pub sequence: u32,
-    /// Who leads or, in this term, led.
+    /// The leader of this term, even after it has stepped down.
     pub node: NodeId,
     /// False once the node has stepped down and no later term is known.
     pub leads: bool,
@@ -36,12 +35,12 @@ pub struct Leader {
     pub voters: Vec<ReplicaId>,
 }
 
-/// The table of one node.
+/// One node's view of the leaders of all groups.
 #[derive(Clone, Debug)]
 pub struct Leaders {
     own: NodeId,
     known: BTreeMap<GroupId, Leader>,
-    /// Groups of which the other nodes have to hear from us.
+    /// Groups with changes that this node has not broadcast yet.
     unsent: BTreeSet<GroupId>,
     generation: u64,
 }
@@ -63,8 +62,8 @@ impl Leaders {
         Self { own, known: BTreeMap::new(), unsent: BTreeSet::new(), generation: 0 }
     }
 
-    /// What is known of a group. The record stays when its leader stepped down: its term is a lower bound for the
-    /// next one, which clients must not see go down.
+    /// The latest record of a group. It stays after the leader steps down, because clients must not see the leader
+    /// epoch decrease.
     pub fn record(&self, group: GroupId) -> Option<&Leader> {
         self.known.get(&group)
     }
@@ -74,7 +73,7 @@ impl Leaders {
         self.record(group).filter(|leader| leader.leads)
     }
 
-    /// Changes whenever anything in the table does: answers made from it are good until then.
+    /// Increases with every change of the table, to invalidate cached responses.
     pub fn generation(&self) -> u64 {
         self.generation
     }
@@ -94,7 +93,7 @@ impl Leaders {
         self.say(group, origin, term, true, in_sync, voters);
     }
 
-    /// A replica of this node that led `group` in `term` does so no longer.
+    /// Announces that this node has stopped leading `group` in `term`.
     pub fn withdraw(&mut self, group: GroupId, term: Term) {
         if let Some(known) = self.known.get(&group).filter(|known| known.node == self.own) {
             self.say(group, known.origin, term, false, Vec::new(), Vec::new());
@@ -111,7 +110,7 @@ impl Leaders {
         voters: Vec<ReplicaId>,
     ) {
         let sequence = match self.known.get(&group) {
-            // Gossip was faster than the group's own messages: somebody leads in a later term already.
+            // Gossip overtook the Raft messages: a later term already has a leader.
             Some(known) if (known.origin, known.term) > (origin, term) => return,
             Some(known) if (known.origin, known.term) == (origin, term) => {
                 assert_eq!(known.node, self.own, "a term has one leader");
@@ -128,7 +127,7 @@ impl Leaders {
         self.generation += 1;
     }
 
-    /// These groups are deleted for good.
+    /// Removes the records of deleted groups.
     pub fn forget(&mut self, groups: impl IntoIterator<Item = GroupId>) {
         for group in groups {
             self.generation += u64::from(self.known.remove(&group).is_some());
@@ -136,14 +135,13 @@ impl Leaders {
         }
     }
 
-    /// What this node has to tell all others since the last call, as messages. A node that is not connected now gets
-    /// the digest when it is.
+    /// The messages to broadcast since the last call. A disconnected peer gets the digest when it reconnects.
     pub fn take_delta(&mut self) -> Vec<Bytes> {
         if self.unsent.is_empty() {
             return Vec::new();
         }
         let groups = std::mem::take(&mut self.unsent);
-        // A group may have got a later leader elsewhere since; that is then not ours to tell.
+        // Skip groups that another node leads by now.
         let records = groups.iter().filter_map(|group| self.known.get(group).map(|leader| (*group, leader)));
         self.messages(records.filter(|(_, leader)| leader.node == self.own))
     }
@@ -174,8 +172,8 @@ impl Leaders {
         records.chunks(LEADER_RECORDS_MAX).map(message).collect()
     }
 
-    /// Takes what `from` said. Groups that `image` proves to be deleted are left out; groups that it does not know yet
-    /// are not, because gossip may be faster than the metadata. The groups whose record changed.
+    /// Merges a peer's message, and returns the changed groups. Deleted groups are skipped. Unknown groups are kept,
+    /// because gossip may overtake the metadata.
     pub fn merge(&mut self, from: NodeId, message: &[u8], image: &MetadataImage) -> Result<Vec<GroupId>, CodecError> {
         let mut changed = Vec::new();
         for (group, leader) in decode(from, message)? {
@@ -191,7 +189,7 @@ impl Leaders {
     }
 }
 
-/// The records of a message. Only what the sender says of itself counts.
+/// Decodes a message. A node may only announce its own leaderships.
 fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, CodecError> {
     let mut from = Decoder::new(message);
     from.version("a message about leaders", VERSION)?;
@@ -206,7 +204,7 @@ fn decode(sender: NodeId, message: &[u8]) -> Result<Vec<(GroupId, Leader)>, Code
         let leads = from.bool()?;
         let in_sync: Vec<NodeId> = from.read()?;
         let voters = from.read()?;
-        // What is no leader epoch was never a term of ours.
+        // A valid term fits into a leader epoch.
         if i32::try_from(term.0).is_err() || in_sync.len() > CLUSTER_NODES_MAX {
             return Err(CodecError::Value("a record about a leader"));
         }
@@ -249,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn others_hear_of_a_leader_and_of_its_successor() {
+    fn peers_learn_each_new_leader() {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
         let mut three = Leaders::new(NodeId(3));
@@ -265,7 +263,7 @@ mod tests {
         assert!(tell(&first, 1, &mut three).is_empty(), "an old message changes nothing");
         assert_eq!(three.leader(GROUP).unwrap().node, NodeId(2));
 
-        // The one who was replaced hears of it before its own replica does.
+        // The deposed leader's node gets the gossip before its replica steps down.
         tell(&two.digest(), 2, &mut one);
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         one.withdraw(GROUP, Term(4));
@@ -275,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn who_steps_down_is_no_leader_and_its_term_is_remembered() {
+    fn stepping_down_clears_the_leader_and_keeps_the_term() {
         let mut one = Leaders::new(NodeId(1));
         let mut two = Leaders::new(NodeId(2));
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
@@ -291,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_told() {
+    fn only_changes_are_broadcast() {
         let mut one = Leaders::new(NodeId(1));
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1, 2]), Vec::new());
         one.take_delta();
@@ -331,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_speaks_for_itself_only() {
+    fn a_message_with_a_wrong_sender_is_rejected() {
         let mut one = Leaders::new(NodeId(1));
         one.announce(GROUP, ReplicaId(1), Term(4), nodes(&[1]), Vec::new());
         let mut two = Leaders::new(NodeId(2));

@@ -1,10 +1,8 @@
 //! The metadata group (group 0): topics, nodes, ids, placement.
 //!
-//! Owns the replicated state of the cluster ([`state::MetadataState`]), the immutable image that the rest of a node
-//! reads ([`image::MetadataImage`]), how a cluster comes into being ([`formation`]), where replicas are placed
-//! ([`placement`]) and moved to ([`balancer`]), and the gossip of who leads what ([`leaders`]), which deliberately does not pass through the
-//! replicated state. Invariant: an image never changes, and a later one never shows less than an earlier one did.
-//! Does not own the replication of group 0, nor any socket or file.
+//! Owns the replicated state ([`state::MetadataState`]), its immutable image ([`image::MetadataImage`]), cluster
+//! [`formation`], replica [`placement`], the [`balancer`], and the unreplicated table of [`leaders`]. Invariant: an
+//! image never changes, and a later image never goes back to an older state. Does no replication or I/O.
 
 pub mod balancer;
 pub mod commands;

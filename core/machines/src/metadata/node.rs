@@ -18,38 +18,39 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Node {
         pub id: NodeId,
-        /// Votes in the metadata group; all others are its learners.
+        /// Whether the node is a voter of the metadata group, or else a learner.
         pub voter: bool,
-        /// The data directory this node has: the one it joined with, or the last one that took its place.
+        /// The node's current data directory.
         pub directory: DirectoryId,
-        /// Directories it had before, in the order in which they were replaced. None of them ever comes back.
+        /// The node's earlier directories, oldest first. They can never register again.
         pub replaced: Vec<DirectoryId>,
         /// Its replica of the metadata group.
         pub metadata_replica: ReplicaId,
         /// Whether the metadata group believes that the node runs.
         pub up: bool,
         pub intent: NodeIntent,
-        /// What the node said of itself at its last start; `None` until it registered for the first time.
+        /// The node's latest registration, if any.
         pub registration: Option<Registration>,
-        /// The node that gets its replicas when it leaves; perhaps no member yet.
+        /// The node that takes over this node's replicas. It may not be a member yet.
         pub successor: Option<NodeId>,
-        /// It is cordoned or leaving, and in maintenance as well.
+        /// The node is cordoned or leaving, and in maintenance as well.
         pub is_also_in_maintenance: bool,
     }
 
-    /// What the operator wants of a node. Only an active node gets new replicas.
+    /// The state that the operator has requested for a node. Only an active node gets new replicas.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum NodeIntent {
         Active = 0,
         Cordoned = 1,
-        /// It hands its leaderships over, and is not replaced while it is down. Its next start ends the maintenance.
+        /// The node hands its leaderships over, and is not replaced while it is down. Its next start ends the
+        /// maintenance.
         Maintenance = 2,
         /// Its replicas and its vote move to other nodes. Then the controller removes it.
         Leaving = 3,
     }
 }
 
-/// What a node reports of itself at each start.
+/// The addresses and capabilities that a node reports at each start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
     pub boot: BootNumber,
@@ -62,7 +63,7 @@ pub struct Registration {
     pub capacity: Option<NonZeroU32>,
     /// `None`: not known.
     pub disk_bytes: Option<NonZeroU64>,
-    /// The levels that its build supports.
+    /// The feature levels that its build supports.
     pub levels: RangeInclusive<FeatureLevel>,
     /// The highest `transaction.version` that its build serves (KIP-890).
     pub transaction_version: u8,
@@ -73,7 +74,7 @@ pub const TRANSACTION_VERSION: u8 = 2;
 const LISTENERS_MAX: usize = 16;
 
 impl Registration {
-    /// Of a node of this build with one client listener.
+    /// A registration for this build, with one client listener.
     pub fn new(boot: BootNumber, advertised: Endpoint, rack: Option<String>, peer_address: &str) -> Self {
         Self {
             boot,
@@ -87,7 +88,7 @@ impl Registration {
         }
     }
 
-    /// Where clients of the listener with this name connect to.
+    /// The advertised endpoint of the named listener.
     pub fn advertised(&self, listener: &str) -> Option<&Endpoint> {
         self.listeners.iter().find(|(name, _)| name == listener).map(|(_, endpoint)| endpoint)
     }
@@ -112,7 +113,7 @@ impl Codec for Registration {
             out.put_text(&endpoint.host);
             out.put_u16(endpoint.port);
         }
-        // A rack is never empty, so the empty text is free to mean none.
+        // A rack name is never empty, so the empty string encodes `None`.
         out.put_text(self.rack.as_deref().unwrap_or_default());
         out.put_text(&self.peer_address);
         out.put_u32(self.capacity.map_or(0, NonZeroU32::get));
@@ -166,7 +167,7 @@ impl Node {
         }
     }
 
-    /// Only [`NodeIntent::Active`] ends another intent.
+    /// Intents accumulate; only [`NodeIntent::Active`] clears them.
     pub(super) fn add_intent(&mut self, new: NodeIntent) {
         use NodeIntent::{Active, Cordoned, Leaving, Maintenance};
         if new == Active {
@@ -194,12 +195,12 @@ impl Node {
         self.up = true;
     }
 
-    /// Up and registered: it can be named to clients and take replicas.
+    /// Whether the node is up and registered, so that it can serve clients and get replicas.
     pub fn is_live(&self) -> bool {
         self.up && self.registration.is_some()
     }
 
-    /// The highest level that the build of its last registration knows.
+    /// The highest feature level in the node's latest registration.
     pub fn newest_level(&self) -> FeatureLevel {
         self.registration.as_ref().map_or(FeatureLevel::FIRST, |known| *known.levels.end())
     }

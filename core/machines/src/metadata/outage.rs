@@ -1,9 +1,9 @@
 //! Which groups would have no majority if some nodes stopped.
 //!
-//! A pure function of the image and of what leaders announce. Only a group's own replicas know its voters during a move, so
-//! every replica that may be a voter counts as one. Invariant: a group outside of the outage keeps a majority of its
-//! present voters, and of those that its move or a node removal leads to. Does not check the two halves of a joint
-//! configuration one by one, and does not prevent a stop.
+//! A pure function of the image and of what leaders announce. Only a group's own replicas know its voters during a
+//! move, so every replica that may be a voter counts as one. Invariant: a group outside of the outage keeps a majority
+//! of its present voters, and of those that its move or a node removal leads to. Does not check the two halves of a
+//! joint configuration one by one, and does not prevent a stop.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ use kauri_base::ids::{GroupId, NodeId};
 
 use super::{MetadataImage, Node};
 
-/// What a node knows beside the image.
+/// The inputs of the check besides the metadata image.
 pub struct Facts<'a> {
-    /// The nodes of the voters that a group's leader calls in sync. Empty without a leader.
+    /// The nodes of the voters that a group's leader reports as in sync. Empty without a leader.
     pub in_sync: &'a dyn Fn(GroupId) -> Vec<NodeId>,
     /// The local view, which notices a failure seconds before the image does.
     pub is_connected: &'a dyn Fn(NodeId) -> bool,
@@ -50,7 +50,7 @@ struct Stop<'a> {
 }
 
 impl Outage {
-    /// Ignores nodes of `stopping` that are down already, or are no members.
+    /// Ignores nodes of `stopping` that are down already, or are not members.
     pub fn of(image: &MetadataImage, facts: &Facts<'_>, stopping: &BTreeSet<NodeId>) -> Self {
         let may_run = |node: &&Node| node.is_live() || (facts.is_connected)(node.id);
         let is_available = |node: &&Node| {
@@ -83,7 +83,7 @@ impl Outage {
 
 impl Stop<'_> {
     fn check(&self, group: &Group, outage: &mut Outage) {
-        // If too few nodes stay, the controller lowers the replication factor to exactly those.
+        // If too few nodes stay, the controller lowers the replication factor and uses exactly the remaining nodes.
         let last = if self.staying.len() < group.target.len() { &self.staying } else { &group.target };
         if !group.members.iter().chain(last).any(|node| self.stopping.contains(node)) {
             return;
@@ -92,7 +92,7 @@ impl Stop<'_> {
         let (available, away): (Vec<NodeId>, Vec<NodeId>) =
             group.members.iter().partition(|node| self.available.contains(node));
         let (present, behind): (Vec<NodeId>, Vec<NodeId>) = available.iter().partition(|node| in_sync.contains(node));
-        // A replica that is not in sync is a learner, or was dropped, if the group has all its voters without it.
+        // If all voters are accounted for, an out-of-sync replica must be a learner or already removed.
         let largest = group.settled.max(group.target.len());
         let voters_behind = behind.len().min(largest.saturating_sub(in_sync.len()));
         let absent = away.len() + voters_behind;
@@ -103,7 +103,7 @@ impl Stop<'_> {
             return;
         }
         outage.groups.insert(group.id);
-        // Without a leader, nobody is known to be behind.
+        // Without a leader, no replica is known to be behind.
         let behind = behind.iter().filter(|_| voters_behind > 0 && !in_sync.is_empty());
         let missing = away.iter().chain(absent_later).chain(behind);
         outage.missing.extend(missing.filter(|node| !self.stopping.contains(node)));
@@ -126,7 +126,7 @@ mod tests {
         nodes.iter().copied().map(NodeId).collect()
     }
 
-    /// Of a partition that moves in a cluster of seven nodes.
+    /// The outage of a partition that moves in a cluster of seven nodes.
     fn outage(from: &[i32], to: &[i32], in_sync: &[i32], down: &[i32], stopping: &[i32]) -> Outage {
         let facts = Facts { in_sync: &|_| ids(in_sync), is_connected: &|_| true, metadata_voters: Vec::new() };
         let available = (1..=7).filter(|node| !down.contains(node) && !stopping.contains(node)).map(NodeId).collect();
@@ -172,7 +172,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_possible_voters_lose_their_majority_to_a_stop_that_is_allowed(
+        fn an_allowed_stop_keeps_a_majority_of_every_possible_voter_set(
             [from, to, voters] in [nodes(1..6), nodes(1..6), nodes(1..8)],
             [down, stopping] in [nodes(0..2), nodes(1..3)],
         ) {

@@ -1,8 +1,8 @@
 //! The replica assignment of a partition, and the move from one assignment to the next.
 //!
-//! Invariants: a node has at most one replica in `replicas` and `leaving` together. A replica drops out of both only if it is
-//! lost with its disk, or if the group's leader has reported that the group will never need it again. Does not know the group's
-//! membership.
+//! Invariants: a node has at most one replica in `replicas` and `leaving` together. A replica drops out of both only if
+//! it is lost with its disk, or if the group's leader has reported that the group will never need it again. Does not
+//! know the group's membership.
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
@@ -15,22 +15,22 @@ pub struct Partition {
     pub group: GroupId,
     /// See [`GroupCreation`](super::GroupCreation).
     pub first_term: Term,
-    /// The target: where its replicas shall be. The first one is the preferred leader.
+    /// The target assignment. The first replica is the preferred leader.
     pub replicas: Vec<Replica>,
-    /// The number of the target.
+    /// The version number of the target assignment.
     pub assignment: AssignmentNumber,
     /// The number of the last target that a move has reached.
     pub settled: AssignmentNumber,
-    /// The replicas that the group was created with, if the target names others since; empty otherwise.
+    /// The group's initial replicas. Empty until the target first differs from them.
     pub created: Vec<Replica>,
     pub moving: Option<Box<Move>>,
     /// An operator chose its nodes. The balancer moves it only off nodes that leave or are dead.
     pub is_pinned: bool,
-    /// When the balancer last moved it to relieve a disk.
+    /// When the balancer last moved the partition to relieve a disk.
     pub moved_for_disk: Option<Wall>,
-    /// When the balancer last moved it for traffic, and the node that this relieved.
+    /// When the balancer last moved the partition for traffic, and the node that this relieved.
     pub moved_for_traffic: Option<(Wall, NodeId)>,
-    /// Its replication factor before a removal of nodes lowered it. It counts until an operator reassigns the partition.
+    /// The replication factor before a node removal lowered it. An operator's reassignment clears it.
     pub factor_before_removal: Option<u8>,
 }
 
@@ -42,13 +42,13 @@ record! {
         pub directory: DirectoryId,
     }
 
-    /// A change of nodes that the group has not finished.
+    /// A reassignment in progress.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Move {
         pub cause: MoveCause,
-        /// The settled nodes. A cancellation makes them the target again.
+        /// The nodes before the move. A cancellation makes them the target again.
         pub from: Vec<NodeId>,
-        /// Whether the partition was pinned to them.
+        /// Whether the partition was pinned before the move.
         pub was_pinned: bool,
         /// Replicas of earlier targets that the group may still have.
         pub leaving: Vec<Replica>,
@@ -63,7 +63,7 @@ record! {
         /// A node leaves the cluster.
         Removal = 1,
         Operator = 2,
-        /// It returns to its settled nodes.
+        /// The partition returns to the nodes that it had before a move.
         Cancellation = 3,
         /// The topic follows the default replication factor.
         Factor = 4,
@@ -75,7 +75,7 @@ record! {
         Leaders = 8,
         /// A node has much more traffic than others.
         Traffic = 9,
-        /// It regains replicas that a removal took.
+        /// Restores a replication factor that a node removal lowered.
         Restore = 10,
     }
 }
@@ -108,17 +108,17 @@ impl Partition {
         Self { group, first_term, replicas, is_pinned, ..Self::default() }
     }
 
-    /// Whether the target lacks replicas that a removal of nodes took.
+    /// Whether the replication factor is still lowered by a node removal.
     pub fn is_lowered(&self) -> bool {
         self.factor_before_removal.is_some_and(|factor| self.replicas.len() < factor.into())
     }
 
-    /// The replicas that the group was created with: they, and nobody else, start with that membership.
+    /// The group's initial replicas. Only they start with a membership; later replicas start empty.
     pub fn created_with(&self) -> &[Replica] {
         if self.created.is_empty() { &self.replicas } else { &self.created }
     }
 
-    /// The target has named other replicas than those of the creation.
+    /// Whether the target has ever differed from the initial replicas.
     pub fn has_moved(&self) -> bool {
         !self.created.is_empty()
     }
@@ -132,7 +132,7 @@ impl Partition {
         self.moving.as_ref().map_or(&[], |moving| &moving.leaving)
     }
 
-    /// The nodes of the target that the move under way has to fill.
+    /// The nodes that get a new replica in the running move.
     pub fn adding(&self) -> impl Iterator<Item = NodeId> {
         let is_new = |node: &NodeId| self.moving.as_ref().is_some_and(|moving| !moving.from.contains(node));
         self.replicas.iter().map(|replica| replica.node).filter(is_new)
@@ -148,13 +148,14 @@ impl Partition {
         self.replicas.iter().any(|replica| replica.node == node)
     }
 
-    /// The replica that a node with this data directory has of it.
+    /// The partition's replica on this node and data directory.
     pub fn replica_in(&self, node: NodeId, directory: DirectoryId) -> Option<ReplicaId> {
         let here = |replica: &&Replica| (replica.node, replica.directory) == (node, directory);
         self.all_replicas().find(here).map(|replica| replica.id)
     }
 
-    /// Proof that the group will never need this replica again. An image from before the replica's creation proves nothing.
+    /// Whether the image proves that the group will never need this replica again. An image from before the replica's
+    /// creation proves nothing.
     pub fn has_retired(&self, replica: Replica) -> bool {
         if planted!(DeletedBeforeSettled) && self.leaving().contains(&replica) {
             return true;
@@ -179,7 +180,7 @@ impl Partition {
         }
     }
 
-    /// A new replica takes the place of the one that the target has on its node.
+    /// Replaces the target's replica on the same node.
     pub(super) fn replace(&mut self, new: Replica) {
         self.assign(self.replicas.iter().map(|old| if old.node == new.node { new } else { *old }).collect());
     }
@@ -193,7 +194,7 @@ impl Codec for Partition {
         self.first_term.encode(out);
         self.replicas.encode(out);
         self.created.encode(out);
-        // A snapshot holds all partitions, and most of them never move.
+        // Omit the remaining fields if they are unset: a snapshot holds all partitions, and most never move.
         let is_plain =
             self.assignment == AssignmentNumber(0) && !self.is_pinned && self.factor_before_removal.is_none();
         out.put_bool(!is_plain);

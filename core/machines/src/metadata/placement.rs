@@ -1,12 +1,12 @@
 //! Which nodes get the replicas of a new topic.
 //!
-//! Invariant: a pure function of image, demand and a number that spreads ties; nodes that are down are chosen only if
-//! there are too few others, and never for so many replicas that the partition could not be led. In this order: the replicas of a partition lie in as many racks as there are; the topic's replicas and its preferred leaders
-//! are spread evenly over the nodes, one more or less; what cannot be even within the topic goes to the nodes that
-//! have least of all topics together.
+//! Invariant: placement is a pure function of image, demand and a seed for ties. It uses nodes that are down only if
+//! too few are up, and never for half or more of a partition's replicas. Its goals, in order: spread each partition
+//! over the racks; even the topic's replicas and preferred leaders to within one per node; give the remainder to the
+//! nodes with the lowest total counts.
 //!
-//! A node gets its share of each topic rather than all of the next one: a node that comes back empty does not become
-//! the place of everything new. Nodes that are cordoned or leaving get nothing. [`super::balancer`] moves what exists.
+//! Each topic is spread by itself, so an empty node does not attract all new partitions. Cordoned and leaving nodes get
+//! nothing. The [`super::balancer`] moves existing partitions.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,7 @@ use kauri_base::{
 
 use super::{MetadataImage, Node, NodeIntent, Partition, Refusal, commands::Chosen};
 
-/// What a topic is to have.
+/// The requested partition count and replication factor, or an explicit assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Demand(Kind, Chosen);
 
@@ -65,13 +65,13 @@ impl Demand {
     }
 }
 
-/// The nodes of each partition's replicas, the preferred leader first. `spread` may be any number; different ones give
-/// different placements of the same quality.
+/// The nodes of each partition's replicas, the preferred leader first. `spread` seeds the tie-breaking; different
+/// values give different placements of the same quality.
 pub fn place(image: &MetadataImage, demand: &Demand, spread: u64) -> Result<Vec<Vec<NodeId>>, Refusal> {
     Placer::new(image).place(demand, spread)
 }
 
-/// Places several topics that come together: each sees the ones before it, as if they were in the image.
+/// Places several topics in a row. Each placement counts the earlier ones as if they were in the image.
 #[derive(Clone, Debug)]
 pub struct Placer {
     image: MetadataImage,
@@ -101,7 +101,7 @@ impl Placer {
         self.place_beside(&[], demand, spread)
     }
 
-    /// Places partitions that a topic gets beside those that it has.
+    /// Places additional partitions of an existing topic.
     pub fn place_beside(
         &mut self,
         existing: &[Partition],
@@ -133,7 +133,7 @@ fn assign(
             let factor = usize::try_from(*replication_factor).unwrap_or(0);
             let (mut nodes, inactive): (Vec<&Node>, Vec<&Node>) =
                 image.staying_nodes().filter(|node| node.is_live()).partition(|node| node.intent == NodeIntent::Active);
-            // A maintenance must not stop the creation of topics.
+            // Use nodes in maintenance if necessary, so that maintenance does not block topic creation.
             let lacking = factor.saturating_sub(nodes.len());
             nodes.extend(inactive.into_iter().filter(|node| node.intent == NodeIntent::Maintenance).take(lacking));
             let live = nodes.len();
@@ -165,8 +165,8 @@ fn assign(
     }
 }
 
-/// Registered nodes that are down, those with the fewest replicas first. They take their replicas up when they are back, as
-/// in Kafka, where brokers that are fenced count for the replication factor.
+/// Registered nodes that are down, fewest replicas first. As with Kafka's fenced brokers, they count for the
+/// replication factor and create their replicas when they return.
 fn down<'a>(
     image: &'a MetadataImage,
     loads: &BTreeMap<NodeId, (usize, usize)>,
@@ -178,19 +178,19 @@ fn down<'a>(
     down.into_iter().take(count)
 }
 
-/// A node by its place in [`Plan::nodes`].
+/// A node's index in [`Plan::nodes`].
 type Place = usize;
 
-/// How much a node has.
+/// A node's number of replicas or of preferred leaders.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
-    /// Of the topic that is being placed.
+    /// The count in the topic that is being placed.
     topic: usize,
-    /// Of all topics, this one included.
+    /// The count in all topics, including this one.
     total: usize,
 }
 
-/// A replica that goes elsewhere.
+/// One step of evening the replica counts.
 #[derive(Clone, Copy, Debug)]
 struct Move {
     partition: usize,
@@ -200,7 +200,7 @@ struct Move {
 
 struct Plan {
     nodes: Vec<NodeId>,
-    /// The rack of each node, as a number. Nodes that name none are racks of their own.
+    /// The rack of each node, as a number. A node without a rack counts as its own rack.
     racks: Vec<usize>,
     replicas: Vec<Load>,
     leaders: Vec<Load>,
@@ -228,7 +228,7 @@ impl Plan {
         }
     }
 
-    /// The topic has this partition already, which is in the sum of all topics.
+    /// Adds an existing partition to the topic's counts. The totals already include it.
     fn count(&mut self, partition: &Partition) {
         for (rank, replica) in partition.replicas.iter().enumerate() {
             if let Some(place) = self.nodes.iter().position(|node| *node == replica.node) {
@@ -238,7 +238,7 @@ impl Plan {
         }
     }
 
-    /// Chooses the replicas of one more partition, each time the best node that is left.
+    /// Greedily chooses the replicas of one more partition.
     fn add_partition(&mut self, factor: usize) {
         let number = self.partitions.len() as u64;
         let mut chosen: Vec<Place> = Vec::with_capacity(factor);
@@ -247,8 +247,8 @@ impl Plan {
             let best = free.min_by_key(|&place| {
                 let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[place]).count();
                 let load = self.replicas[place];
-                // Each partition gets one node that should lead. The others go to nodes that lead much, so that the next
-                // topic finds room for replicas on those that lead little.
+                // The first replica prefers nodes with few leaders, and the others nodes with many. That leaves room
+                // for the next topic on the nodes with few leaders.
                 let leads = self.leaders[place].total;
                 let by_leaders = if chosen.is_empty() { leads } else { usize::MAX - leads };
                 (shared, load.topic, load.total, by_leaders, self.tie(number, place))
@@ -267,8 +267,7 @@ impl Plan {
         self.partitions.push(chosen);
     }
 
-    /// Moves replicas from nodes with more to nodes with less where the racks allow it, if need be over other nodes, which
-    /// take one and give one away. Choosing one partition after the other leaves little to do here.
+    /// Evens the replica counts as far as racks allow, through intermediate nodes if necessary.
     fn even_out_replicas(&mut self) {
         for _ in 0..self.rounds() {
             let Some(path) = self.uneven_replicas() else { return };
@@ -290,7 +289,7 @@ impl Plan {
         }
     }
 
-    /// Whether the replica of a partition at one node may lie at another one instead.
+    /// Whether a replica can move between these nodes without reducing the spread over racks.
     fn may_move(&self, partition: &[Place], from: Place, to: Place) -> bool {
         let in_rack = |rack: usize| {
             let others = partition.iter().filter(|place| **place != from);
@@ -299,8 +298,8 @@ impl Plan {
         partition.contains(&from) && !partition.contains(&to) && in_rack(self.racks[to]) <= in_rack(self.racks[from])
     }
 
-    /// The shortest way to make a node with more have one replica less and a node with less one more, the last step first:
-    /// so each node on the way takes one before it gives one away.
+    /// The shortest chain of moves that shifts one replica from an overloaded node to an underloaded one, last step
+    /// first.
     fn uneven_replicas(&self) -> Option<Vec<Move>> {
         let mut held = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {
@@ -337,7 +336,7 @@ impl Plan {
         None
     }
 
-    /// Hands leadership on along partitions that both nodes have, from nodes with more to nodes with less.
+    /// Evens the leader counts by choosing other preferred leaders among each partition's replicas.
     fn even_out_leaders(&mut self) {
         for _ in 0..self.rounds() {
             let Some(path) = self.uneven_leaders() else { return };
@@ -351,8 +350,8 @@ impl Plan {
         }
     }
 
-    /// The shortest way to hand one leadership from a node with more to a node with less, partition by partition, last
-    /// step first: each step gives the partition to a node, which has just given one away or has too few.
+    /// The shortest chain of leader changes that shifts one leadership from an overloaded node to an underloaded one,
+    /// last step first.
     fn uneven_leaders(&self) -> Option<Vec<(usize, Place)>> {
         let mut led = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {
@@ -379,12 +378,12 @@ impl Plan {
         None
     }
 
-    /// More than enough rounds for what is left to even out, and a bound whatever the racks look like.
+    /// A generous bound on the rounds of evening, so that it ends for any rack layout.
     fn rounds(&self) -> usize {
         4 * self.nodes.len() + 16
     }
 
-    /// Orders nodes that are equally good, differently for each partition, so that neighbours vary.
+    /// Breaks ties differently for each partition, so that replica sets vary.
     fn tie(&self, partition: u64, place: Place) -> u64 {
         // The finalizer of SplitMix64.
         let mut mixed = self.spread ^ (partition << 32) ^ place as u64;
@@ -410,8 +409,8 @@ impl Load {
         self.total -= 1;
     }
 
-    /// Whether moving one from here to `other` makes it more even: within the topic, or over all topics without making
-    /// the topic less even. Each such move makes one of the two sums of squares smaller, so that moving ends.
+    /// Whether a move to `other` evens the topic, or evens the totals without making the topic less even. Each such
+    /// move lowers a sum of squares, so evening terminates.
     fn exceeds(self, other: Self) -> bool {
         self.topic > other.topic + 1 || self.topic == other.topic + 1 && self.total > other.total + 1
     }

@@ -1,8 +1,7 @@
 //! Why a metadata command changed nothing.
 //!
-//! A refusal is decided at apply and therefore the same on every replica. It travels between nodes (the node that a
-//! client asked forwards to the leader of group 0), so it has an encoding; and it becomes a Kafka error code with a
-//! sentence for the client.
+//! Apply refuses a command in the same way on every replica. The controller sends the refusal to the forwarding node,
+//! which turns it into a Kafka error code and message.
 
 use kauri_base::ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, TopicId};
 use kauri_protocol::ErrorCode;
@@ -68,7 +67,7 @@ record! {
             kauri_base::limits::REPLICAS_MAX
         )]
         InvalidReplicationFactor { asked: i32, live: i32 } = 15,
-        /// Only placement refuses with it, on the node that the client asked.
+        /// Returned only by placement, on the node that received the request.
         #[error(
             "a replication factor of {asked} is not possible while node {node} is cordoned or leaving: run `kauri node activate {node}`, or add a node"
         )]
@@ -149,14 +148,13 @@ record! {
     }
 }
 
-/// What a configuration may be instead.
+/// Describes the valid values of a configuration, for an error message.
 fn allowed(name: &str) -> String {
     let kind = topic_config::find(name).map(|key| key.kind).or_else(|| Some(dynamic_config::find(name)?.kind()));
     kind.map_or_else(String::new, |kind| format!(": it must be {}", kind.expected()))
 }
 
 impl Refusal {
-    /// What a Kafka client is told.
     pub fn code(&self) -> ErrorCode {
         match self {
             Self::NotFormed => ErrorCode::NotController,
@@ -165,13 +163,13 @@ impl Refusal {
             Self::UnknownDirectory { .. } | Self::ReplacedDirectory { .. } | Self::TooManyReplacements(_) => {
                 ErrorCode::DuplicateBrokerRegistration
             }
-            // Like those, these end the node.
+            // This error code makes the node exit.
             Self::OldBuild { .. }
             | Self::UnknownLevel(_)
             | Self::NodeRemoved(_)
             | Self::NodeIdTaken(_)
             | Self::CannotJoin(_) => ErrorCode::DuplicateBrokerRegistration,
-            // The other process may be about to be found dead.
+            // Retriable: the other process may soon be marked as down.
             Self::DirectoryInUse { .. } => ErrorCode::BrokerNotAvailable,
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
             Self::InvalidEndpoint => ErrorCode::InvalidRegistration,
@@ -193,7 +191,7 @@ impl Refusal {
             Self::NodeNotActive(_) => ErrorCode::InvalidReplicaAssignment,
             Self::UnknownPartition => ErrorCode::UnknownTopicOrPartition,
             Self::NoReassignment => ErrorCode::NoReassignmentInProgress,
-            // Admin clients retry after this one.
+            // Admin clients retry on this error code.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
             Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::ShareFull => ErrorCode::PolicyViolation,
@@ -209,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_refusal_survives_the_way_between_nodes() {
+    fn every_refusal_round_trips() {
         let id = Uuid([3; 16]);
         let node = NodeId(3);
         let refusals = [

@@ -42,26 +42,26 @@ pub struct MetadataState {
     ids_skipped_until: Wall,
 }
 
-/// What `kauri recover` has decided about data directories from snapshots.
+/// The decisions of `kauri recover` for data directories that were restored from disk snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restore {
     /// The groups that continue from one copy, and the replicas that each has excluded.
     pub excluded: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
 }
 
-/// What the leader of the metadata group has to propose before it serves.
+/// A command that the leader of the metadata group has to propose before it serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetadataIntent {
     FormCluster,
 }
 
-/// More elections than a group can have had since the node that deletes its topic heard of the last one.
+/// A margin for elections that the node which deletes a topic has not seen yet.
 const TERMS_SKIPPED: u64 = 16;
 /// Leader epochs have 31 bits.
 const FIRST_TERM_MAX: u64 = 1 << 30;
-/// Far more than any log that can be lost gives out, and few of the 2^63 that there are.
+/// Far more ids than a lost log can have allocated, and a tiny part of the id space.
 const IDS_SKIPPED: u64 = 1 << 32;
-/// More than a cluster gives out on average. The 43 bits of a producer id last for 69 years at this rate.
+/// More ids than a cluster allocates on average. The 43 bits of a producer id last for 69 years at this rate.
 const IDS_SKIPPED_PER_SECOND: i64 = 4000;
 /// A clock that is far ahead must not use up the ids.
 const SECONDS_SKIPPED_MAX: i64 = 365 * 24 * 3600;
@@ -90,14 +90,14 @@ impl MetadataState {
         &self.image
     }
 
-    /// The log behind this state is lost, and with it who got which ids: none of those is given out again.
+    /// Skips all ids that lost log entries after this state may have allocated.
     pub fn skip_ids(&mut self) {
         self.next_replica = self.next_replica.saturating_add(IDS_SKIPPED);
         self.next_producer_id = self.next_producer_id.saturating_add(IDS_SKIPPED.cast_signed());
     }
 
-    /// Gives all restored groups a new target, so that their leaders add the other replicas again. An excluded replica gets
-    /// a new id: its node deletes what it has, and never creates it with the group's first membership.
+    /// Gives all restored groups a new target, so that their leaders add the other replicas again. An excluded replica
+    /// gets a new id: its node deletes the old data, and never creates the replica with the group's first membership.
     pub fn continue_after(&mut self, restore: &Restore, version: ImageVersion) {
         for (group, excluded) in &restore.excluded {
             let Some(mut partition) = self.image.partition_of_group(*group).cloned() else { continue };
@@ -111,8 +111,8 @@ impl MetadataState {
         self.reassign_metadata(version);
     }
 
-    /// Lets the counters of replica and producer ids grow with time. Disks may have been restored from a backup, and
-    /// partitions and clients may know ids that were given out after it. Nobody can tell that here, but time has passed.
+    /// Advances the replica and producer id counters with the wall clock. After an undetected restore from a backup,
+    /// this skips the ids that were allocated since the backup.
     fn skip_ids_until(&mut self, now: Wall) {
         let seconds = now.0.saturating_sub(self.ids_skipped_until.0) / 1000;
         if self.ids_skipped_until == Wall(0) {
@@ -132,7 +132,7 @@ impl MetadataState {
         self.image.nodes.get(&node).ok_or(Refusal::UnknownNode(node))
     }
 
-    /// Refuses what an earlier start of a node asked for.
+    /// Refuses a command from an earlier boot of the node.
     pub(super) fn check_boot(&self, node: NodeId, offered: BootNumber) -> Result<(), Refusal> {
         match &self.member(node)?.registration {
             Some(known) if known.boot > offered => Err(Refusal::StaleBoot { node, registered: known.boot, offered }),
@@ -140,7 +140,7 @@ impl MetadataState {
         }
     }
 
-    /// Refuses a registration that is malformed, or whose build lacks what clients were told to rely on.
+    /// Refuses a registration that is malformed, or whose build lacks a finalized feature.
     pub(super) fn check_registration(&self, registration: &Registration) -> Result<(), Refusal> {
         if !registration.is_legal() {
             return Err(Refusal::InvalidEndpoint);
@@ -154,8 +154,8 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890). A new cluster
-    /// also gets the highest feature level of its founders, when the last of them has registered.
+    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890). A new
+    /// cluster also gets the highest feature level of its founders, when the last of them has registered.
     pub(super) fn finalize_features(&mut self) {
         let served = |node: &Node| node.registration.as_ref().map_or(0, |known| known.transaction_version);
         let by_all = self.image.nodes().map(served).min().unwrap_or(0);
@@ -165,7 +165,7 @@ impl MetadataState {
         self.image.transaction_version = self.image.transaction_version.max(by_all);
     }
 
-    /// What a node is told that belongs to the cluster.
+    /// The outcome of a successful registration.
     pub(super) fn registered(&self, node: NodeId) -> MetadataOutcome {
         let replica = self.image.nodes[&node].metadata_replica;
         MetadataOutcome::NodeRegistered { replica, members: self.image.metadata_members() }
@@ -188,12 +188,12 @@ impl MetadataState {
         ReplicaId(self.next_replica - 1)
     }
 
-    /// For an assignment whose replicas have their ids.
+    /// Call this after allocating the assignment's replica ids, so that the number is above them.
     pub(super) fn take_assignment_number(&mut self) -> AssignmentNumber {
         AssignmentNumber(self.take_replica_id().0)
     }
 
-    /// The members of the metadata group have changed.
+    /// Gives the metadata group a new assignment number after its members have changed.
     pub(super) fn reassign_metadata(&mut self, version: ImageVersion) {
         self.image.assignment = self.take_assignment_number();
         self.image.version = version;
@@ -213,7 +213,7 @@ impl MetadataState {
         self.image.version = version;
     }
 
-    /// `last_term`: the highest that is known of the topic's groups.
+    /// `last_term` is the highest known term of the topic's groups. Returns whether the topic existed.
     pub(super) fn remove_topic(&mut self, topic: TopicId, last_term: Term) -> bool {
         if self.image.topic(topic).is_none() {
             return false;
@@ -239,8 +239,8 @@ impl MetadataState {
         nodes.iter().map(new_partition).collect()
     }
 
-    /// Whether each partition can have its replicas on these nodes, all partitions the same number of them.
-    /// `are_pinned`: the client chose the nodes. Otherwise a node did, from an older image, and a retry succeeds.
+    /// Validates an assignment with `replicas` replicas per partition. Unless the client chose the nodes
+    /// (`are_pinned`), a conflict means that placement used a stale image, and the error is retriable.
     pub(super) fn check_nodes(
         &self,
         partitions: &[Vec<NodeId>],
@@ -267,7 +267,7 @@ impl MetadataState {
         Ok(())
     }
 
-    /// What [`MetadataImage`] promises about group ids, and that the counters are ahead of everything in use.
+    /// Whether every allocated group id is live or deleted, and the counters are above all ids in use.
     fn is_consistent(&self) -> bool {
         let deleted = self.image.deleted.0.iter().map(|(first, last)| (*first, *last));
         let runs = self.image.topics.by_id.values().flat_map(|topic| topic.runs());
@@ -302,7 +302,7 @@ impl StateMachine for MetadataState {
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         let version = ImageVersion(entry.index.0);
-        // A node that starts sends these first.
+        // One of these commands is the first that a node sends after its start.
         if matches!(
             command,
             MetadataCommand::RegisterNode(_)

@@ -22,16 +22,17 @@ record! {
     pub struct Topic {
         pub id: TopicId,
         pub name: TopicName,
-        /// Of all its partitions.
+        /// The state machine that the topic's partitions run.
         pub machine: MachineKind,
-        /// The image in which `configs` last changed: the version that the partitions' groups compare with their own.
+        /// The image version of the last change to `configs`. Partitions compare it with the version that they have
+        /// applied.
         pub configs_version: ImageVersion,
         pub configs: TopicConfigs,
         /// Its creator named no replication factor, so the factor grows with the cluster.
         pub has_default_factor: bool,
         /// In the order of their index.
         pub partitions: Vec<Partition>,
-        /// Who created it, or made it larger last. It counts for that user's share of the metadata.
+        /// The user who created or last enlarged the topic, and whose share of the metadata is charged.
         pub owner: Option<UserId>,
     }
 }

@@ -143,7 +143,7 @@ pub fn find(name: &str) -> Option<&'static ConfigKey> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicDefaults(pub(super) Arc<BTreeMap<&'static str, String>>);
 
-/// The configuration of one topic: what is set for it, then the cluster's defaults, then Kafka's.
+/// The configuration of one topic: its overrides, then the cluster's defaults, then Kafka's.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicConfigs {
     explicit: BTreeMap<&'static str, String>,
@@ -176,12 +176,12 @@ impl TopicConfigs {
         self.defaults = defaults.clone();
     }
 
-    /// The same defaults, and nothing set for the topic.
+    /// A copy without the topic's overrides.
     pub(super) fn cleared(&self) -> Self {
         Self { explicit: BTreeMap::new(), defaults: self.defaults.clone() }
     }
 
-    /// The same values in force, all of them set explicitly: for records that are read without an image.
+    /// A copy with the cluster's defaults as overrides, for records that are read without an image.
     pub(super) fn flattened(&self) -> Self {
         let values = self.defaults.0.iter().chain(&self.explicit).map(|(name, value)| (*name, value.clone()));
         Self { explicit: values.collect(), defaults: TopicDefaults::default() }
@@ -191,12 +191,12 @@ impl TopicConfigs {
         self.explicit.get(name).or_else(|| self.defaults.0.get(name)).map(String::as_str)
     }
 
-    /// What was set, sorted by name.
+    /// The topic's overrides, sorted by name.
     pub fn explicit(&self) -> impl Iterator<Item = (&'static str, &str)> {
         self.explicit.iter().map(|(name, value)| (*name, value.as_str()))
     }
 
-    /// Of the values that are set and may be any text. All others are short.
+    /// The size of the free-text overrides. All other values are short.
     pub(super) fn text_bytes(&self) -> usize {
         let is_text = |name: &str| find(name).is_some_and(|key| matches!(key.kind, List | Text));
         self.explicit().filter(|(name, _)| is_text(name)).map(|(_, value)| value.len()).sum()
@@ -206,7 +206,7 @@ impl TopicConfigs {
         self.explicit.contains_key(key.name)
     }
 
-    /// The value in force: what was set, or the default.
+    /// The effective value: the override, or the default.
     pub fn value(&self, key: &ConfigKey) -> &str {
         self.configured(key.name).unwrap_or(key.default)
     }
@@ -232,7 +232,7 @@ impl TopicConfigs {
         u32::try_from(self.number(MAX_MESSAGE_BYTES)).expect("the table allows nothing negative")
     }
 
-    /// Of one record in a compressed batch.
+    /// The size limit of one record in a compressed batch.
     pub fn max_decompressed_bytes(&self) -> usize {
         usize::try_from(self.number(MAX_DECOMPRESSED_BYTES)).expect("the table allows nothing negative")
     }
@@ -260,13 +260,13 @@ impl TopicConfigs {
             .map(|value| value.parse().expect("only numbers in the range of the table were let in"))
     }
 
-    /// What must be compacted soon must not wait in a segment that is written.
+    /// Capped at `max.compaction.lag.ms` for compacted topics, because the active segment is not compacted.
     pub fn segment_ms(&self) -> i64 {
         let segment_ms = self.number(SEGMENT_MS);
         if self.compacts() { segment_ms.min(self.max_compaction_lag_ms()) } else { segment_ms }
     }
 
-    /// Whether of each key the newest record is enough.
+    /// Whether `cleanup.policy` includes `compact`.
     pub fn compacts(&self) -> bool {
         self.named(CLEANUP_POLICY).split(',').any(|policy| policy == "compact")
     }
@@ -288,7 +288,7 @@ impl TopicConfigs {
         self.number(DELETE_RETENTION_MS)
     }
 
-    /// Whether records go because they are old, or too many.
+    /// Whether `cleanup.policy` includes `delete`.
     pub fn deletes_old_records(&self) -> bool {
         self.named(CLEANUP_POLICY).split(',').any(|policy| policy == "delete")
     }
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gave_an_illegal_value_is_told_the_legal_ones() {
+    fn the_error_for_an_invalid_value_lists_the_valid_ones() {
         let said = |name, value| single(name, value).unwrap_err().to_string();
         assert_eq!(
             said("retention.ms", "soon"),
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_set_has_kafkas_default() {
+    fn unset_keys_have_kafkas_defaults() {
         let configs = TopicConfigs::new([("retention.ms", "-1"), ("message.timestamp.type", "LogAppendTime")]).unwrap();
         assert_eq!(configs.retention_ms(), -1);
         assert_eq!(configs.timestamp_type(), TimestampType::LogAppendTime);

@@ -1,7 +1,7 @@
 //! Which nodes vote in the metadata group.
 //!
-//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving nodes
-//! are empty or dead. Does not change the group's membership: its leader follows the image.
+//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving
+//! nodes are empty or dead. Does not change the group's membership: its leader follows the image.
 
 use kauri_base::ids::NodeId;
 
@@ -9,8 +9,8 @@ use super::{MetadataImage, Node, NodeIntent};
 
 /// The voters that the group should have, in the order of their ids. `is_dead`: the node has been down for long.
 ///
-/// A cluster that has changed its size gets one voter for up to two nodes, three for up to six, and five beyond. Until then
-/// it keeps the configured number.
+/// A cluster that has changed its size gets one voter for up to two nodes, three for up to six, and five beyond. Until
+/// then it keeps the configured number.
 pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let staying = image.staying_nodes().count();
     let current = image.nodes().filter(|node| node.voter).count();

@@ -1,10 +1,11 @@
 //! The aborted transactions of a partition, which read_committed consumers skip (KIP-98).
 //!
-//! The state lists the newest ones. When the list is long enough, the next abort marker takes it into the log, behind the
-//! value that Kafka defines. The state then keeps two offsets of that *page*. Pages are replicated, repaired and deleted with
-//! the log, so there is no index file.
+//! The state lists the newest ones. When the list is long enough, the next abort marker stores it in the log, after the
+//! value that Kafka defines. The state then keeps two offsets of that *page*. Pages are replicated, repaired and
+//! deleted with the log, so there is no index file.
 //!
-//! Invariant: every abort marker from `known_from` on is in the list or in one page, and no page lies before a marker in it.
+//! Invariant: every abort marker from `known_from` on is in the list or in one page, and a page lists no marker after
+//! its own offset.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -27,20 +28,20 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Aborted {
         pub producer: ProducerId,
-        /// Of its first record.
+        /// The offset of the transaction's first record.
         pub first: Offset,
         pub marker: Offset,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Page {
-        /// The smallest first offset in it.
+        /// The smallest first offset in the page.
         first: Offset,
-        /// The marker that holds it, which is also the last one in it.
+        /// The offset of the marker that stores the page, which is also the page's last entry.
         marker: Offset,
     }
 
-    /// See the module head.
+    /// Finds the aborted transactions in a range of offsets.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct AbortedIndex {
         known_from: Offset,
@@ -50,7 +51,7 @@ record! {
 }
 
 impl Aborted {
-    /// Whether a consumer of these offsets meets its records or its marker.
+    /// Whether the range from the first record to the marker overlaps `offsets`.
     pub fn overlaps(&self, offsets: &Range<Offset>) -> bool {
         self.marker >= offsets.start && self.first < offsets.end
     }
@@ -85,7 +86,7 @@ impl AbortedIndex {
         self.pages.len() >= ABORTED_PAGES_MAX
     }
 
-    /// Returns the page that the transaction's marker has to hold; it is empty for most.
+    /// Returns the page that the transaction's marker has to hold; usually it is empty.
     pub(super) fn insert(&mut self, aborted: Aborted, page_rows: u16) -> Vec<Aborted> {
         self.newest.push(aborted);
         if self.newest.len() < page_rows.into() {
@@ -96,7 +97,7 @@ impl AbortedIndex {
         std::mem::take(&mut self.newest)
     }
 
-    /// Markers before the offset have left the log.
+    /// Drops the transactions whose markers are before `offset`.
     pub(super) fn forget_before(&mut self, offset: Offset) {
         self.known_from = self.known_from.max(offset);
         self.pages.drain(..self.pages.partition_point(|page| page.marker < offset));
@@ -129,7 +130,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn list_and_pages_name_what_a_plain_list_does(
+        fn the_paged_index_matches_a_plain_list(
             steps in proptest::collection::vec((1..5i64, 1..60i64), 0..60),
             page_rows in 1..8u16,
             (start, from, length) in (0..100i64, 0..200i64, 1..30i64),

@@ -1,9 +1,8 @@
-//! How far a partition is compacted, and since when.
+//! The replicated compaction point of a partition, and the times of earlier compactions.
 //!
-//! Invariant: equal on all replicas, because it comes by commands. A record that deletes its key goes only when a compaction
-//! that is as old as the topic says had left it alone in the log: whoever read the key's last value before that had so long
-//! to read of its deletion. That counts from the next decision, which a leader takes when it has carried out the one before.
-//! Does not say whether this replica's log is compacted so far already.
+//! Invariant: a tombstone stays for `delete.retention.ms` after the compaction that removed its key's older records, so
+//! a consumer that read one of those has time to see the deletion. A compaction counts as complete when the leader
+//! proposes the next one. The local log may lag behind this state.
 
 use std::collections::VecDeque;
 
@@ -14,13 +13,13 @@ record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct Compactions where Self::check {
         newest: Compaction,
-        /// How far it was compacted, and when that was done; the newest is not there yet.
+        /// The end offset and completion time of each earlier compaction.
         decided: VecDeque<(Offset, Wall)>,
     }
 }
 
 impl Compactions {
-    /// What the logs of all replicas are to be compacted to.
+    /// The point to which every replica must compact its log.
     pub fn newest(&self) -> Compaction {
         self.newest
     }
@@ -30,7 +29,8 @@ impl Compactions {
         self.decided.back().map_or(self.newest.tombstones, |(until, _)| *until)
     }
 
-    /// The next one, up to an offset, if deleted keys may be forgotten that were alone before `before`.
+    /// The next compaction, up to `until`. It removes the tombstones in ranges whose compaction completed before
+    /// `before`.
     pub fn next(&self, until: Offset, before: Wall) -> Compaction {
         let is_old = |decided: &&(Offset, Wall)| decided.1 < before;
         let old = self.decided.iter().filter(is_old).map(|(offset, _)| *offset).max();
@@ -38,7 +38,7 @@ impl Compactions {
     }
 
     pub(super) fn decide(&mut self, next: Compaction, stamp: Wall) {
-        // What a leader that was deposed asks for may be behind.
+        // A deposed leader's command may be stale.
         if next.until <= self.newest.until {
             return;
         }
@@ -49,7 +49,7 @@ impl Compactions {
             return;
         }
         if self.decided.len() == COMPACTIONS_MAX {
-            // It counts from the later time: what it left alone stays longer.
+            // Merge the last two compactions under the later time, which only keeps tombstones longer.
             self.decided.pop_back();
         }
         self.decided.push_back((done, stamp));
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deleted_key_is_forgotten_when_it_was_alone_for_long_enough() {
+    fn tombstones_are_removed_after_their_retention() {
         let mut compactions = Compactions::default();
         let compact = |compactions: &mut Compactions, until, now: i64| {
             let next = compactions.next(Offset(until), Wall(now - 100));

@@ -1,10 +1,8 @@
 //! Which leader epoch each offset was written in.
 //!
-//! Invariant: epochs and their start offsets both grow, strictly and not. An epoch in which nothing was written has no
-//! place here. Their number is bounded: past [`LEADER_EPOCHS_MAX`] the second oldest is joined to the oldest, so that
-//! every offset of the log still has an epoch. What is asked about the one that was joined is answered with an older
-//! epoch that ends later: a client then believes more of what it has read than it might, never less, and only about
-//! records written a thousand elections ago.
+//! Invariant: epochs strictly increase, and start offsets never decrease. Epochs without records are not listed. Beyond
+//! [`LEADER_EPOCHS_MAX`], the second oldest epoch is merged into the oldest, so every offset keeps an epoch. A query
+//! for a merged epoch returns an older epoch with a later end offset, which never makes a client truncate wrongly.
 
 use kauri_base::{
     ids::{LeaderEpoch, Offset},
@@ -37,14 +35,14 @@ impl LeaderEpochs {
         self.0.last().map_or(Offset(0), |&(_, start)| start)
     }
 
-    /// The log starts here now: epochs that ended before have no record in it.
+    /// Drops the epochs that end before the new log start offset.
     pub fn forget_before(&mut self, log_start: Offset) {
         let begun = self.0.partition_point(|&(_, start)| start <= log_start);
         self.0.drain(..begun.saturating_sub(1));
     }
 
-    /// Where the records of `epoch` and of all epochs before it end, and the last of these in which something was
-    /// written (KIP-320); `epoch` itself if there is none. `next` is the end of the log.
+    /// The largest epoch with records up to `epoch`, or else `epoch` itself, and its end offset (KIP-320). `next` is
+    /// the log end offset.
     pub fn end_of(&self, epoch: LeaderEpoch, next: Offset) -> (LeaderEpoch, Offset) {
         let behind = self.0.partition_point(|&(known, _)| known <= epoch);
         let found = self.0[..behind].last().map_or(epoch, |&(known, _)| known);
@@ -71,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn their_number_is_bounded_and_every_offset_keeps_one() {
+    fn epochs_are_bounded_and_every_offset_keeps_one() {
         let mut epochs = LeaderEpochs::default();
         let count = LEADER_EPOCHS_MAX as i32 + 500;
         for epoch in 1..=count {

@@ -1,8 +1,8 @@
-//! The state machine of one topic-partition: which offset a batch gets, and whether it gets one.
+//! The state machine of one partition, which accepts or rejects batches and assigns their offsets.
 //!
 //! Invariant: everything is decided when an entry is applied, by all replicas alike; offsets are dense in the order of
-//! the log and never given twice. What needs no state is checked before a batch is proposed ([`validate`]). Does not
-//! store batches: an accepted one is handed to its owner as an [`kauri_log::segment::AppliedBatch`].
+//! the log and never given twice. Stateless checks run before a batch is proposed ([`validate`]). Does not store
+//! batches: an accepted one is handed to its owner as an [`kauri_log::segment::AppliedBatch`].
 
 mod aborted;
 mod compactions;

@@ -1,15 +1,13 @@
-//! What a partition remembers of idempotent producers (KIP-98), so that a repeated batch is written once.
+//! A partition's state of idempotent producers (KIP-98), which deduplicates retried batches.
 //!
-//! Invariant: for each producer the newest epoch, and in it the last five batches of each recent leader epoch, the newest
-//! last; accepted sequence numbers follow each other without a gap, wrapping from 2^31 - 1 to 0. The number of producers is bounded: past
-//! [`PRODUCERS_MAX`] the one whose last batch lies furthest back in the log is forgotten (the same one on every replica,
-//! whatever clocks say), unless it has an open transaction. A forgotten producer may go on with any sequence number.
+//! For each producer it keeps the newest epoch, and the last five batches of each recent leader epoch. Invariant:
+//! accepted sequence numbers have no gaps, and wrap from 2^31 - 1 to 0. Beyond [`PRODUCERS_MAX`], the producer with the
+//! lowest last offset and no open transaction is evicted. It may then continue with any sequence number.
 //!
-//! A batch that lies ahead of what its producer wrote last is refused with an error that clients retry: they send up to five
-//! batches without waiting, and an earlier one may have been refused by a node that did not lead, or not yet. Were the later
-//! one accepted, librdkafka would take the earlier one for stored; were it called out of order, librdkafka would begin a new
-//! epoch and store again what was not answered yet. Clients repeat in order, so the earlier batch comes first, if there is one.
-//! Only when the same batch has been refused [`SEQUENCE_GAP_REFUSALS`] times is it believed that nothing comes before it.
+//! A batch after a sequence gap gets a retriable error, because a node that was not the leader may have refused an
+//! earlier batch in flight. If the batch were accepted, librdkafka would consider the earlier one stored. If it were
+//! rejected as out of order, librdkafka would bump the epoch and duplicate unacknowledged batches. Clients retry in
+//! order, so the gap counts as final after the same batch was refused [`SEQUENCE_GAP_REFUSALS`] times.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,15 +19,15 @@ use kauri_base::{
 };
 use kauri_protocol::{error::ErrorCode, records::Producer};
 
-/// Per producer: enough for the current leader and three before it.
+/// Batches kept per producer: enough for the current leader and three before it.
 const REMEMBERED_BATCHES_MAX: usize = 4 * PRODUCER_BATCHES;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Producers {
     by_id: BTreeMap<ProducerId, State>,
-    /// The same producers by the place of their last batch.
+    /// The producers, ordered by the offset of their last batch.
     by_age: BTreeSet<(Offset, ProducerId)>,
-    /// Producers, known or not, whose next batch has not come yet though later ones have.
+    /// The open sequence gaps, also of producers that are not in `by_id`.
     gaps: BTreeMap<ProducerId, Gap>,
 }
 
@@ -38,11 +36,11 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Gap {
         epoch: ProducerEpoch,
-        /// Of the first record behind the gap.
+        /// The first sequence number after the gap.
         sequence: i32,
-        /// How often the batch that begins there was refused.
+        /// How often the first batch after the gap was refused.
         refusals: u8,
-        /// Batches behind it that came since it came last.
+        /// The number of later batches since the last attempt of the first batch after the gap.
         behind: u8,
         last: Wall,
     }
@@ -60,15 +58,15 @@ struct Batch {
     first_sequence: i32,
     last_sequence: i32,
     base_offset: Offset,
-    /// What the producer was answered, if the topic stamps records itself.
+    /// The timestamp in the original response, if the topic uses `LogAppendTime`.
     log_append_time: Option<Wall>,
 }
 
-/// What becomes of a batch.
+/// The result of checking a batch's epoch and sequence numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Accept,
-    /// It was written before, here.
+    /// The batch is already in the log at this offset.
     Duplicate {
         base_offset: Offset,
         log_append_time: Option<Wall>,
@@ -79,7 +77,7 @@ pub enum Verdict {
 const OUT_OF_ORDER: Verdict = Verdict::Reject(ErrorCode::OutOfOrderSequenceNumber);
 const TOO_EARLY: Verdict = Verdict::Reject(ErrorCode::NotLeaderOrFollower);
 
-/// What is remembered of a producer, for people.
+/// A summary of a producer's state, as in DescribeProducers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KnownProducer {
     pub id: ProducerId,
@@ -100,8 +98,7 @@ impl Producers {
         })
     }
 
-    /// Judges a batch of an idempotent producer whose records have sequences from `producer.base_sequence` to
-    /// `last_sequence`, and remembers if it came too early.
+    /// Checks the epoch and sequence numbers of an idempotent batch, and records a sequence gap.
     pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall) -> Verdict {
         let Some(known) = self.by_id.get(&ProducerId(producer.id)) else {
             return if producer.base_sequence == 0 {
@@ -151,7 +148,7 @@ impl Producers {
         }
     }
 
-    /// Judges a batch behind a gap. It gets `at_last` when its producer has shown that nothing comes before it.
+    /// Checks a batch after a sequence gap. Returns `at_last` once enough retries show that the gap is final.
     fn judge_gap(&mut self, producer: Producer, stamp: Wall, at_last: Verdict) -> Verdict {
         if planted!(RefusalForgotten) {
             return at_last;
@@ -179,7 +176,7 @@ impl Producers {
         gap.refusals += 1;
         sometimes!(SequenceGapRefused);
         if self.gaps.len() > PRODUCERS_MAX {
-            // Whoever is forgotten is refused a few times more.
+            // An evicted producer only needs a few more retries.
             self.gaps.pop_first();
         }
         TOO_EARLY
@@ -187,8 +184,8 @@ impl Producers {
 
     /// Remembers a batch that was accepted. `leader_start` is the first offset of the current leader epoch.
     ///
-    /// Batches of earlier leaders stay remembered. The Java client limits its requests per connection: it goes on with the
-    /// new leader while five batches are unanswered at the old one, and repeats those later.
+    /// Batches of earlier leaders stay remembered. The Java client limits its requests per connection: it goes on with
+    /// the new leader while five batches are unanswered at the old one, and repeats those later.
     pub fn wrote(
         &mut self,
         producer: Producer,
@@ -225,7 +222,7 @@ impl Producers {
         });
     }
 
-    /// Keeps the bound on producers. Fewer than that may be spared.
+    /// Evicts the oldest producer beyond [`PRODUCERS_MAX`]. `is_spared` must hold for fewer producers than that.
     pub fn forget_surplus(&mut self, is_spared: impl Fn(ProducerId) -> bool) {
         if self.by_id.len() > PRODUCERS_MAX {
             let oldest = *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("few are spared");
@@ -309,7 +306,7 @@ impl Producers {
     }
 }
 
-/// Whether a sequence number lies behind another one; both wrap from 2^31 - 1 to 0.
+/// Whether a sequence number comes after `of`; both wrap from 2^31 - 1 to 0.
 pub(super) fn is_ahead(sequence: i32, of: i32) -> bool {
     (1..1 << 30).contains(&(i64::from(sequence) - i64::from(of)).rem_euclid(1 << 31))
 }
@@ -343,7 +340,7 @@ mod tests {
             self.judge(producer(epoch, sequence), sequence, Wall(1000))
         }
 
-        /// What becomes of a batch that is sent again as long as its client is told to.
+        /// Retries a batch while the error is retriable. Returns the number of retries and the final verdict.
         fn judge_at_last(&mut self, epoch: i16, sequence: i32) -> (usize, Verdict) {
             let verdicts = (0..).map(|attempt| (attempt, self.judge_one(epoch, sequence)));
             verdicts.into_iter().find(|(_, verdict)| *verdict != TOO_EARLY).expect("there is an end")
@@ -351,16 +348,16 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_producer_may_begin_anywhere_once_it_is_clear_that_nothing_comes_before() {
+    fn an_unknown_producer_may_start_at_any_sequence_after_retries() {
         let mut producers = Producers::default();
         assert_eq!(producers.judge_one(0, 0), Verdict::Accept);
         assert_eq!(producers.judge_at_last(0, 17), (3, Verdict::Accept));
     }
 
     #[test]
-    fn what_a_producer_sent_behind_a_refused_batch_waits_for_it() {
+    fn batches_after_a_gap_are_refused_until_it_is_filled() {
         let mut producers = Producers::default();
-        // 0 to 3 were refused elsewhere; the client has these on their way.
+        // 0 to 3 were refused elsewhere; the client has these in flight.
         for sequence in [4, 5, 6, 7] {
             assert_eq!(producers.judge_one(0, sequence), TOO_EARLY);
         }
@@ -458,8 +455,7 @@ mod tests {
         assert_eq!(producers, Producers::default());
     }
 
-    /// What the table in Kafka's documentation says, without bounds and without cleverness. Of a batch that came too early
-    /// nothing is remembered: it is judged as it would be in the end.
+    /// A naive, unbounded model of Kafka's rules. It tracks no gaps, and returns the verdict after all retries.
     #[derive(Default)]
     struct Model(Vec<(i16, i32, i32, i64)>);
 
@@ -495,7 +491,7 @@ mod tests {
                 let first = if epoch > model.0.last().map_or(0, |b| b.0) && back == 0 { 0 } else { first };
                 let last = ((i64::from(first) + records) % (1 << 31)) as i32;
                 let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0)));
-                // Behind an earlier one that was given up it takes a few more.
+                // A batch after an abandoned one needs a few more attempts.
                 let verdict = attempts.take(4 + PRODUCER_BATCHES).find(|verdict| *verdict != TOO_EARLY);
                 let verdict = verdict.expect("nobody is refused for ever");
                 prop_assert_eq!(verdict, model.judge(epoch, first, last));

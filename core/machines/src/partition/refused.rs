@@ -1,9 +1,9 @@
 //! Batches that a leader refused before they reached the log, because a disk was full.
 //!
-//! The replicated state does not see such a batch. If the batches behind it reached the log on every attempt, it would
-//! conclude that nothing comes before them (see [`super::producers`]). So the leader refuses those as well.
+//! The replicated state does not see such a batch. If the producer's later batches kept reaching the log, the state
+//! would treat the sequence gap as final (see [`super::producers`]). So the leader refuses those as well.
 //!
-//! Invariant: one refusal holds back no more batches than a producer can have in flight behind it, so a producer that
+//! Invariant: one refusal holds back no more batches than a producer can have in flight after it, so a producer that
 //! gave the batch up is not blocked.
 
 use std::collections::BTreeMap;
@@ -13,10 +13,10 @@ use kauri_protocol::records::{BatchHeader, Producer};
 
 use super::producers::is_ahead;
 
-/// Of one partition. The replicated state alone protects further producers.
+/// The producers tracked per partition. Any others rely on the replicated state's gap check alone.
 const PRODUCERS_MAX: usize = 64;
 
-/// By producer id: the first refused batch, and how many more may be in flight behind it.
+/// By producer id: the first refused batch, and how many more may be in flight after it.
 #[derive(Debug, Default)]
 pub struct RefusedBatches(BTreeMap<i64, (Producer, usize)>);
 
@@ -33,7 +33,7 @@ impl RefusedBatches {
         }
     }
 
-    /// Whether the batch was sent behind a refused one, and has to be refused, too.
+    /// Whether the batch was sent after a refused one, and has to be refused, too.
     pub fn holds_back(&mut self, batch: &[u8]) -> bool {
         if self.0.is_empty() {
             return false;

@@ -23,25 +23,25 @@ use crate::{
 };
 
 record! {
-    /// What can be done to a partition. Kinds and bytes are on every replica's disk.
+    /// The commands of a partition. Kinds and bytes are on every replica's disk.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum PartitionCommand {
-        /// One record batch, as the producer sent it. If its header names a wrong largest timestamp, the entry carries the
-        /// right one as its correction.
+        /// One record batch, as the producer sent it. If its header names a wrong largest timestamp, the entry carries
+        /// the right one as its correction.
         Append(Bytes) = APPEND,
-        /// The topic's configuration changed: everything of it that influences apply.
+        /// Sets the topic settings that affect apply.
         Configure { version: ImageVersion, config: ApplyConfig } = 2,
-        /// Forget producers whose last batch was stamped before.
+        /// Expires producers whose last batch is older than `before`.
         ExpireProducers { before: Wall } = 3,
-        /// Records before this offset are gone for readers. Refused if it lies behind the end of the log.
+        /// Advances the log start offset. Refused if `to` is past the log end offset.
         AdvanceLogStart { to: Offset } = 4,
-        /// Of records of one key the newest is enough, up to an offset.
+        /// Advances the compaction point.
         Compact(Compaction) = 5,
         /// Writes a marker if the transaction is open here. The [`AbortedIndex`] fills a page at `page_rows`.
         EndTransaction { marker: Marker, page_rows: u16 } = 6,
     }
 
-    /// The values that influence apply: equal on all replicas, because they come by a command.
+    /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct ApplyConfig {
         pub message_bytes_max: u32,
@@ -49,16 +49,16 @@ record! {
     }
 }
 
-/// What became of a command that a client waits for: where its batch is in the log, or where the log starts now.
+/// The result of a command: the offset of its batch, or the new log start offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendOutcome {
     pub base_offset: Offset,
-    /// Set if the topic stamps records itself.
+    /// Set if the topic uses `LogAppendTime`.
     pub log_append_time: Option<Wall>,
     pub log_start_offset: Offset,
 }
 
-/// See the module head.
+/// The replicated state of one partition, without its records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PartitionState {
     level: FeatureLevel,
@@ -68,9 +68,9 @@ pub struct PartitionState {
     epochs: LeaderEpochs,
     producers: Producers,
     compactions: Compactions,
-    /// With the first offset of each.
+    /// Stores the first offset of each open transaction.
     transactions: Transactions<Offset>,
-    /// The smallest of those offsets.
+    /// The first offset of the oldest open transaction.
     first_unstable: Option<Offset>,
     aborted: AbortedIndex,
     write_times: WriteTimes,
@@ -80,12 +80,12 @@ pub struct PartitionState {
 const APPEND: u8 = 1;
 
 impl PartitionCommand {
-    /// Goes into the header of the entry.
+    /// The command kind for the entry header.
     pub fn kind(&self) -> u8 {
         self.tag()
     }
 
-    /// The payload of the entry. A batch stays the slice it is.
+    /// The payload of the entry. A batch is not copied.
     pub fn into_data(self) -> Bytes {
         if let Self::Append(batch) = self {
             return batch;
@@ -95,7 +95,7 @@ impl PartitionCommand {
         Bytes::from(out)
     }
 
-    /// Whether commands of this kind carry batches of producers: what a full disk has no room for.
+    /// Whether this command kind carries a producer's batch. A node with a full disk refuses such commands.
     pub fn is_batch(kind: u8) -> bool {
         kind == APPEND
     }
@@ -136,7 +136,7 @@ impl PartitionState {
         self.log_start
     }
 
-    /// The applied end: Kafka's high watermark on the leader.
+    /// The offset after the last applied record, which is the high watermark on the leader.
     pub fn next_offset(&self) -> Offset {
         self.next_offset
     }
@@ -182,23 +182,23 @@ impl PartitionState {
         &self.compactions
     }
 
-    /// The image that the configuration in force was taken from.
+    /// The image version of the applied configuration.
     pub fn configured_version(&self) -> Option<ImageVersion> {
         self.configured.map(|(version, _)| version)
     }
 
-    /// What a leader has to propose when its image says `configs` of `version`; nothing if that is in force, or newer.
+    /// The command that sets `configs`; `None` if this version or a newer one is already applied.
     pub fn configure(&self, version: ImageVersion, configs: &TopicConfigs) -> Option<PartitionCommand> {
         let outdated = self.configured_version().is_none_or(|known| known < version);
         outdated.then(|| PartitionCommand::Configure { version, config: ApplyConfig::of(configs) })
     }
 
-    /// As a checkpoint with a planted bug remembers it.
+    /// For a planted bug: a copy without the producer state.
     pub fn without_producers(&self) -> Self {
         Self { producers: Producers::default(), ..self.clone() }
     }
 
-    /// As above.
+    /// For a planted bug: a copy without the log start offset.
     pub fn without_log_start(&self) -> Self {
         Self { log_start: Offset(0), ..self.clone() }
     }
@@ -274,7 +274,7 @@ impl PartitionState {
         Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start })
     }
 
-    /// Judges a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
+    /// Checks a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
     fn judge(&mut self, header: &BatchHeader, entry: &Entry) -> Verdict {
         let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
         if self.transactions.is_fenced(producer) {
@@ -290,7 +290,8 @@ impl PartitionState {
         let first = open.filter(|open| open.tag.number == tag.number).map(|open| open.written);
         match verdict {
             Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
-            // The stored batch belongs to an earlier transaction, which may have aborted. Kafka acknowledges and loses this one.
+            // The stored batch belongs to an earlier transaction, which may have aborted. Kafka acknowledges and loses
+            // this one.
             Verdict::Duplicate { base_offset, .. }
                 if !self.transactions.has_ended(producer.id, tag.number)
                     && first.is_none_or(|first| base_offset < first) =>
@@ -353,7 +354,7 @@ fn is_spared(transactions: &Transactions<Offset>, producer: ProducerId) -> bool 
     transactions.get(producer).is_some() && !planted!(OpenProducerExpires)
 }
 
-/// Markers go with idle producers, but not while a batch that was admitted before them may be on its way.
+/// Markers expire with idle producers, but not while a batch that was admitted before them may be in flight.
 fn markers_before(idle_before: Wall, now: Wall) -> Wall {
     idle_before.min(Wall(now.0.saturating_sub(MARKER_MEMORY.as_millis() as i64)))
 }
@@ -396,7 +397,7 @@ impl StateMachine for PartitionState {
             PartitionCommand::Compact(next) => {
                 if next.until <= self.compactable_end() {
                     self.compactions.decide(next, entry.header.stamp);
-                    // Of a batch with timestamps, compaction may leave only records without one.
+                    // Compaction may remove all of a batch's records that have a timestamp.
                     self.write_times.mark(self.next_offset, entry.header.stamp);
                     // Not up to `until`: a replica needs the index until it has compacted its own log.
                     self.aborted.forget_before(self.compactions.newest().tombstones);
@@ -550,7 +551,7 @@ mod tests {
         view.validate_crc().unwrap();
         assert_eq!((view.header().max_timestamp, batches[0].max_timestamp), (5_000, 5_000));
         assert_eq!(batches[0].body.as_ptr(), sent[HEADER_BYTES..].as_ptr(), "the records are not copied");
-        // Where the broker stamps records, theirs do not matter.
+        // With `LogAppendTime` the records' own timestamps are ignored.
         apply(&mut state, &entry(4, 1, 0, configure(2, 1 << 20, true)));
         append.index = LogIndex(5);
         let (_, batches) = apply(&mut state, &append);

@@ -1,7 +1,7 @@
-//! What is checked of a producer's batch before it is proposed: everything that needs no state.
+//! The stateless checks of a producer's batch, which run before it is proposed.
 //!
-//! The header is not believed. Every record is looked at, compressed or not: a batch that cannot be read would block
-//! whoever consumes the partition, and one with a wrong largest timestamp would never expire, nor be found by time.
+//! The header is not trusted, so every record is parsed, even if compressed. A malformed batch would block consumers,
+//! and a wrong maximum timestamp would break retention and lookups by time.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -20,11 +20,11 @@ use crate::metadata::TopicConfigs;
 /// The timestamp of records that have none.
 const NO_TIMESTAMP: i64 = -1;
 
-/// What a topic asks of batches, from the image.
+/// The topic settings that batches are validated against.
 #[derive(Clone, Copy, Debug)]
 pub struct Rules {
     pub message_bytes_max: usize,
-    /// Of one record in a compressed batch.
+    /// The size limit of one record in a compressed batch.
     pub decompressed_bytes_max: usize,
     pub log_append_time: bool,
     pub timestamp_before_max_ms: i64,
@@ -48,7 +48,7 @@ pub struct Valid {
 pub struct Invalid {
     pub code: ErrorCode,
     pub message: String,
-    /// Which records are to blame, if it is not the batch as a whole: the first [`RECORD_ERRORS_MAX`].
+    /// The first [`RECORD_ERRORS_MAX`] invalid records. Empty if the error concerns the whole batch.
     pub records: Vec<BatchIndexAndErrorMessage>,
 }
 
@@ -67,8 +67,8 @@ impl Rules {
 }
 
 /// The records of one partition in a Produce request of `version`: exactly one whole batch (KIP-98), of format 2, with
-/// a valid checksum, as a producer may send it. Compressed records may come to `unpack_bytes`; what they came to is taken
-/// from it, whatever the result.
+/// a valid checksum, as a producer may send it. `unpack_bytes` is the decompression budget, and is charged even if the
+/// batch is refused.
 pub fn validate(
     records: Bytes,
     version: i16,
@@ -113,7 +113,7 @@ pub fn validate(
     Ok(Valid { batch: records, max_timestamp })
 }
 
-/// Looks at every record, and returns the largest timestamp.
+/// Validates every record, and returns the largest timestamp.
 fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &mut usize) -> Result<i64, Invalid> {
     let limit = *unpack_bytes;
     let is_compressed = view.header().attributes.compression() != Ok(Compression::None);
@@ -127,7 +127,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
         let Some((error, reason)) = rules.refuse(record, is_compressed, wall) else { return };
         wrong += 1;
         if error == ErrorCode::InvalidTimestamp {
-            // Of two reasons Kafka names this one.
+            // As in Kafka, a timestamp error takes precedence.
             code = error;
         }
         if named.len() < rules.record_errors_max.max(1) {
@@ -138,7 +138,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
     *unpack_bytes -= limit - left;
     match result {
         Ok(()) => {}
-        // Producers that can make two batches of one do so.
+        // This error code makes producers split the batch, if they can.
         Err(error @ BatchError::OverLimit { .. }) => {
             return Err(Invalid::new(ErrorCode::MessageTooLarge, format!("{error}: send smaller batches")));
         }
@@ -156,7 +156,7 @@ fn validate_records(view: &BatchView, rules: Rules, wall: Wall, unpack_bytes: &m
     Err(Invalid { code, message, records: named })
 }
 
-/// What is wrong with one record. Text is made of it only for those that the response names.
+/// Why a record is invalid. It is formatted only for the records that the response lists.
 enum Reason {
     NoKey,
     TooLarge,
@@ -211,7 +211,7 @@ impl Invalid {
     }
 }
 
-/// Clients send again what is called corrupt, so only what may have been damaged on its way is.
+/// Clients retry on CORRUPT_MESSAGE, so only batches that may have been damaged in transit get that code.
 fn refuse_header(error: &BatchError, records: &[u8]) -> Invalid {
     let is_whole = || records.len() > 21 && crc32c::crc32c(&records[21..]).to_be_bytes() == records[17..21];
     let code = match error {
@@ -241,7 +241,7 @@ mod tests {
         needs_keys: false,
     };
     const NOW: Wall = Wall(10_000);
-    /// Bytes that a batch may unpack to.
+    /// The decompression budget of a batch.
     const LIMIT: usize = 1 << 20;
 
     fn batch(compression: Compression, producer: Producer, timestamp: i64) -> Vec<u8> {
@@ -264,7 +264,7 @@ mod tests {
         builder.build(Producer::default()).unwrap().to_vec()
     }
 
-    /// `bytes` changed, with a checksum that fits.
+    /// Applies `change`, then corrects the batch's length and checksum.
     fn forged(mut bytes: Vec<u8>, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
         change(&mut bytes);
         let length = (bytes.len() - 12) as u32;
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_lies_is_refused() {
+    fn a_wrong_record_count_is_refused() {
         for compression in Compression::ALL {
             let lying =
                 |change: fn(&mut Vec<u8>)| check(forged(stamped(compression, &[NOW.0; 3], |_| true), change), 11);
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_unpacks_to_too_much_is_refused_soon() {
+    fn decompression_stops_at_the_budget() {
         for compression in Compression::ALL.into_iter().skip(1) {
             let mut builder = BatchBuilder::new(compression);
             builder.append(NOW.0, None, Some(&vec![0; 8 * LIMIT]), &[]).unwrap();
@@ -350,7 +350,7 @@ mod tests {
             let rules = Rules { message_bytes_max: usize::MAX, ..RULES };
             let mut left = LIMIT;
             let invalid = validate(batch.clone(), 11, rules, NOW, &mut left).unwrap_err();
-            // Java's producer makes several batches of one that is answered so.
+            // The Java producer splits the batch on this error.
             assert_eq!(invalid.code, ErrorCode::MessageTooLarge, "{compression}");
             assert!(left < LIMIT / 8, "{compression}: what was unpacked is counted, {left} are left");
             let mut left = 9 * LIMIT;
@@ -364,13 +364,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_producer_sends_is_accepted() {
+    fn valid_batches_are_accepted() {
         assert_eq!(check(plain(), 3), None);
         assert_eq!(check(batch(Compression::Zstd, Producer { id: 1, epoch: 0, base_sequence: 0 }, NOW.0), 7), None);
     }
 
     #[test]
-    fn what_cannot_be_read_is_refused_for_good() {
+    fn malformed_compressed_data_is_not_retriable() {
         let check = |bytes: Vec<u8>| {
             let rules = Rules { needs_keys: true, ..RULES };
             validate(Bytes::from(bytes), 11, rules, NOW, &mut LIMIT.clone()).err().map(|invalid| invalid.code)
@@ -384,7 +384,7 @@ mod tests {
             Some(ErrorCode::InvalidRecord),
             "no key"
         );
-        // What is compressed is no gzip, and the checksum is right: the client sends the same again if it may.
+        // Invalid gzip with a valid checksum: a retry would send the same bytes, so the error must not be retriable.
         bytes = forged(bytes, |bytes| bytes[61..].fill(0));
         assert_eq!(check(bytes), Some(ErrorCode::InvalidRecord));
     }

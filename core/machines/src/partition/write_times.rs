@@ -1,10 +1,10 @@
 //! When records without a timestamp were written, so that they can expire.
 //!
-//! Kafka takes the modification time of the segment file. That differs between replicas and changes with every move, so the
-//! partition's state keeps a few stamps of its entries instead.
+//! Kafka takes the modification time of the segment file. That differs between replicas and changes with every move, so
+//! the partition's state keeps a few stamps of its entries instead.
 //!
-//! Invariant: all records below a mark's offset were written at or before its time. Dropping a mark only makes records look
-//! younger.
+//! Invariant: all records below a mark's offset were written at or before its time. Dropping a mark only makes records
+//! look younger.
 
 use kauri_base::{ids::Offset, time::Wall};
 
@@ -23,7 +23,7 @@ impl WriteTimes {
         self.0.iter().rfind(|(_, at)| *at < time).map_or(Offset(0), |(end, _)| *end)
     }
 
-    /// The log ends at `end` at this time.
+    /// Records that all offsets below `end` were written by `at`.
     pub(super) fn mark(&mut self, end: Offset, at: Wall) {
         let marks = &mut self.0;
         match marks.last_mut() {

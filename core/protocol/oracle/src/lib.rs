@@ -121,7 +121,7 @@ where
     }
 }
 
-/// Calls `$check!` with the name of an API's request, which is the same here and there.
+/// Calls `$check!` with the name of an API's request, which is the same in both crates.
 macro_rules! each_request {
     ($api:expr, $check:ident) => {
         match $api {
@@ -283,7 +283,7 @@ fn every_response_of_every_version_agrees() {
 }
 
 #[test]
-fn what_the_oracle_sends_by_default_is_understood() {
+fn the_default_messages_of_the_oracle_round_trip() {
     for api in API_TABLE.iter().filter(|api| !api.is_own()) {
         for version in known_versions(api) {
             macro_rules! check {

@@ -1,4 +1,4 @@
-//! AlterConfigs (33): replaces everything that is set for a topic or a broker.
+//! AlterConfigs (33): replaces the whole configuration of a topic or a broker.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -7,7 +7,7 @@ message! {
     AlterConfigs request -> AlterConfigsResponse
     pub struct AlterConfigsRequest {
         resources: Vec<AlterConfigsResource> [0..],
-        /// Nothing is changed.
+        /// Validates the request without applying it.
         validate_only: bool [0..],
     }
 }
@@ -17,7 +17,7 @@ structure! {
         /// 2 is a topic, 4 a broker, 8 a broker's loggers.
         resource_type: i8 [0..],
         resource_name: Str [0..],
-        /// Whatever is not among them gets its default.
+        /// Keys that are not listed return to their defaults.
         configs: Vec<AlterableConfig> [0..],
     }
 }

@@ -6,14 +6,14 @@ use crate::wire::Str;
 message! {
     AlterNodes request -> AlterNodesResponse
     pub struct AlterNodesRequest {
-        /// All of them get the intent, or none does.
+        /// The change is atomic across these nodes.
         node_ids: Vec<i32> [0..],
         /// `active`, `cordoned`, `maintenance` or `leaving`.
         intent: Str [0..],
-        /// Nodes may leave although partitions have more replicas than nodes stay.
+        /// Lets nodes leave even if fewer nodes remain than a partition has replicas.
         lower_replicas: bool [0..],
         validate_only: bool [0..],
-        /// With one leaving node: the node that replaces it, and that need not have joined yet.
+        /// The node that replaces the single leaving node. It need not have joined yet.
         successor_id: i32 [1..] = -1,
     }
 }

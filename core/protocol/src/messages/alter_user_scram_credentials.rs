@@ -36,7 +36,7 @@ message! {
     AlterUserScramCredentials response
     pub struct AlterUserScramCredentialsResponse {
         throttle_time_ms: i32 [0..],
-        /// One for each user.
+        /// One result per user.
         results: Vec<AlterUserScramCredentialsResult> [0..],
     }
 }

@@ -1,4 +1,4 @@
-//! ApiVersions (18): what this broker understands. The first request on most connections.
+//! ApiVersions (18): the APIs and versions that a broker supports. The first request on most connections.
 //!
 //! The response header is version 0 for every version. A request of an unknown version is answered with
 //! UNSUPPORTED_VERSION in the body of version 0 (KIP-511).
@@ -58,7 +58,7 @@ structure! {
 }
 
 impl ApiVersionsResponse {
-    /// The answer of a broker that serves the whole table and has no features to tell of.
+    /// A response with all APIs of the table and no features.
     #[must_use]
     pub fn from_table() -> Self {
         let api_keys = API_TABLE.iter().map(|api| ApiVersion {

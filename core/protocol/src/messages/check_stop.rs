@@ -17,7 +17,7 @@ message! {
         throttle_time_ms: i32 [0..],
         error_code: ErrorCode [0..],
         error_message: Option<Str> [0..],
-        /// The metadata group is one of them.
+        /// Whether the metadata group would lose its majority.
         includes_metadata: bool [0..],
         topics: Vec<UnavailableTopic> [0..],
         /// Other nodes of these groups that are down, behind or in maintenance.

@@ -15,7 +15,7 @@ message! {
 structure! {
     pub struct CreatePartitionsTopic {
         name: Str [0..],
-        /// How many partitions there shall be, with those that exist.
+        /// The new total number of partitions.
         count: i32 [0..],
         /// The brokers of each new partition; `None` leaves them to the cluster.
         assignments: Option<Vec<CreatePartitionsAssignment>> [0..],

@@ -18,7 +18,7 @@ structure! {
         name: Str [0..],
         /// -1 if there are assignments, or for the broker's default (version 4, KIP-464).
         num_partitions: i32 [0..],
-        /// As `num_partitions`.
+        /// -1 if there are assignments, or for the broker's default.
         replication_factor: i16 [0..],
         assignments: Vec<CreatableReplicaAssignment> [0..],
         configs: Vec<CreatableTopicConfig> [0..],

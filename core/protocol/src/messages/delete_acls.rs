@@ -1,4 +1,4 @@
-//! DeleteAcls (31): access rules that match any of several filters go.
+//! DeleteAcls (31): deletes the ACLs that match any of several filters.
 
 use super::describe_acls::LITERAL;
 use crate::error::ErrorCode;
@@ -14,7 +14,7 @@ message! {
 structure! {
     pub struct DeleteAclsFilter {
         resource_type_filter: i8 [0..],
-        /// `None` matches any name; so with principal and host.
+        /// `None` matches any name. The same holds for principal and host.
         resource_name_filter: Option<Str> [0..],
         pattern_type_filter: i8 [1..] = LITERAL,
         principal_filter: Option<Str> [0..],

@@ -1,4 +1,4 @@
-//! DeleteGroups (42): groups without members, and what they committed (KIP-229).
+//! DeleteGroups (42): deletes empty groups and their committed offsets (KIP-229).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

@@ -1,4 +1,4 @@
-//! DeleteRecords (21): the oldest records of partitions go, up to an offset (KIP-107).
+//! DeleteRecords (21): deletes the records of partitions before an offset (KIP-107).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -21,7 +21,7 @@ structure! {
 structure! {
     pub struct DeleteRecordsPartition {
         partition_index: i32 [0..],
-        /// Everything before it goes; -1: everything up to the high watermark.
+        /// Records before this offset are deleted; -1 means the high watermark.
         offset: i64 [0..],
     }
 }

@@ -1,5 +1,5 @@
-//! DescribeAcls (29): access rules that match a filter. Numbers of types, patterns, operations and permissions are those of
-//! Kafka's own enumerations.
+//! DescribeAcls (29): access rules that match a filter. Numbers of types, patterns, operations and permissions are
+//! those of Kafka's own enumerations.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -11,7 +11,7 @@ message! {
     DescribeAcls request -> DescribeAclsResponse
     pub struct DescribeAclsRequest {
         resource_type_filter: i8 [0..],
-        /// `None` matches any name; so with principal and host.
+        /// `None` matches any name. The same holds for principal and host.
         resource_name_filter: Option<Str> [0..],
         pattern_type_filter: i8 [1..] = LITERAL,
         principal_filter: Option<Str> [0..],

@@ -1,4 +1,5 @@
-//! DescribeBalance (21001, Kauri's own): the nodes, the moves under way and the balancer's plan. Only the controller knows them.
+//! DescribeBalance (21001, Kauri's own): the nodes, the moves under way and the balancer's plan. Only the controller
+//! knows them.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -17,7 +18,7 @@ message! {
         throttle_time_ms: i32 [0..],
         error_code: ErrorCode [0..],
         error_message: Option<Str> [0..],
-        /// Also with NOT_CONTROLLER; -1 if the node knows none.
+        /// Set even with NOT_CONTROLLER; -1 if the controller is unknown.
         controller_id: i32 [0..] = -1,
         /// `auto`, `suggest` or `off`.
         mode: Str [0..],
@@ -25,10 +26,10 @@ message! {
         pinned_partitions: i32 [0..],
         /// The cluster's `kauri.version`.
         feature_level: i16 [0..],
-        /// For how long every node has known a higher level; -1 if one does not.
+        /// How long all nodes have supported a higher feature level; -1 if some node does not.
         upgraded_ms: i64 [0..] = -1,
         nodes: Vec<BalanceNode> [0..],
-        /// Those under way, then those planned in the order in which they start, then those that cannot be planned.
+        /// Running moves, then planned moves in starting order, then moves that cannot be planned.
         moves: Vec<BalanceMove> [0..],
     }
 }
@@ -39,29 +40,30 @@ structure! {
         /// `active`, `cordoned`, `maintenance` or `leaving`.
         intent: Str [0..],
         is_up: bool [0..],
-        /// For how long the controller has known that it is down.
+        /// How long the controller has known that the node is down.
         down_ms: i64 [0..],
-        /// It votes in the metadata group.
+        /// Whether the node is a voter in the metadata group.
         is_voter: bool [0..],
         rack: Option<Str> [0..],
-        /// `host:port` of its listener for peers; empty if it never started.
+        /// `host:port` of the node's peer listener; empty if the node has never started.
         peer_address: Str [0..],
-        /// The highest `kauri.version` that the build of its last start knows.
+        /// The highest `kauri.version` that the node supported at its last start.
         newest_level: i16 [0..],
-        /// Including those that are coming or leaving.
+        /// Includes replicas that are being added or removed.
         replicas: i32 [0..],
         leaders: i32 [0..],
-        /// Of those, partitions that have no other replica to lead them.
+        /// The partitions that have no other replica to lead them.
         sole_replicas: i32 [0..],
         bytes: i64 [0..],
-        /// Of its file system; -1 if unknown.
+        /// The size of the node's file system; -1 if unknown.
         total_bytes: i64 [0..] = -1,
         usable_bytes: i64 [0..] = -1,
-        /// The node that replaces it.
+        /// The node that replaces this one, or -1.
         successor_id: i32 [0.., tag 0] = -1,
-        /// Bytes of records per second that it receives and sends with the preferred leaders in place; -1 if not measured yet.
+        /// Bytes of records per second that the node receives and sends with the preferred leaders in place; -1 if not
+        /// measured yet.
         traffic: i64 [0.., tag 1] = -1,
-        /// It is cordoned or leaving, and in maintenance as well.
+        /// The node is in maintenance while its intent is `cordoned` or `leaving`.
         is_also_in_maintenance: bool [0.., tag 2],
     }
 }
@@ -71,16 +73,17 @@ structure! {
         topic: Str [0..],
         partition_index: i32 [0..],
         from: Vec<i32> [0..],
-        /// If no move can be planned: the nodes that can stay.
+        /// The target nodes or, if no move can be planned, the nodes that can stay.
         to: Vec<i32> [0..],
-        /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas` or `leaders`.
+        /// `repair`, `removal`, `restore`, `operator`, `cancellation`, `factor`, `racks`, `disk`, `traffic`, `replicas`
+        /// or `leaders`.
         cause: Str [0..],
-        /// -1 if it has not started.
+        /// -1 if the move has not started.
         running_ms: i64 [0..] = -1,
-        /// To be copied to all new nodes together.
+        /// The bytes to copy, summed over all new replicas.
         bytes: i64 [0..],
         bytes_left: i64 [0..],
-        /// Why it cannot begin or continue, and what to do.
+        /// Why the move is blocked, and how to unblock it.
         obstacle: Option<Str> [0..],
     }
 }

@@ -7,7 +7,7 @@ message! {
     DescribeClientQuotas request -> DescribeClientQuotasResponse
     pub struct DescribeClientQuotasRequest {
         components: Vec<QuotaComponent> [0..],
-        /// Whether entities are left out that have a type which no component names.
+        /// Excludes entities with a type that no component names.
         strict: bool [0..],
     }
 }

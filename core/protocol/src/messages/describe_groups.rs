@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::error::ErrorCode;
 use crate::wire::Str;
 
-/// Nobody asked for the authorized operations.
+/// The value of `authorized_operations` if they were not requested.
 pub const OPERATIONS_NOT_ASKED_FOR: i32 = i32::MIN;
 
 message! {
@@ -31,7 +31,7 @@ structure! {
         group_id: Str [0..],
         group_state: Str [0..],
         protocol_type: Str [0..],
-        /// The protocol that was chosen, of a stable group.
+        /// The name of the chosen protocol, if the group is stable.
         protocol_data: Str [0..],
         members: Vec<DescribedGroupMember> [0..],
         authorized_operations: i32 [3.., ignorable] = OPERATIONS_NOT_ASKED_FOR,

@@ -1,4 +1,4 @@
-//! DescribeLogDirs (35): how much partitions take on the disks of a broker (KIP-113).
+//! DescribeLogDirs (35): the disk usage of a broker's partitions (KIP-113).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -6,7 +6,7 @@ use crate::wire::Str;
 message! {
     DescribeLogDirs request -> DescribeLogDirsResponse
     pub struct DescribeLogDirsRequest {
-        /// All if there is none.
+        /// `None` requests all topics.
         topics: Option<Vec<DescribableLogDirTopic>> [0..],
     }
 }
@@ -32,10 +32,10 @@ structure! {
         error_code: ErrorCode [0..],
         log_dir: Str [0..],
         topics: Vec<DescribeLogDirsTopic> [0..],
-        /// Of the file system; -1 if it is not known.
+        /// The size of the file system; -1 if unknown.
         total_bytes: i64 [4.., ignorable] = -1,
         usable_bytes: i64 [4.., ignorable] = -1,
-        /// It gets no new partitions (KIP-1066).
+        /// The directory gets no new partitions (KIP-1066).
         is_cordoned: bool [5.., ignorable],
     }
 }
@@ -51,7 +51,7 @@ structure! {
     pub struct DescribeLogDirsPartition {
         partition_index: i32 [0..],
         partition_size: i64 [0..],
-        /// Offsets that the log lacks of the high watermark.
+        /// How far the log's end lags behind the high watermark.
         offset_lag: i64 [0..],
         /// Whether the log will replace that of another directory.
         is_future_key: bool [0..],

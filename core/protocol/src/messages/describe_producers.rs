@@ -1,4 +1,4 @@
-//! DescribeProducers (61): what a partition remembers of idempotent and transactional producers (KIP-664).
+//! DescribeProducers (61): a partition's state of idempotent and transactional producers (KIP-664).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

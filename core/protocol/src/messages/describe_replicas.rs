@@ -1,10 +1,10 @@
-//! DescribeReplicas (21004, Kauri's own): what the replicas on one node know of their Raft groups.
-//! It needs neither a controller nor a leader.
+//! DescribeReplicas (21004, Kauri's own): the Raft state of one node's replicas. It needs neither a controller nor a
+//! leader.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
 
-/// Stands for the metadata group, with partition 0, as in DescribeQuorum.
+/// The topic name of the metadata group, which has partition 0, as in DescribeQuorum.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
 message! {
@@ -32,9 +32,9 @@ structure! {
         /// Null if the metadata does not have the partition any more.
         topic: Option<Str> [0..],
         partition_index: i32 [0..],
-        /// Otherwise the next two fields are indexes of the Raft log.
+        /// If false, `first_offset` and `end_offset` are Raft log indexes.
         has_records: bool [0..],
-        /// The first offset that the partition does not share, and the one after the replica's last.
+        /// The first offset at which the replica diverged. `end_offset` follows its last record.
         first_offset: i64 [0..],
         end_offset: i64 [0..],
         /// Relative to the data directory.
@@ -46,24 +46,24 @@ structure! {
     pub struct ReplicaReport {
         topic: Str [0..],
         partition_index: i32 [0..],
-        /// -1 if it reaches no leader.
+        /// -1 if the replica reaches no leader.
         leader_id: i32 [0..] = -1,
         leader_epoch: i32 [0..],
         /// An index of the Raft log, not an offset.
         applied_index: i64 [0..],
-        /// Its log has entries after that one.
+        /// The log has entries after `applied_index`.
         has_unapplied: bool [0..],
-        /// It leads, and serves clients.
+        /// The replica is the leader and serves clients.
         is_leader: bool [0..],
-        /// It takes no part, because it cannot apply an entry.
+        /// The replica is inactive, because it cannot apply an entry.
         is_held: bool [0..],
-        /// It needs an entry that no member has intact.
+        /// The replica needs an entry that no member has intact.
         has_lost_entry: bool [0..],
-        /// It has no leader, because no majority of the running voters shares a history.
+        /// The group has no leader, because no majority of the running voters shares a history.
         has_conflict: bool [0..],
         /// The nodes that should have a voter. Empty during a move.
         required_node_ids: Vec<i32> [0..],
-        /// As of the applied entries. Empty until a new replica has been filled.
+        /// The voters as of the applied entries. Empty until a new replica has been filled.
         voters: Vec<VoterReport> [0..],
         /// During a joint change, the group needs a majority of these too.
         outgoing_voters: Vec<VoterReport> [0..],
@@ -74,11 +74,11 @@ structure! {
     pub struct VoterReport {
         /// -1 if the metadata does not name the replica.
         node_id: i32 [0..],
-        /// The responding node reaches it.
+        /// The responding node can reach this voter.
         is_up: bool [0..],
         /// Only a leader knows this.
         is_in_sync: bool [0..],
-        /// Its node has another data directory now.
+        /// The voter's node has a different data directory now.
         is_lost: bool [0..],
     }
 }

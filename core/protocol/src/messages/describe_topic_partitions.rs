@@ -6,10 +6,10 @@ use crate::wire::{Str, Uuid};
 message! {
     DescribeTopicPartitions request -> DescribeTopicPartitionsResponse
     pub struct DescribeTopicPartitionsRequest {
-        /// All if there is none.
+        /// An empty list requests all topics.
         topics: Vec<TopicRequest> [0..],
         response_partition_limit: i32 [0..] = 2000,
-        /// Where to go on.
+        /// The first partition of the requested page.
         cursor: Option<Cursor> [0..],
     }
 }
@@ -33,7 +33,7 @@ message! {
     pub struct DescribeTopicPartitionsResponse {
         throttle_time_ms: i32 [0.., ignorable],
         topics: Vec<DescribedTopic> [0..],
-        /// What did not fit; `None` if that was all.
+        /// The first partition of the next page; `None` on the last page.
         next_cursor: Option<Cursor> [0..],
     }
 }

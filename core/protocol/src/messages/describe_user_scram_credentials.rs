@@ -1,4 +1,4 @@
-//! DescribeUserScramCredentials (50): who can log in with SCRAM, without the secrets (KIP-554).
+//! DescribeUserScramCredentials (50): lists SCRAM users, without their secrets (KIP-554).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

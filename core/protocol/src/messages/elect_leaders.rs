@@ -1,4 +1,4 @@
-//! ElectLeaders (43): leadership goes back to where it is preferred (KIP-460).
+//! ElectLeaders (43): moves leadership to the preferred replicas (KIP-460).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -8,7 +8,7 @@ message! {
     pub struct ElectLeadersRequest {
         /// 0: the preferred replica; 1: any that is alive, in sync or not.
         election_type: i8 [1..],
-        /// All if there is none.
+        /// `None` selects all partitions.
         topic_partitions: Option<Vec<ElectLeadersTopic>> [0..],
         timeout_ms: i32 [0..] = 60_000,
     }

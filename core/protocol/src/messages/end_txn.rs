@@ -18,7 +18,7 @@ message! {
     pub struct EndTxnResponse {
         throttle_time_ms: i32 [0..],
         error_code: ErrorCode [0..],
-        /// With the epoch: the identity for the next transaction.
+        /// The producer id for the next transaction, with `producer_epoch`.
         producer_id: i64 [5.., ignorable] = -1,
         producer_epoch: i16 [5.., ignorable] = -1,
     }

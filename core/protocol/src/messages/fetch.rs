@@ -10,7 +10,7 @@ message! {
         cluster_id: Option<Str> [12.., tag 0, ignorable],
         /// -1 for consumers.
         replica_id: i32 [0..=14] = -1,
-        /// Of followers, instead of that.
+        /// Replaces `replica_id` from version 15 on.
         replica_state: ReplicaState [15.., tag 1],
         max_wait_ms: i32 [0..],
         min_bytes: i32 [0..],
@@ -39,7 +39,7 @@ structure! {
 structure! {
     pub struct FetchTopic {
         topic: Str [0..=12, ignorable],
-        /// Instead of the name (KIP-516).
+        /// Replaces the topic name (KIP-516).
         topic_id: Uuid [13.., ignorable],
         partitions: Vec<FetchPartition> [0..],
     }
@@ -52,7 +52,7 @@ structure! {
         current_leader_epoch: i32 [9.., ignorable] = -1,
         fetch_offset: i64 [0..],
         last_fetched_epoch: i32 [12..] = -1,
-        /// Of a follower; -1 for consumers.
+        /// The follower's log start offset; -1 for consumers.
         log_start_offset: i64 [5.., ignorable] = -1,
         partition_max_bytes: i32 [0..],
     }
@@ -74,7 +74,7 @@ message! {
         /// 0 if there is no session.
         session_id: i32 [7..],
         responses: Vec<FetchableTopicResponse> [0..],
-        /// Of the leaders that errors name (KIP-951).
+        /// The addresses of the leaders that errors name (KIP-951).
         node_endpoints: Vec<NodeEndpoint> [16.., tag 0, ignorable],
     }
 }

@@ -1,4 +1,4 @@
-//! Heartbeat (12): a member is there, and hears whether the group is rebalancing.
+//! Heartbeat (12): keeps a member's session alive, and reports a rebalance.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

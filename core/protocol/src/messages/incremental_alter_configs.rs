@@ -7,7 +7,7 @@ message! {
     IncrementalAlterConfigs request -> IncrementalAlterConfigsResponse
     pub struct IncrementalAlterConfigsRequest {
         resources: Vec<ChangedResource> [0..],
-        /// Nothing is changed.
+        /// Validates the request without applying it.
         validate_only: bool [0..],
     }
 }

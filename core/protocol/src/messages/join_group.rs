@@ -1,4 +1,4 @@
-//! JoinGroup (11): a member enters a group, or says that it is there for the next generation (KIP-62, KIP-345, KIP-394).
+//! JoinGroup (11): a member joins a group, or rejoins for the next generation (KIP-62, KIP-345, KIP-394).
 
 use bytes::Bytes;
 
@@ -10,14 +10,14 @@ message! {
     pub struct JoinGroupRequest {
         group_id: Str [0..],
         session_timeout_ms: i32 [0..],
-        /// Version 0 means the session timeout.
+        /// Version 0 lacks this field and uses the session timeout.
         rebalance_timeout_ms: i32 [1.., ignorable] = -1,
         /// Empty for a member that has none yet.
         member_id: Str [0..],
-        /// Of a static member.
+        /// Set for a static member.
         group_instance_id: Option<Str> [5..],
         protocol_type: Str [0..],
-        /// In the order in which the member likes them.
+        /// In order of preference.
         protocols: Vec<JoinGroupRequestProtocol> [0..],
         reason: Option<Str> [8.., ignorable],
     }
@@ -40,10 +40,10 @@ message! {
         /// `None` only from version 7 on.
         protocol_name: Option<Str> [0.., null 7..] = Some(Str::default()),
         leader: Str [0..],
-        /// The leader shall not assign anything: it came back, and everybody keeps what they have (KIP-814).
+        /// A static leader has rejoined and must keep the existing assignment (KIP-814).
         skip_assignment: bool [9..],
         member_id: Str [0..],
-        /// For the leader, all of them.
+        /// All members, in the response to the leader; otherwise empty.
         members: Vec<JoinGroupResponseMember> [0..],
     }
 }

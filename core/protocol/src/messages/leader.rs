@@ -3,7 +3,7 @@
 use crate::wire::Str;
 
 structure! {
-    /// Who leads a partition, as part of an error that says that this broker does not.
+    /// The current leader of a partition, as a hint in an error response.
     pub struct LeaderIdAndEpoch {
         leader_id: i32 [0..] = -1,
         leader_epoch: i32 [0..] = -1,

@@ -7,14 +7,14 @@ message! {
     LeaveGroup request -> LeaveGroupResponse
     pub struct LeaveGroupRequest {
         group_id: Str [0..],
-        /// From version 3 on `members` says it.
+        /// Replaced by `members` from version 3 on.
         member_id: Str [0..=2],
         members: Vec<MemberIdentity> [3..],
     }
 }
 
 structure! {
-    /// By its id, by its instance id, or both.
+    /// Identifies a member by member id, instance id, or both.
     pub struct MemberIdentity {
         member_id: Str [3..],
         group_instance_id: Option<Str> [3..],

@@ -1,10 +1,10 @@
-//! ListConfigResources (74): what can be configured (KIP-1142). Version 0 lists what clients are to measure, and nothing else
+//! ListConfigResources (74): lists configurable resources (KIP-1142). Version 0 lists only client metrics subscriptions
 //! (KIP-714).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
 
-/// The type of a resource that says what clients are to measure.
+/// The resource type of client metrics subscriptions.
 pub const CLIENT_METRICS: i8 = 16;
 
 message! {

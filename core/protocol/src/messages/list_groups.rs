@@ -6,7 +6,7 @@ use crate::wire::Str;
 message! {
     ListGroups request -> ListGroupsResponse
     pub struct ListGroupsRequest {
-        /// Empty: all (KIP-518).
+        /// An empty list matches all states (KIP-518).
         states_filter: Vec<Str> [4..],
         types_filter: Vec<Str> [5..],
     }

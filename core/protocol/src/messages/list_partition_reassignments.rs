@@ -1,4 +1,4 @@
-//! ListPartitionReassignments (46): replicas that are on their way from one broker to another (KIP-455).
+//! ListPartitionReassignments (46): the reassignments in progress (KIP-455).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -7,7 +7,7 @@ message! {
     ListPartitionReassignments request -> ListPartitionReassignmentsResponse
     pub struct ListPartitionReassignmentsRequest {
         timeout_ms: i32 [0..] = 60_000,
-        /// All if there is none.
+        /// `None` requests all topics.
         topics: Option<Vec<ListPartitionReassignmentsTopics>> [0..],
     }
 }

@@ -9,7 +9,7 @@ message! {
         /// Empty filters match everything.
         state_filters: Vec<Str> [0..],
         producer_id_filters: Vec<i64> [0..],
-        /// Only transactions that have run for more milliseconds; -1 for all.
+        /// Selects transactions that have run longer than this, in milliseconds; -1 for all.
         duration_filter: i64 [1..] = -1,
         /// A regular expression that the whole id must match (KIP-1152).
         transactional_id_pattern: Option<Str> [2..],

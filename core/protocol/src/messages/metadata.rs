@@ -22,7 +22,7 @@ structure! {
     }
 }
 
-/// What the authorized operations are when they were not asked for.
+/// The value of the authorized operations if they were not requested.
 pub const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
 
 message! {
@@ -68,7 +68,7 @@ structure! {
         partition_index: i32 [0..],
         /// -1 if there is none.
         leader_id: i32 [0..],
-        /// Clients drop answers with a lower epoch than they know; -1 makes them forget what they know.
+        /// Clients ignore a lower epoch than their cached one; -1 clears their cached epoch.
         leader_epoch: i32 [7.., ignorable] = -1,
         replica_nodes: Vec<i32> [0..],
         isr_nodes: Vec<i32> [0..],

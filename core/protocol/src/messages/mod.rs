@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wish_that_a_version_cannot_carry_is_an_error() {
+    fn a_field_that_a_version_cannot_carry_is_an_error() {
         let request = MetadataRequest { allow_auto_topic_creation: false, ..MetadataRequest::default() };
         let error = EncodeError::FieldNotInVersion { field: "allow_auto_topic_creation", version: 3 };
         assert_eq!(encode(&request, 3), Err(error), "the broker would create the topic");
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_null_where_none_may_be_is_named() {
+    fn an_unexpected_null_names_its_field() {
         // Version 9 of Metadata: one topic without a name, which version 10 allows.
         let frame = bytes::Bytes::from_static(&[2, 0, 0, 1, 0, 0, 0]);
         let error = DecodeError::UnexpectedNull { field: "name" };

@@ -1,4 +1,4 @@
-//! OffsetCommit (8): up to where a group has read.
+//! OffsetCommit (8): stores a consumer group's offsets.
 
 use crate::error::ErrorCode;
 use crate::wire::{Str, Uuid};
@@ -7,7 +7,7 @@ message! {
     OffsetCommit request -> OffsetCommitResponse
     pub struct OffsetCommitRequest {
         group_id: Str [0..],
-        /// -1 for a client that is no member and only keeps its offsets here.
+        /// -1 for a client that stores offsets without being a member.
         generation_id_or_member_epoch: i32 [1.., ignorable] = -1,
         member_id: Str [1.., ignorable],
         group_instance_id: Option<Str> [7..],
@@ -19,7 +19,7 @@ message! {
 structure! {
     pub struct OffsetCommitRequestTopic {
         name: Str [0..=9, ignorable],
-        /// Instead of the name (KIP-848).
+        /// Replaces the topic name (KIP-848).
         topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetCommitRequestPartition> [0..],
     }
@@ -28,7 +28,7 @@ structure! {
 structure! {
     pub struct OffsetCommitRequestPartition {
         partition_index: i32 [0..],
-        /// Of the next record to read.
+        /// The offset of the next record to read.
         committed_offset: i64 [0..],
         committed_leader_epoch: i32 [6.., ignorable] = -1,
         committed_metadata: Option<Str> [0..],
@@ -46,7 +46,7 @@ message! {
 structure! {
     pub struct OffsetCommitResponseTopic {
         name: Str [0..=9, ignorable],
-        /// Instead of the name (KIP-848).
+        /// Replaces the topic name (KIP-848).
         topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetCommitResponsePartition> [0..],
     }

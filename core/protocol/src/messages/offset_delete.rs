@@ -1,4 +1,4 @@
-//! OffsetDelete (47): single commits of a group that does not read the topic any more (KIP-496).
+//! OffsetDelete (47): deletes a group's offsets of topics that it no longer reads (KIP-496).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

@@ -1,4 +1,4 @@
-//! OffsetFetch (9): what a group has committed.
+//! OffsetFetch (9): returns a consumer group's committed offsets.
 
 use crate::error::ErrorCode;
 use crate::wire::{Str, Uuid};
@@ -11,7 +11,7 @@ message! {
         topics: Option<Vec<OffsetFetchRequestTopic>> [0..=7, null 2..=7] = Some(Vec::new()),
         /// From version 8 on, instead of the fields above (KIP-709).
         groups: Vec<OffsetFetchRequestGroup> [8..],
-        /// Wait for transactions that hold commits (KIP-447).
+        /// Wait for transactions with pending offset commits (KIP-447).
         require_stable: bool [7..],
     }
 }
@@ -19,7 +19,7 @@ message! {
 structure! {
     pub struct OffsetFetchRequestTopic {
         name: Str [0..=9, ignorable],
-        /// Instead of the name (KIP-848).
+        /// Replaces the topic name (KIP-848).
         topic_id: Uuid [10.., ignorable],
         partition_indexes: Vec<i32> [0..],
     }
@@ -47,7 +47,7 @@ message! {
 structure! {
     pub struct OffsetFetchResponseTopic {
         name: Str [0..=9, ignorable],
-        /// Instead of the name (KIP-848).
+        /// Replaces the topic name (KIP-848).
         topic_id: Uuid [10.., ignorable],
         partitions: Vec<OffsetFetchResponsePartition> [0..],
     }

@@ -1,5 +1,4 @@
-//! OffsetForLeaderEpoch (23): where a leader's epoch ended, by which a consumer sees whether records that it has read
-//! are still there (KIP-320).
+//! OffsetForLeaderEpoch (23): the end offset of a leader epoch, by which consumers detect log truncation (KIP-320).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -25,7 +24,7 @@ structure! {
         partition: i32 [0..],
         /// The epoch that the client believes to be current; -1 if it does not say.
         current_leader_epoch: i32 [2.., ignorable] = -1,
-        /// The epoch that is asked about.
+        /// The epoch to look up.
         leader_epoch: i32 [0..],
     }
 }
@@ -49,9 +48,9 @@ structure! {
     pub struct EpochEndOffset {
         error_code: ErrorCode [0..],
         partition: i32 [0..],
-        /// The epoch whose end this is: the one asked about, or the last before it in which something was written.
+        /// The requested epoch, or the latest earlier epoch that has records.
         leader_epoch: i32 [1.., ignorable] = -1,
-        /// Behind its last record; -1 if the log knows nothing of such an epoch.
+        /// The offset after the epoch's last record; -1 if the epoch is unknown.
         end_offset: i64 [0..] = -1,
     }
 }

@@ -10,7 +10,7 @@ message! {
     Produce request -> ProduceResponse
     pub struct ProduceRequest {
         transactional_id: Option<Str> [3..],
-        /// -1 or 1: answer when the records are safe. 0: no response at all.
+        /// -1 or 1: respond once the records are durable. 0: no response at all.
         acks: i16 [0..],
         timeout_ms: i32 [0..],
         topic_data: Vec<TopicProduceData> [0..],

@@ -14,7 +14,7 @@ message! {
     SaslHandshake response
     pub struct SaslHandshakeResponse {
         error_code: ErrorCode [0..],
-        /// Those that the broker accepts.
+        /// The mechanisms that the broker accepts.
         mechanisms: Vec<Str> [0..],
     }
 }

@@ -1,4 +1,4 @@
-//! SyncGroup (14): a member asks what it is assigned; the leader of the group says what everybody is.
+//! SyncGroup (14): the group's leader submits the assignments, and each member receives its own.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ message! {
         group_instance_id: Option<Str> [3..],
         protocol_type: Option<Str> [5.., ignorable],
         protocol_name: Option<Str> [5.., ignorable],
-        /// Of the leader only.
+        /// Empty unless the sender is the group's leader.
         assignments: Vec<SyncGroupRequestAssignment> [0..],
     }
 }

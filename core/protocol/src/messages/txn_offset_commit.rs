@@ -1,4 +1,4 @@
-//! TxnOffsetCommit (28): offsets that a consumer group commits if a transaction does (KIP-98, KIP-447).
+//! TxnOffsetCommit (28): commits a consumer group's offsets within a transaction (KIP-98, KIP-447).
 
 use super::offset_commit::OffsetCommitResponsePartition;
 use crate::wire::{Str, Uuid};
@@ -21,7 +21,7 @@ message! {
 structure! {
     pub struct TxnOffsetCommitRequestTopic {
         name: Str [0..=5, ignorable],
-        /// Instead of the name (KIP-1319).
+        /// Replaces the topic name (KIP-1319).
         topic_id: Uuid [6.., ignorable],
         partitions: Vec<TxnOffsetCommitRequestPartition> [0..],
     }
@@ -30,7 +30,7 @@ structure! {
 structure! {
     pub struct TxnOffsetCommitRequestPartition {
         partition_index: i32 [0..],
-        /// Of the next record to read.
+        /// The offset of the next record to read.
         committed_offset: i64 [0..],
         committed_leader_epoch: i32 [2.., ignorable] = -1,
         committed_metadata: Option<Str> [0..],

@@ -6,7 +6,7 @@ use crate::wire::Str;
 message! {
     UnpinPartitions request -> UnpinPartitionsResponse
     pub struct UnpinPartitionsRequest {
-        /// All if there is none.
+        /// `None` selects all topics.
         topics: Option<Vec<Str>> [0..],
     }
 }
@@ -17,7 +17,7 @@ message! {
         throttle_time_ms: i32 [0..],
         error_code: ErrorCode [0..],
         error_message: Option<Str> [0..],
-        /// The partitions that were pinned.
+        /// The number of partitions that were unpinned.
         unpinned: i32 [0..],
     }
 }

@@ -1,4 +1,4 @@
-//! A batch as bytes: looked at, checked, given a new header, never copied.
+//! A zero-copy view of a record batch, which validates it and patches its header.
 
 use bytes::Bytes;
 
@@ -42,7 +42,7 @@ impl BatchView {
         self.bytes.slice(HEADER_BYTES..)
     }
 
-    /// Reads the whole batch once.
+    /// Verifies the checksum, which reads the whole batch.
     pub fn validate_crc(&self) -> Result<(), BatchError> {
         let computed = crc32c::crc32c(&self.bytes[CHECKSUM_START..]);
         if computed == self.header.checksum {
@@ -72,7 +72,7 @@ impl BatchView {
         header.encode()
     }
 
-    /// The same for a batch whose header does not name the largest timestamp of its records.
+    /// As [`BatchView::patch_header`], but also corrects the header's maximum timestamp.
     #[must_use]
     pub fn correct_header(&self, base_offset: i64, leader_epoch: i32, max_timestamp: i64) -> [u8; HEADER_BYTES] {
         let mut header =
@@ -111,7 +111,7 @@ impl BatchView {
     }
 }
 
-/// The batches that lie back to back in a range of bytes, as in a segment or in the answer to a fetch.
+/// Iterates over consecutive batches, as in a segment or a fetch response.
 ///
 /// A fetch may end in the middle of a batch: the iteration then ends before it, and [`Batches::remaining`] says how
 /// much is left. Ends after an error.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::header::CHECKSUM_START;
 use super::{Attributes, BatchError, BatchHeader, Compression, HEADER_BYTES, Producer, varint};
 
-/// What a batch is part of.
+/// Whether a batch is plain, transactional or a transaction marker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum BatchKind {
     #[default]
@@ -52,7 +52,7 @@ impl BatchBuilder {
             timestamp.checked_sub(base).ok_or(BatchError::InvalidTimestamp { base, delta: timestamp })?;
         let offset_delta = self.count;
         let length = record_bytes(timestamp_delta, offset_delta, key, value, headers);
-        // Compression may enlarge data that do not compress, by a little; the closing checks again.
+        // Compression may enlarge incompressible data slightly, so `build` checks again.
         if i32::try_from(self.len() + length + 5).is_err() {
             return Err(BatchError::TooLarge);
         }
@@ -75,8 +75,7 @@ impl BatchBuilder {
         Ok(offset_delta)
     }
 
-    /// How much longer the uncompressed batch would be with this record, give or take the few bytes that depend on its
-    /// position.
+    /// An upper bound on the bytes that this record adds to an uncompressed batch.
     #[must_use]
     pub fn record_bytes_max(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(&[u8], Option<&[u8]>)]) -> usize {
         let length = record_bytes(i64::MAX, i32::MAX, key, value, headers);
@@ -137,7 +136,7 @@ impl BatchBuilder {
     }
 }
 
-/// Length of a record behind its own length field.
+/// The length of a record, excluding its length field.
 fn record_bytes(
     timestamp_delta: i64,
     offset_delta: i32,

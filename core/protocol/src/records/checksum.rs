@@ -1,7 +1,7 @@
-//! CRC-32C arithmetic: how a checksum changes when bytes far in front of it change.
+//! CRC-32C arithmetic, to update or combine checksums without reading the data again.
 //!
-//! A CRC is the remainder of a polynomial over GF(2). Bytes in front of `n` others count `x^(8n)` times as much, so
-//! their share of the whole checksum is found by one multiplication, without looking at the others.
+//! A CRC is the remainder of a polynomial over GF(2). A prefix followed by `n` bytes contributes its own CRC times
+//! `x^(8n)`, which takes one multiplication.
 
 /// The Castagnoli polynomial, lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -18,20 +18,19 @@ const POWERS: [u32; 64] = {
     powers
 };
 
-/// The share in a checksum of bytes whose own is `checksum` and that `bytes` others follow. Shares combine by exclusive
-/// or.
+/// The contribution of a prefix with this `checksum` when `bytes` more bytes follow. Contributions combine by XOR.
 pub(super) fn shift(checksum: u32, bytes: usize) -> u32 {
     let set_bits = (0..usize::BITS).filter(|bit| bytes >> bit & 1 == 1);
     set_bits.fold(checksum, |checksum, bit| multiply(checksum, POWERS[bit as usize]))
 }
 
-/// The CRC-32C of two pieces, the second of `back_bytes` bytes, out of their own.
+/// The CRC-32C of two concatenated pieces, from their checksums and the length of the second.
 #[must_use]
 pub fn combine(front: u32, back: u32, back_bytes: usize) -> u32 {
     shift(front, back_bytes) ^ back
 }
 
-/// The product of two polynomials modulo the one of the checksum.
+/// Multiplies two polynomials modulo the Castagnoli polynomial.
 const fn multiply(left: u32, mut right: u32) -> u32 {
     let mut product = 0;
     let mut bit = ONE;
@@ -53,7 +52,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn checksums_of_parts_make_that_of_the_whole(
+        fn combined_checksums_equal_the_checksum_of_the_whole(
             front in prop::collection::vec(any::<u8>(), 0..300),
             back in prop::collection::vec(any::<u8>(), 0..5000),
         ) {

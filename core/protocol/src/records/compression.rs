@@ -1,4 +1,4 @@
-//! The four compressions of record batches, with a limit on what comes out.
+//! The four compression codecs of record batches, with a limit on the decompressed size.
 //!
 //! Snappy data are in the framing of snappy-java, which Kafka's clients write, or bare, which some others do. LZ4 is
 //! the standard frame with independent blocks, the only kind Kafka's Java client reads. The libraries are behind the
@@ -10,8 +10,7 @@ use bytes::Bytes;
 
 use super::BatchError;
 
-/// Work on uncompressed records that come piece by piece. A trait and no function, for each library reads in a type of
-/// its own.
+/// A consumer of streamed, decompressed records. This is a trait because each library has its own reader type.
 pub(super) trait Reading {
     type Output;
 
@@ -61,8 +60,8 @@ impl Compression {
         }
     }
 
-    /// Gives `body` to `reading` while it is decompressed, so that it is never in memory as a whole. What `reading` asks
-    /// for and what comes out of bare snappy, up to [`SNAPPY_BLOCK_BYTES_MAX`], is all that it takes.
+    /// Streams the decompressed `body` to `reading` without holding all of it. Unframed snappy is one block, of up to
+    /// [`SNAPPY_BLOCK_BYTES_MAX`].
     pub(super) fn stream<R: Reading>(self, body: &[u8], reading: R) -> Result<R::Output, BatchError> {
         match self {
             Self::None => reading.read(body),
@@ -75,7 +74,7 @@ impl Compression {
         }
     }
 
-    /// What an error of a decompressor means.
+    /// Converts a decompressor's error.
     pub(super) fn failure(self, error: std::io::Error) -> BatchError {
         error.downcast().unwrap_or(BatchError::DamagedCompression { compression: self })
     }
@@ -130,7 +129,7 @@ mod libraries {
     use super::{BatchError, Compression, Reading};
     use crate::records::{lz4::FrameReader, zstd};
 
-    /// What snappy-java writes in front: its magic, version 1, compatible with 1.
+    /// The header of snappy-java: its magic, version 1, compatible with 1.
     const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
     const XERIAL_MAGIC_BYTES: usize = 8;
     const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
@@ -138,13 +137,13 @@ mod libraries {
     const SNAPPY_BLOCK_BYTES_MAX: usize = 64 << 20;
     /// A copy of 64 bytes takes three, so no valid data unpack to more than this many times their length.
     const SNAPPY_RATIO_MAX: usize = 22;
-    /// How much is decompressed at a time if it is not kept, unless the format has blocks of its own.
+    /// The buffer size for streaming decompression, unless the format has its own blocks.
     const PIECE_BYTES: usize = 16 * 1024;
     /// Compressed data follow; no name, no time, no hint about the level, unknown operating system (RFC 1952).
     const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-    // Making a context costs more than packing or unpacking a small batch. It is reset before it is used: what comes
-    // out never depends on what it was used for before.
+    // Contexts are reused, because creating one costs more than a small batch. A reset before each use keeps the output
+    // deterministic.
     thread_local! {
         static PACK_GZIP: RefCell<Option<Compress>> = const { RefCell::new(None) };
     }
@@ -280,7 +279,7 @@ mod libraries {
     fn snappy_block(block: &[u8], limit_bytes: usize, output: &mut Vec<u8>) -> Result<(), BatchError> {
         let damaged = BatchError::DamagedCompression { compression: Compression::Snappy };
         let length = snap::raw::decompress_len(block).map_err(|_| damaged.clone())?;
-        // The length is only a claim and decides an allocation.
+        // Check the claimed length before allocating for it.
         if length > block.len().saturating_mul(SNAPPY_RATIO_MAX) {
             return Err(damaged);
         }

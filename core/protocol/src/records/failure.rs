@@ -1,4 +1,4 @@
-//! What can be wrong with a record batch.
+//! The errors of record batches.
 
 use thiserror::Error;
 

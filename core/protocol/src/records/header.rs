@@ -84,7 +84,7 @@ pub struct Producer {
     pub base_sequence: i32,
 }
 
-/// What a producer stamps that is not idempotent.
+/// The producer fields of a batch from a non-idempotent producer.
 pub const NO_PRODUCER: Producer = Producer { id: -1, epoch: -1, base_sequence: -1 };
 
 impl Default for Producer {
@@ -128,7 +128,7 @@ impl BatchHeader {
 
     /// Parses the header at the start of `bytes`, which may hold less than the whole batch.
     pub fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
-        // The magic byte has the same place in all formats, so that an old format is called by its name.
+        // The magic byte has the same position in all formats, so check it first to report an old format as such.
         if let Some(&magic) = bytes.get(16)
             && magic as i8 != MAGIC
         {

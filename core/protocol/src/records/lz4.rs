@@ -18,7 +18,7 @@ const REQUIRED_FLAGS: u8 = 0b0110_0000;
 const BLOCK_CHECKSUMS: u8 = 0b1_0000;
 const CONTENT_SIZE: u8 = 0b1000;
 const CONTENT_CHECKSUM: u8 = 0b100;
-/// In the length of a block: it is not compressed.
+/// The bit in a block's length that marks it as uncompressed.
 const STORED: u32 = 1 << 31;
 
 pub(super) struct FrameReader<'a> {

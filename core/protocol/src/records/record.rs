@@ -115,7 +115,7 @@ impl RecordIter {
     }
 }
 
-/// What a record consists of, every length of it checked.
+/// The bounds-checked fields of a record.
 pub(super) struct Parts<'a> {
     pub(super) timestamp_delta: i64,
     pub(super) offset_delta: i32,
@@ -142,7 +142,7 @@ impl<'a> Parts<'a> {
         let header_count =
             usize::try_from(count).map_err(|_| BatchError::InvalidRecordLength { length: i64::from(count) })?;
         for _ in 0..header_count {
-            // Each header takes two bytes at least, so the record's length ends a lie about their count.
+            // Each header takes at least two bytes, so the record's length bounds this loop.
             header(rest)?;
         }
         if !rest.is_empty() {

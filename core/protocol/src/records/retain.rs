@@ -1,7 +1,7 @@
-//! Looks at the keys of a batch, and takes records out of it: what compaction does.
+//! Visits the keys of a batch and removes records from it, for compaction.
 //!
-//! Invariant: a record that stays keeps its bytes, its offset and its timestamp, and the batch its first and last offset,
-//! so that nobody who reads it notices more than a gap.
+//! Invariant: a retained record keeps its bytes, offset and timestamp, and the batch keeps its first and last offset.
+//! Readers only see gaps.
 
 use std::ops::Range;
 
@@ -10,21 +10,21 @@ use bytes::Bytes;
 use super::header::CHECKSUM_START;
 use super::{BatchError, BatchHeader, BatchView, HEADER_BYTES, TimestampType, record::Parts};
 
-/// What decides whether a record stays.
+/// The fields of a record that compaction decides by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Keyed<'a> {
     pub offset: i64,
     pub key: Option<&'a [u8]>,
-    /// It has no value: whoever reads it takes its key for deleted.
+    /// The value is null, which marks the key as deleted.
     pub is_tombstone: bool,
-    /// Of the whole record, uncompressed.
+    /// The uncompressed size of the whole record.
     pub bytes: usize,
 }
 
-/// What is left of a batch.
+/// The result of [`BatchView::retain`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Retained {
-    /// The batch as it is.
+    /// The batch is unchanged.
     All,
     Nothing,
     /// A batch with fewer records.
@@ -38,8 +38,8 @@ impl BatchView {
         walk(self.header(), &body, |keyed, _, _| visit(keyed))
     }
 
-    /// Takes out the records that `keep` is false of; the others are compressed as they were. Whoever keeps a batch may
-    /// have to keep it as it is: an error says that its records cannot be told apart.
+    /// Keeps only the records for which `keep` is true, with the same compression. An error means that the records
+    /// cannot be decoded, so the caller may have to keep the whole batch.
     pub fn retain(&self, limit_bytes: usize, mut keep: impl FnMut(Keyed<'_>) -> bool) -> Result<Retained, BatchError> {
         let header = self.header();
         let compression = header.attributes.compression()?;
@@ -72,7 +72,7 @@ impl BatchView {
         }
         let max_timestamp = match header.attributes.timestamp_type() {
             TimestampType::CreateTime => max_timestamp,
-            // It is the time of all of them.
+            // All records have the log append time.
             TimestampType::LogAppendTime => header.max_timestamp,
         };
         let header = BatchHeader { batch_bytes: bytes.len(), record_count: count, max_timestamp, ..*header };
@@ -83,7 +83,7 @@ impl BatchView {
     }
 }
 
-/// Shows the records of an uncompressed body with their places in it and the timestamps that their producer gave them.
+/// Visits the records of an uncompressed body, with their byte ranges and create timestamps.
 fn walk(
     header: &BatchHeader,
     body: &[u8],

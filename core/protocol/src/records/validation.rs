@@ -1,6 +1,6 @@
-//! Checks the records of a batch against its header: what a broker asks before it takes a producer's batch.
+//! Validates the records of a produced batch against its header.
 //!
-//! One pass, whether they are compressed or not, that keeps nothing: memory does not grow with the records.
+//! Validation is one streaming pass, so its memory does not grow with the records.
 
 use std::io::BufRead;
 
@@ -9,24 +9,24 @@ use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compr
 /// The largest block of LZ4, which is decompressed before its first byte is read.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 
-/// What a check says of one record.
+/// The summary of one validated record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordSummary {
-    /// Its place in the batch, and its offset less the first one.
+    /// The record's index in the batch, which equals its offset delta.
     pub index: i32,
-    /// As its producer gave it.
+    /// The producer's timestamp.
     pub timestamp: i64,
     pub has_key: bool,
-    /// Its length after decompression, without the field that holds the length.
+    /// The record's uncompressed length, excluding its length field.
     pub bytes: usize,
 }
 
 impl BatchView {
-    /// Reads all records once, shows them to `visit`, and checks that they are as many as the header counts, with offsets
-    /// that follow each other, every length within its bounds, and nothing behind them.
+    /// Passes each record to `visit`. Checks the record count, consecutive offsets and all lengths, and rejects
+    /// trailing bytes.
     ///
-    /// Compressed records may come to `unpack_bytes`; the check ends with [`BatchError::OverLimit`] as soon as there are
-    /// more. What came out is taken from it. A check that fails also pays for the decompressor's read-ahead.
+    /// `unpack_bytes` is the decompression budget and is reduced by the bytes decompressed. Exceeding it returns
+    /// [`BatchError::OverLimit`]. A failed check is also charged for the decompressor's read-ahead.
     pub fn validate_records(
         &self,
         unpack_bytes: &mut usize,
@@ -35,7 +35,7 @@ impl BatchView {
         let header = self.header();
         let compression = header.attributes.compression()?;
         let body = &self.bytes()[HEADER_BYTES..];
-        // What is not compressed was paid for with as many bytes.
+        // Uncompressed records are not charged to the budget.
         let mut everything = usize::MAX;
         let left = if compression == Compression::None { &mut everything } else { unpack_bytes };
         let limit_bytes = *left;
@@ -74,11 +74,11 @@ impl<V: FnMut(RecordSummary)> Reading for Validation<'_, V> {
     }
 }
 
-/// Reads the fields of records, across the borders of the pieces that they come in.
+/// Reads record fields across the boundaries of decompressed chunks.
 struct Fields<B> {
     body: B,
     compression: Compression,
-    /// What may still be read.
+    /// The remaining budget in bytes.
     left: usize,
     limit_bytes: usize,
 }
@@ -102,7 +102,7 @@ impl<B: BufRead> Fields<B> {
             return Err(BatchError::InvalidRecordLength { length: headers.into() });
         }
         for _ in 0..headers {
-            // Each takes two bytes at least, so the end of the body ends a lie about their count.
+            // Each header takes at least two bytes, so the body's length bounds this loop.
             let key_length = self.varint_i32()?;
             self.skip(key_length)?;
             self.skip_nullable()?;
@@ -143,7 +143,7 @@ impl<B: BufRead> Fields<B> {
         }
     }
 
-    /// A number whose bytes are in two pieces or more, or not all there.
+    /// Reads a varint that spans chunks or is truncated.
     #[cold]
     fn split_varint(&mut self) -> Result<i64, BatchError> {
         let mut bytes = Vec::with_capacity(10);

@@ -56,7 +56,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_number_survives(value in prop_oneof![any::<i64>(), -300i64..300, Just(i64::MIN), Just(i64::MAX)]) {
+        fn every_varint_round_trips(value in prop_oneof![any::<i64>(), -300i64..300, Just(i64::MIN), Just(i64::MAX)]) {
             let mut bytes = Vec::new();
             put(&mut bytes, value);
             prop_assert_eq!(bytes.len(), length(value));
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn overlong_and_cut_numbers_are_refused() {
+    fn overlong_and_truncated_varints_are_refused() {
         assert_eq!(read_i64(&mut &[0xff; 10][..]), Err(BatchError::InvalidVarint));
         assert_eq!(read_i64(&mut &[0x80][..]), Err(BatchError::Truncated { needed: 2, available: 1 }));
         let mut bytes = Vec::new();

@@ -1,6 +1,6 @@
 //! zstd, by the library that the build has: the reference library in C, one in Rust, or none.
 //!
-//! Invariant: each reads what the other writes, and both refuse a frame that asks for a large window.
+//! Invariant: each library reads the other's output, and both refuse a frame that asks for a large window.
 
 #[cfg(not(any(feature = "libzstd", feature = "ruzstd")))]
 pub(super) use self::missing::{pack, unpack};
@@ -25,8 +25,8 @@ mod reference {
     /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
     const KEPT_BYTES_MAX: usize = 1 << 20;
 
-    // Making a context costs more than packing or unpacking a small batch. Each is reset before it is used: what comes
-    // out never depends on what it was used for before.
+    // Contexts are reused, because creating one costs more than a small batch. A reset before each use keeps the output
+    // deterministic.
     thread_local! {
         static PACK: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
         static UNPACK: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
@@ -51,8 +51,8 @@ mod reference {
         })
     }
 
-    /// In one call, because zstd then knows the length: for a stream it clears tables of a megabyte and more, however
-    /// small the batch is.
+    /// Compresses in one call, because zstd then knows the length: for a stream it clears tables of a megabyte and
+    /// more, however small the batch is.
     pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
         let mut packed = Vec::with_capacity(compress_bound(body.len()));
         PACK.with_borrow_mut(|kept| {
@@ -153,7 +153,7 @@ mod tests {
         Ok(bytes)
     }
 
-    /// From nothing to several blocks, with repetitions.
+    /// Repetitive data, from empty to several blocks long.
     fn body() -> impl Strategy<Value = Vec<u8>> {
         let piece = (prop::collection::vec(any::<u8>(), 0..300), 1..400usize);
         prop::collection::vec(piece.prop_map(|(bytes, times)| bytes.repeat(times)), 0..8).prop_map(|all| all.concat())
@@ -173,7 +173,7 @@ mod tests {
         }
 
         #[test]
-        fn damage_does_not_panic_and_a_cut_is_an_error(body in body(), at: prop::sample::Index, byte: u8) {
+        fn corruption_does_not_panic_and_truncation_is_an_error(body in body(), at: prop::sample::Index, byte: u8) {
             let mut packed = Vec::new();
             reference::pack(&body, &mut packed).unwrap();
             let at = at.index(packed.len());

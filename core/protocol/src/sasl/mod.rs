@@ -23,7 +23,7 @@ impl Mechanism {
     pub const ALL: [Self; 4] =
         [Self::Scram(scram::Hash::Sha256), Self::Scram(scram::Hash::Sha512), Self::Plain, Self::OAuthBearer];
 
-    /// As in SaslHandshake.
+    /// The mechanism's name in SaslHandshake.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -49,7 +49,7 @@ impl Secret {
         &self.0
     }
 
-    /// A secret of 32 bytes for one purpose, which reveals neither this one nor those of other purposes.
+    /// Derives a 32-byte secret for one purpose. It reveals neither this secret nor other derived secrets.
     #[must_use]
     pub fn derive(&self, purpose: &str, subject: &[u8]) -> Self {
         scram::Hash::Sha256.hmac(self.expose(), &[purpose.as_bytes(), b"\0", subject])
@@ -91,7 +91,7 @@ pub fn bearer_message(token: &Secret) -> Vec<u8> {
     [b"n,,\x01auth=Bearer ", token.expose(), b"\x01\x01"].concat()
 }
 
-/// The user that the client wants to be, which may be empty, and the token. Extensions (KIP-342) are ignored.
+/// Returns the authorization id, which may be empty, and the token. Extensions (KIP-342) are ignored.
 #[must_use]
 pub fn parse_bearer(message: &[u8]) -> Option<(&str, Secret)> {
     let (header, pairs) = str::from_utf8(message).ok()?.strip_suffix("\x01\x01")?.split_once(",\x01")?;

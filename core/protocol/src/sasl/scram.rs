@@ -13,7 +13,7 @@ use super::Secret;
 /// The iterations of PBKDF2 that Kafka accepts.
 pub const ITERATIONS: RangeInclusive<u32> = 4096..=16384;
 
-/// With the numbers of KIP-554.
+/// The hash function of a SCRAM mechanism, numbered as in KIP-554.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hash {
     Sha256 = 1,
@@ -69,7 +69,7 @@ impl Hash {
     }
 }
 
-/// What a server stores of a password. It is not enough to log in with.
+/// The keys that a server stores for a password. They are not sufficient to log in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     pub stored: Secret,
@@ -130,7 +130,7 @@ impl<'a> ClientFirst<'a> {
         is_valid.then(|| Self { user, header: &message[..message.len() - bare.len()], bare, nonce })
     }
 
-    /// The server's first message, and what it needs for the last one. `nonce` is fresh, printable and has no comma.
+    /// The server's first message, and the state for verifying the proof. `nonce` is fresh, printable and has no comma.
     #[must_use]
     pub fn challenge(self, hash: Hash, salt: &[u8], iterations: u32, nonce: &str) -> (String, Challenge) {
         let nonce = format!("{}{nonce}", self.nonce);
@@ -183,8 +183,8 @@ impl Client {
         (Self { hash, nonce: nonce.to_owned(), bare }, message)
     }
 
-    /// The client's last message, and the last message of a server that knows the password too. `salt_password` gets salt and
-    /// iterations. `None` if the server's message is malformed, has another nonce, or names iterations outside [`ITERATIONS`].
+    /// The client's last message, and the server's expected last message. `salt_password` gets salt and iterations.
+    /// `None` if the server's message is malformed, has another nonce, or names iterations outside [`ITERATIONS`].
     pub fn prove(&self, message: &[u8], salt_password: impl FnOnce(&[u8], u32) -> Secret) -> Option<(String, Secret)> {
         let message = str::from_utf8(message).ok()?;
         let mut fields = message.split(',');
@@ -212,7 +212,7 @@ mod tests {
     const HASH: Hash = Hash::Sha256;
 
     #[test]
-    fn both_sides_say_what_rfc_7677_says_and_a_recorded_proof_is_refused() {
+    fn messages_match_rfc_7677_and_a_replayed_proof_is_refused() {
         let (password, salt) = (Secret::new("pencil"), BASE64.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap());
         let keys = Keys::new(HASH, &HASH.salt_password(&password, &salt, 4096));
         let (client, first) = Client::start(HASH, "user", "rOprNGfwEbeRWgbNEkqO");
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn salts_look_like_those_of_java() {
+    fn salts_match_the_java_format() {
         // new BigInteger(130 one bits).toString(36) has 26 digits.
         assert_eq!((printable(&[0xff; 17]).len(), printable(&[0; 17])), (26, "0".to_owned()));
         assert_eq!(printable(&[&[0; 15][..], &[5, 15]].concat()), "zz");

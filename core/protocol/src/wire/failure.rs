@@ -1,4 +1,4 @@
-//! What can be wrong with bytes that arrive, and with values that cannot be sent.
+//! The errors of decoding and encoding.
 
 use thiserror::Error;
 

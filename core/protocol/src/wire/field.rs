@@ -6,7 +6,7 @@ use super::{DecodeError, EncodeError, Reader, Str, Uuid, Writer};
 use crate::error::ErrorCode;
 use crate::schema::Type;
 
-/// What a field must know of the message it is part of.
+/// The message version in which a field is encoded or decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Context {
     pub version: i16,
@@ -18,7 +18,7 @@ pub struct Context {
 pub trait Wire: Sized {
     const TYPE: Type;
 
-    /// The fewest bytes that any value takes, by which counts of elements are checked.
+    /// The minimum encoded size, which bounds the element counts of arrays.
     fn size_min(context: Context) -> usize;
 
     fn decode(reader: &mut Reader, context: Context) -> Result<Self, DecodeError>;
@@ -100,7 +100,7 @@ impl Wire for Uuid {
     }
 }
 
-/// A value that must be there. The name of the field is filled in by the structure, which knows it.
+/// Rejects null. The enclosing structure adds the field's name to the error.
 fn not_null<T>(value: Option<T>) -> Result<T, DecodeError> {
     value.ok_or(DecodeError::UnexpectedNull { field: "" })
 }

@@ -1,4 +1,4 @@
-//! A cursor over one frame that never reads, and never lets its caller allocate, more than the frame pays for.
+//! A bounds-checked cursor over one frame, with an allocation budget proportional to the frame's length.
 //!
 //! Two guards: a count of elements is checked against the bytes that remain, each element costing at least its smallest
 //! wire size; and all memory that decoded arrays take is drawn from a budget proportional to the frame's length,
@@ -41,13 +41,13 @@ impl Reader {
         Self { frame, position: 0, end, budget: budget_bytes, budget_bytes, elements: 0, longest_string: 0 }
     }
 
-    /// The elements of all arrays that were read.
+    /// The total number of array elements read.
     #[must_use]
     pub fn elements(&self) -> usize {
         self.elements
     }
 
-    /// The bytes that it takes to compare the longest string that was read once for each element of each array.
+    /// The worst-case cost of string comparisons in bytes: the longest string read, times the number of array elements.
     #[must_use]
     pub fn comparison_bytes(&self) -> usize {
         self.elements.saturating_mul(self.longest_string)
@@ -170,7 +170,7 @@ impl Reader {
     #[inline]
     pub fn string_length(&mut self, flexible: bool) -> Result<Option<usize>, DecodeError> {
         let length = if flexible { self.compact_length()? } else { length(i64::from(self.i16()?))? };
-        // Compact strings could be longer, and nobody could write them: see `Writer::put_string_length`.
+        // Refuse longer compact strings, because they could not be encoded again: see `Writer::put_string_length`.
         match length.filter(|length| *length > i16::MAX as usize) {
             Some(length) => Err(DecodeError::InvalidLength { length: i64::try_from(length).unwrap_or(i64::MAX) }),
             None => Ok(length),
@@ -214,14 +214,14 @@ impl Reader {
         }
     }
 
-    /// Reads a section of tagged fields (KIP-482). `known` decodes the field of a tag and answers true, or answers
+    /// Reads a section of tagged fields (KIP-482). `known` decodes the field of a tag and returns true, or returns
     /// false for a tag it does not know, which is then skipped: unknown tags are how newer peers extend a version.
     #[inline]
     pub fn tagged_fields(
         &mut self,
         mut known: impl FnMut(&mut Self, u32) -> Result<bool, DecodeError>,
     ) -> Result<(), DecodeError> {
-        // No check of the count itself: each round reads at least two bytes, so the frame ends a lie.
+        // The count needs no check: each field takes at least two bytes, so the frame's length bounds this loop.
         for _ in 0..self.unsigned_varint()? {
             let tag = self.unsigned_varint()?;
             let length = self.unsigned_varint()? as usize;
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_compact_string_is_no_longer_than_another_one() {
+    fn compact_strings_have_the_same_length_limit() {
         assert_eq!(reader(&[0x80, 0x80, 0x02]).string_length(true), Ok(Some(32_767)));
         assert_eq!(reader(&[0x81, 0x80, 0x02]).string_length(true), Err(DecodeError::InvalidLength { length: 32_768 }));
         assert_eq!(reader(&[0x81, 0x80, 0x02]).length(true), Ok(Some(32_768)), "bytes may be");
@@ -311,7 +311,7 @@ mod tests {
         // A tagged field cannot read into what follows it.
         let result = reader(&[1, 0, 1, 7, 7]).tagged_fields(|reader, _| reader.i16().map(|_| true));
         assert_eq!(result, Err(DecodeError::Truncated { needed: 2, remaining: 1 }));
-        // An unknown one is skipped.
+        // An unknown tag is skipped.
         let mut skipping = reader(&[1, 9, 2, 7, 7, 42]);
         skipping.tagged_fields(|_, _| Ok(false)).unwrap();
         assert_eq!(skipping.i8(), Ok(42));

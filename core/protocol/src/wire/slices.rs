@@ -1,4 +1,4 @@
-//! Record bytes that lie in several places.
+//! Record bytes made of several slices.
 
 use bytes::Bytes;
 

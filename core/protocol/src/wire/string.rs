@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 /// UTF-8 backed by [`Bytes`]: cloning and decoding never copy the text.
 ///
-/// A decoded `Str` keeps its whole frame alive. What outlives the request (topic names in maps, client ids) is
-/// [`Str::detached`] first.
+/// A decoded `Str` keeps its whole frame alive. Call [`Str::detached`] on strings that outlive the request, such as
+/// topic names in maps.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Str(Bytes);
 
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_detached_string_leaves_its_frame() {
+    fn a_detached_string_does_not_share_its_frame() {
         let frame = Bytes::from(b"a topic in a frame".to_vec());
         let name = Str::from_utf8(frame.slice(2..7)).unwrap();
         assert_eq!(name.as_bytes().as_ptr(), frame[2..].as_ptr());

@@ -1,4 +1,4 @@
-//! The pieces that a declared structure is encoded and decoded with.
+//! Helpers for the encoders and decoders that `structure!` generates.
 
 use super::{Context, DecodeError, EncodeError, Reader, Wire, Writer};
 use crate::schema::Presence;

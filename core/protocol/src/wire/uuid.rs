@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_id_is_refused() {
+    fn malformed_ids_are_refused() {
         for text in ["", "AAAA", "AAAAAAAAAAAAAAAAAAAAA+", "AAAAAAAAAAAAAAAAAAAAAB", "AAAAAAAAAAAAAAAAAAAAAA=="] {
             assert_eq!(text.parse::<Uuid>(), Err(ParseUuidError), "{text}");
         }
@@ -94,7 +94,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_id_survives_its_text(bytes: [u8; 16]) {
+        fn every_id_round_trips_through_text(bytes: [u8; 16]) {
             prop_assert_eq!(Uuid(bytes).to_string().parse(), Ok(Uuid(bytes)));
         }
     }

@@ -12,7 +12,7 @@ use crate::error::ErrorCode;
 /// Byte strings of at least this length are not copied.
 pub const SEGMENT_BYTES_MIN: usize = 4096;
 
-/// Collects what is written and hands it out as segments in order.
+/// Collects encoded bytes and returns them as ordered segments.
 #[derive(Debug, Default)]
 pub struct Writer {
     small: Vec<u8>,
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_must_not_be_copied_is_a_segment_however_small() {
+    fn put_segment_never_copies() {
         let record = Bytes::from_static(b"record");
         let mut writer = Writer::new();
         writer.put_i8(1);

@@ -1,4 +1,4 @@
-//! An allocator that counts, per thread, so that what one piece of work takes can be asserted while others run.
+//! A counting allocator. It counts per thread, so that tests can assert their memory use while other tests run.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -32,7 +32,7 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        // Both exist while the contents move.
+        // Both allocations exist during the copy.
         count(size as isize);
         let moved = unsafe { System.realloc(pointer, layout, size) };
         count(-(layout.size() as isize));

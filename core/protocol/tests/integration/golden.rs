@@ -17,7 +17,7 @@ use kauri_protocol::{
     records::{BatchView, Compression},
 };
 
-/// Bytes from hexadecimal digits; blanks and everything behind a `|` are for the reader.
+/// Parses hexadecimal digits, ignoring blanks and comments after `|`.
 fn bytes(text: &str) -> Bytes {
     let digits: String =
         text.lines().flat_map(|line| line.split('|').next()).collect::<String>().split_whitespace().collect();
@@ -80,7 +80,7 @@ fn requests_of_confluent_kafka() {
 
 #[test]
 fn requests_of_franz_go() {
-    // It leaves a batch alone that gzip would not make smaller.
+    // franz-go sends a batch uncompressed if gzip would not shrink it.
     let compressions = [Compression::None, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     check_requests_of("franz-go", include_str!("golden/franz-go.txt"), &compressions);
 }
@@ -102,7 +102,7 @@ fn check_response<M: Message + std::fmt::Debug + PartialEq>(message: &M, version
 }
 
 #[test]
-fn the_answer_to_an_unknown_version_of_api_versions() {
+fn response_to_an_unknown_version_of_api_versions() {
     let answer = ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion,
         api_keys: vec![ApiVersion { api_key: 18, min_version: 0, max_version: 4 }],
@@ -116,7 +116,7 @@ fn the_answer_to_an_unknown_version_of_api_versions() {
 }
 
 #[test]
-fn an_answer_with_tagged_fields() {
+fn response_with_tagged_fields() {
     let answer = ApiVersionsResponse {
         api_keys: vec![ApiVersion { api_key: 0, min_version: 0, max_version: 11 }],
         supported_features: vec![SupportedFeatureKey { name: "a".into(), min_version: 0, max_version: 1 }],
@@ -153,7 +153,7 @@ fn metadata_answer() -> MetadataResponse {
 }
 
 #[test]
-fn the_same_metadata_old_and_new() {
+fn metadata_response_in_old_and_new_versions() {
     let old = "
         00000045 00000007
         00000001 00000001 0001 68 00002384 ffff      | broker 1 at h:9092 without a rack
@@ -242,7 +242,7 @@ fn asking_for_all_topics_and_for_none() {
 }
 
 #[test]
-fn an_empty_fetch_answer() {
+fn empty_fetch_response() {
     check_response(&FetchResponse::default(), 4, "0000000c 00000007 00000000 00000000");
     check_response(&FetchResponse::default(), 12, "00000011 00000007 00 00000000 0000 00000000 01 00");
 }

@@ -1,7 +1,7 @@
-//! Messages that lie. Whatever arrives, decoding returns, does not panic, and takes memory in proportion to the bytes
+//! Malicious messages. Whatever arrives, decoding returns, does not panic, and takes memory in proportion to the bytes
 //! that arrived.
 //!
-//! An allocator that counts is the witness: it measures the peak per thread, so tests do not disturb each other.
+//! A counting allocator measures the peak per thread, so tests do not disturb each other.
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -84,7 +84,7 @@ fn four_bytes_cannot_ask_for_two_billion_topics() {
     assert_eq!(error, DecodeError::CountExceedsBytes { count: u32::MAX as usize - 1, remaining: 0 });
     assert_eq!(peak, 0);
 
-    // The same deeper inside: null transactional id, acks, timeout, then topics.
+    // A huge count later in a message: null transactional id, acks, timeout, then topics.
     let produce = Bytes::from_static(&[0, 0, 1, 0, 0, 0, 9, 0xff, 0xff, 0xff, 0xff, 0x0f, 1, 2, 3]);
     let (result, peak) = peak_of(|| ProduceRequest::decode(&mut Reader::new(produce), 9));
     assert!(matches!(result, Err(DecodeError::CountExceedsBytes { .. })));
@@ -155,7 +155,7 @@ fn versions_outside_of_the_table_are_refused() {
 #[test]
 fn a_decompression_bomb_takes_little_more_than_its_limit() {
     const LIMIT: usize = 1 << 20;
-    // What a decoder holds beside its output: tables, and blocks of up to 4 MiB of LZ4.
+    // A decoder's memory besides its output: tables, and blocks of up to 4 MiB of LZ4.
     const DECODER: usize = 128 * 1024;
     let zeros = vec![0; 64 * LIMIT];
     for compression in Compression::ALL.into_iter().skip(1) {
@@ -164,12 +164,12 @@ fn a_decompression_bomb_takes_little_more_than_its_limit() {
         let bomb = BatchView::new(builder.build(NO_PRODUCER).unwrap()).unwrap();
         let (result, peak) = peak_of(|| bomb.records(LIMIT).err());
         assert!(result.is_some());
-        // Growing by doubling, the output exists twice while it moves.
+        // The output grows by doubling, and exists twice during a reallocation.
         assert!(peak <= 4 * LIMIT + DECODER, "{compression}: {peak}");
     }
 }
 
-/// One lie in a frame.
+/// One corruption of a frame.
 #[derive(Debug, Clone)]
 enum Mutation {
     Flip { at: usize, bit: u8 },

@@ -1,4 +1,4 @@
-//! Record batches that lie: about lengths, counts, offsets, timestamps, and how much they unpack to.
+//! Malicious record batches, with false lengths, counts, offsets, timestamps and decompressed sizes.
 
 use bytes::Bytes;
 use kauri_protocol::records::{BatchBuilder, BatchError, BatchView, Batches, Compression, HEADER_BYTES, NO_PRODUCER};
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use crate::counting::peak_of;
 
 const LIMIT: usize = 1 << 20;
-/// What a decompressor may hold while records are checked.
+/// The memory that a decompressor may use during validation.
 const DECODER_BYTES: usize = 512 * 1024;
 
 fn batch(compression: Compression, values: &[&str]) -> BatchView {
@@ -30,7 +30,7 @@ fn forged(batch: &BatchView, change: impl FnOnce(&mut Vec<u8>)) -> Bytes {
 }
 
 #[test]
-fn headers_that_lie_are_refused() {
+fn inconsistent_headers_are_refused() {
     let valid = batch(Compression::None, &["a"]);
     let parse = |change: fn(&mut Vec<u8>)| {
         let mut bytes = valid.bytes().to_vec();
@@ -62,7 +62,7 @@ fn a_record_count_beyond_the_body_is_refused_before_any_record() {
     let body_bytes = valid.body().len();
     assert_eq!(BatchView::new(lie), Err(BatchError::InvalidRecordCount { count: i32::MAX, body_bytes }));
 
-    // Compressed, the count cannot be checked before; the records end the lie.
+    // With compression, a false count is detected only when the records run out.
     let valid = batch(Compression::Zstd, &["a"]);
     let lie = forged(&valid, |bytes| {
         bytes[57..61].copy_from_slice(&i32::MAX.to_be_bytes());
@@ -83,7 +83,7 @@ fn a_damaged_byte_is_found_by_the_checksum() {
 }
 
 #[test]
-fn records_that_lie_are_refused() {
+fn inconsistent_records_are_refused() {
     let error_of = |record: &[u8]| {
         let valid = batch(Compression::None, &["long enough"]);
         let bytes = forged(&valid, |bytes| {
@@ -144,7 +144,7 @@ fn decompression_stops_at_the_limit() {
 fn damaged_compressed_data_are_an_error() {
     for compression in Compression::ALL.into_iter().skip(1) {
         let valid = batch(compression, &["some value", "and another value"]);
-        // More than an end mark, whose absence not every library minds.
+        // Cut more than the end mark, because some libraries accept a missing one.
         let damaged = forged(&valid, |bytes| bytes.truncate(bytes.len() - 10));
         let error = BatchView::new(damaged).unwrap().records(LIMIT).err();
         assert_eq!(error, Some(BatchError::DamagedCompression { compression }));
@@ -188,7 +188,7 @@ fn validated(batch: &BatchView, unpack_bytes: usize) -> (usize, Result<(), Batch
 }
 
 #[test]
-fn checking_records_takes_no_memory_for_them() {
+fn validation_memory_does_not_grow_with_the_records() {
     let zeros = vec![0; 100 * LIMIT];
     for compression in Compression::ALL {
         let mut builder = BatchBuilder::new(compression);
@@ -206,7 +206,7 @@ fn checking_records_takes_no_memory_for_them() {
 }
 
 #[test]
-fn what_cannot_be_unpacked_is_found() {
+fn validation_detects_damaged_compression() {
     for compression in Compression::ALL.into_iter().skip(1) {
         let valid = batch(compression, &["some value", "and another value"]);
         assert_eq!(validated(&valid, LIMIT).1, Ok(()));
@@ -249,7 +249,7 @@ proptest! {
             target[start..start + count].copy_from_slice(&bytes[..count]);
         });
         let replaced = forged(&valid, |target| {
-            // Behind the magic numbers of the formats.
+            // Keep up to 15 bytes, so that the format's magic number can survive.
             target.truncate(HEADER_BYTES + position % 16);
             target.extend_from_slice(&random);
         });
@@ -258,7 +258,7 @@ proptest! {
             prop_assert!(peak <= DECODER_BYTES, "{} bytes", peak);
             if let Ok(records) = batch.records(LIMIT) {
                 let read: Result<Vec<_>, _> = records.collect();
-                // A consumer reads whatever is found to be valid, and as many records.
+                // A consumer can read every batch that validates, and finds the same number of records.
                 prop_assert!(result.is_err() || read.is_ok_and(|records| records.len() == seen));
             } else {
                 prop_assert!(result.is_err());
@@ -293,7 +293,7 @@ proptest! {
 }
 
 #[test]
-fn validation_refuses_what_consumers_cannot_read() {
+fn validation_refuses_batches_that_consumers_cannot_read() {
     let validate = |bytes| BatchView::new(bytes).unwrap().validate_records(&mut { LIMIT }, |_| {});
     let valid = batch(Compression::None, &["a", "b", "c"]);
     let low_last_offset = forged(&valid, |bytes| bytes[23..27].copy_from_slice(&1i32.to_be_bytes()));

@@ -1,4 +1,5 @@
-//! Tests of the codec through its public interface. They are one program, so that shared code is compiled and linked once.
+//! Tests of the codec through its public interface. They are one program, so that shared code is compiled and linked
+//! once.
 
 mod counting;
 mod golden;

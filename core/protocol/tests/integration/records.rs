@@ -22,7 +22,7 @@ fn records(batch: &BatchView) -> Vec<Record> {
 }
 
 #[test]
-fn what_a_producer_writes_a_consumer_reads_in_every_compression() {
+fn records_round_trip_in_every_compression() {
     for compression in Compression::ALL {
         let mut builder = BatchBuilder::new(compression);
         let headers: [(&[u8], Option<&[u8]>); 4] =
@@ -119,7 +119,7 @@ fn markers_are_control_batches() {
 }
 
 #[test]
-fn what_stays_of_a_batch_is_as_it_was() {
+fn retained_records_are_unchanged() {
     for compression in Compression::ALL {
         let mut builder = BatchBuilder::new(compression);
         for record in 0..10u8 {
@@ -184,8 +184,8 @@ fn bare_snappy_is_read_too() {
 }
 
 #[test]
-fn a_check_sees_what_a_consumer_reads() {
-    // Values that end anywhere in the pieces in which records are decompressed.
+fn validation_and_decoding_see_the_same_records() {
+    // Values that end at arbitrary positions within the decompressed chunks.
     let sizes = (0..40usize).map(|index| index * index * 37 % 40_000);
     for compression in Compression::ALL {
         let mut builder = BatchBuilder::new(compression);
@@ -222,7 +222,7 @@ fn any_record() -> impl Strategy<Value = OwnedRecord> {
 
 proptest! {
     #[test]
-    fn any_records_survive(
+    fn arbitrary_records_round_trip(
         written in prop::collection::vec(any_record(), 1..20),
         compression in prop::sample::select(Compression::ALL.to_vec()),
     ) {
@@ -248,7 +248,7 @@ proptest! {
     }
 
     #[test]
-    fn derived_checksums_are_those_of_the_bytes(
+    fn derived_checksums_equal_computed_checksums(
         offset in 0i64..1 << 60,
         epoch: i32,
         timestamp: i64,

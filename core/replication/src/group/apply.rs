@@ -1,7 +1,7 @@
-//! Committed entries, in order.
+//! Delivers committed entries in log order.
 //!
-//! Owns how far entries were handed out and applied. Raft's own entries are dealt with here: a new leader's empty
-//! entry means nothing, a membership change is applied when everything before it is.
+//! Owns the delivered and applied indexes. Handles Raft's own entries: a new leader's empty entry is skipped, and a
+//! membership change is applied after all earlier entries.
 
 use kauri_base::ids::LogIndex;
 use kauri_log::record::EntryKind;
@@ -10,18 +10,18 @@ use raft::prelude::EntryType;
 use super::Group;
 use crate::command::{CommandHeader, Entry, HeaderError};
 
-/// What [`Group::next_committed`] found.
+/// The result of [`Group::next_committed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Committed {
-    /// Apply these, then tell [`Group::applied_to`]. Never empty.
+    /// The caller applies these entries, then calls [`Group::applied_to`]. Never empty.
     Entries(Vec<Entry>),
     /// The next entry is being read from disk; see [`super::GroupOutput::fetches`].
     Reading,
-    /// Nothing is left that is committed and durable here, or what was handed out has to be applied first.
+    /// No further entry is committed and locally durable, or the delivered entries must be applied first.
     None,
 }
 
-/// Why an entry cannot be applied: this replica has to be held before it.
+/// Why an entry cannot be applied. The caller quarantines the replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
     #[error("the command at {index} is not understood: {error}")]
@@ -29,8 +29,8 @@ pub enum ApplyError {
 }
 
 impl Group {
-    /// The next committed entries, at most `bytes` of payload but at least one. Only what is durable on this replica
-    /// too: an applied entry is never lost.
+    /// The next committed entries: at least one, otherwise at most `bytes` of payload. Only locally durable entries are
+    /// returned, so an applied entry is never lost.
     pub fn next_committed(&mut self, bytes: usize) -> Result<Committed, ApplyError> {
         let end = self.commit_index().min(self.persisted_index());
         let end = if planted!(AppliedBeforeCommit) { self.persisted_index() } else { end };
@@ -83,11 +83,11 @@ impl Group {
         Ok(if entries.is_empty() { Committed::None } else { Committed::Entries(entries) })
     }
 
-    /// Everything that was handed out up to `index` is applied.
+    /// Records that the delivered entries up to `index` are applied.
     pub fn applied_to(&mut self, index: LogIndex) {
         assert!(self.applied < index && index <= self.delivered, "apply follows what was handed out");
         self.applied = index;
-        // Entries behind it that mean nothing are applied with it.
+        // Empty entries that follow count as applied too.
         while self.applied < self.delivered {
             let next = self.applied.next();
             let log = self.node.store();

@@ -1,8 +1,8 @@
-//! Changing who belongs to a group.
+//! Membership changes.
 //!
-//! Invariant: one change at a time; a leader never removes itself; a replica learns before it votes; an id that was a
-//! member once never comes back. A change is in force when it is applied. A joint membership is always left, by
-//! whoever leads: raft-rs may lose its own attempt when leadership changes.
+//! Invariants: one change runs at a time, a leader never removes itself, a voter starts as a learner, and a removed id
+//! is never reused. A change takes effect when it is applied. Every leader proposes to leave a joint configuration,
+//! because raft-rs may lose its own attempt in a leader change.
 
 use kauri_base::{
     ids::{AssignmentNumber, LogIndex, ReplicaId, Term},
@@ -64,8 +64,8 @@ const VOTERS_MAX: usize =
     if limits::REPLICAS_MAX > limits::METADATA_VOTERS_MAX { limits::REPLICAS_MAX } else { limits::METADATA_VOTERS_MAX };
 
 impl Group {
-    /// Proposes a change. It is in force when [`super::GroupOutput::memberships`] says so; a joint one is left by
-    /// itself, and is finished when a membership is reported that is not joint.
+    /// Proposes a change. [`super::GroupOutput::memberships`] reports when it takes effect. A joint configuration is
+    /// left automatically, and the change ends when a non-joint membership is reported.
     pub fn propose_membership(
         &mut self,
         steps: &[MembershipStep],
@@ -155,8 +155,8 @@ impl Group {
         if voters.len() > VOTERS_MAX { Err(MembershipError::TooManyVoters) } else { Ok(()) }
     }
 
-    /// Whether a member follows closely enough to vote: it takes entries as they come, or has all there are, and has
-    /// everything that was applied here.
+    /// Whether a member may become a voter: it is active, has every applied entry, and is being replicated to or has
+    /// the whole log.
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
         if planted!(SwapBeforeCatchUp) {
             return true;
@@ -164,7 +164,7 @@ impl Group {
         self.progress_of(replica).is_some_and(|progress| {
             let takes_entries = match progress.state {
                 ReplicationState::Replicate => true,
-                // After a state transfer it is probed with the next entry, whenever that comes.
+                // After a state transfer, the member stays in the probe state until the next entry is appended.
                 ReplicationState::Probe => progress.matched >= self.last_index(),
                 ReplicationState::Snapshot => false,
             };
@@ -172,11 +172,11 @@ impl Group {
         })
     }
 
-    /// Whether a majority of the voters has it on disk that this membership is committed. Until then an election after a
-    /// restart may need the votes of replicas that were removed. False on a replica that does not lead.
+    /// Whether a majority of the voters has it on disk that this membership is committed. Until then an election after
+    /// a restart may need the votes of replicas that were removed. False on a replica that does not lead.
     ///
-    /// A commit index is written only along with entries. So the proof is a committed entry that this leader appended after
-    /// it had applied the membership.
+    /// A commit index is written only along with entries. So the proof is a committed entry that this leader appended
+    /// after it had applied the membership.
     pub fn is_membership_known(&self) -> bool {
         self.is_leader()
             && !self.is_changing()
@@ -184,7 +184,7 @@ impl Group {
             && self.commit_index() > self.last_at_membership
     }
 
-    /// Whether a change of members is under way as far as this replica knows: proposed and not applied, or not ended.
+    /// Whether a membership change is proposed but not applied, or the configuration is still joint.
     pub fn is_changing(&self) -> bool {
         self.membership.is_joint() || self.node.raft.has_pending_conf()
     }
@@ -195,8 +195,8 @@ impl Group {
         self.append_proposal(vec![entry])
     }
 
-    /// A leader in a joint membership sees to its end. One that will not be a member afterwards first tries to hand
-    /// over to one that will.
+    /// Makes a leader leave a joint configuration. If it will not be a voter afterwards, it first tries to transfer
+    /// leadership.
     pub(super) fn tend_membership(&mut self) {
         if !self.membership.is_joint()
             || !self.is_leader()
@@ -207,7 +207,8 @@ impl Group {
             return;
         }
         if !self.membership.voters.contains(&self.replica) && self.handed_over_in != Some(self.term()) {
-            // Whoever has not applied the joint membership would decline; it is about to when it knows it committed.
+            // A successor declines until it has applied the joint configuration, so it must at least know that it is
+            // committed.
             let successor = self
                 .progress()
                 .into_iter()
@@ -233,7 +234,7 @@ impl Group {
         };
         let conf_state = match self.raft(|node| node.apply_conf_change(&change)) {
             Ok(conf_state) => conf_state,
-            // The same on every replica: it depends on the log alone.
+            // The error depends only on the log, so every replica ignores the change.
             Err(error) => {
                 slog::error!(self.logger, "a membership change is refused"; "index" => index.0, "error" => %error);
                 return;

@@ -1,14 +1,15 @@
 //! Compares this replica's history with that of every replica that it talks to.
 //!
-//! Each message carries an *anchor*: an index of the sender's log, and the [running hash](super::history) there. A leader
-//! anchors a message at the entry that it builds on. Responses and votes are anchored at the sender's commit index.
+//! Each message carries an *anchor*: an index of the sender's log, and the [running hash](super::history) there. A
+//! leader anchors a message at the entry that it builds on. Responses and votes are anchored at the sender's commit
+//! index.
 //!
 //! A state transfer stores batches of entries that the receiver's log lacks. Until the receiver has committed their
 //! [`BatchOrigin`], it anchors there instead. It cannot compare that entry itself, so each leader has to confirm it.
 //!
-//! Invariants: a follower appends only to the leader's own history. A candidate counts a vote, and a leader a response, only if
-//! its log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back, and dropping a
-//! message is always safe. Does not replace a replica: it names those that a majority contradicts.
+//! Invariants: a follower appends only to the leader's own history. A candidate counts a vote, and a leader a response,
+//! only if its log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back,
+//! and dropping a message is always safe. Does not replace a replica: it names those that a majority contradicts.
 
 use std::collections::BTreeSet;
 
@@ -34,18 +35,18 @@ pub(super) struct Divergence {
     last_at_start: LogIndex,
     commit_at_start: LogIndex,
     is_confirmed: bool,
-    /// The leader of this term has another entry under the index and term of this one.
+    /// A term whose leader has a conflicting entry, and the index of that entry.
     disputed: Option<(Term, LogIndex)>,
-    /// Replicas that have another history, and the term in which this replica found that as their leader.
+    /// The term in which this replica, as leader, found members with another history, and those members.
     differing: (Term, BTreeSet<ReplicaId>),
-    /// Another history was met since a leader last committed.
+    /// A conflicting history was seen since the group last had an established leader.
     has_conflict: bool,
     fetched: Option<BatchOrigin>,
     /// The term whose leader has the entry of `fetched`. It is not persisted, because terms can repeat after a restore.
     fetched_confirmed_in: Option<Term>,
 }
 
-/// What this log says about an anchor.
+/// The result of comparing an anchor with the local log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
     Same,
@@ -64,15 +65,15 @@ impl Divergence {
 }
 
 impl Group {
-    /// Whether a leader has shown since the start that it has what this replica has applied. Only then may a follower serve it.
+    /// Whether a leader has confirmed this replica's history since the start. A follower serves reads only after that.
     pub fn is_history_confirmed(&self) -> bool {
         self.divergence.is_confirmed
     }
 
     /// Whether this leader, which has applied its empty first entry, must apply a command before it serves.
     ///
-    /// The first leader after a full stop may repeat a term of a lost history, and the empty entries are equal then. Followers
-    /// defend only what they know to be committed. A command carries the time, so no other history has it.
+    /// The first leader after a full stop may repeat a term of a lost history, and the empty entries are equal then.
+    /// Followers defend only what they know to be committed. A command carries the time, so no other history has it.
     pub fn needs_distinct_entry(&self) -> bool {
         !self.divergence.is_confirmed
             && self.divergence.commit_at_start > LogIndex::TRUNCATED_AT_CREATION
@@ -156,7 +157,7 @@ impl Group {
         self.outbox = outbox;
     }
 
-    /// Sees a valid message before raft-rs does.
+    /// Compares the history of a validated message, before raft-rs gets the message.
     pub(super) fn check_history(&mut self, message: &mut Message) -> Result<(), Refused> {
         let Some(anchor) = message.anchor else { return Ok(()) };
         let result = match is_from_leader(message) {
@@ -271,7 +272,7 @@ impl Group {
         }
     }
 
-    /// Later entries have no checksum yet, or a message of this turn has overwritten them.
+    /// The last index with a valid hash. Later entries have no checksum yet, or were overwritten in this turn.
     fn last_hashed(&self) -> LogIndex {
         self.log().hashes().last().min(LogIndex(self.node.raft.raft_log.unstable.offset - 1))
     }

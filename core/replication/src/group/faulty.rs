@@ -1,9 +1,9 @@
-//! Entries whose payload was lost on this disk: everything of them is known but the bytes.
+//! Faulty entries: their payload is damaged on this disk, but their index, term and CRC are known.
 //!
-//! Such an entry was durable here once and may have been counted, so the replica votes by the true end of its log. But a
-//! commit counts intact copies: acknowledgements at or behind the first faulty entry are held back until it is repaired,
-//! and the replica neither campaigns nor leads, because a leader counts itself and has to send what it has. Truncation
-//! by a leader ends it, too. Nothing faulty is applied or sent.
+//! Such an entry may have counted for a commit, so the replica votes with the true end of its log. But a commit needs
+//! intact copies: acknowledgements from the first faulty entry on wait until it is repaired or truncated. The replica
+//! neither campaigns nor leads, because a leader counts itself and must send its entries. A faulty entry is never
+//! applied or sent.
 //!
 //! Invariant: a payload takes the place of a lost one only if the log still holds the entry with this index, term and
 //! CRC, and counts once it is durable. Does not fetch payloads: its caller asks other members.
@@ -34,31 +34,31 @@ pub struct FaultyEntry {
     pub crc: u32,
 }
 
-/// What this replica has of an entry that another one misses.
+/// This replica's copy of an entry that another replica has lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Copy {
     Payload(Payload),
     OnDisk(EntryRead),
-    /// It is applied here and no longer in the log.
+    /// The entry is applied and no longer in the log.
     Compacted,
-    /// It is lost here, too.
+    /// The entry is damaged here too.
     Faulty,
     /// The log holds another entry there, or none.
     Absent,
 }
 
-/// What it means that the bytes of an entry are not what was written.
+/// The consequence of reading a damaged payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Damage {
-    /// Nothing: the log does not need this place any more.
+    /// The log no longer needs the damaged bytes.
     Needless,
-    /// It is applied: the log begins behind it from now on.
+    /// The entry is applied, so the log was compacted up to it.
     Compacted,
-    /// It has to be repaired.
+    /// The entry must be repaired.
     Faulty,
 }
 
-/// What is known about lost payloads beside the marks in the log.
+/// The repairs and withheld acknowledgements of faulty entries.
 #[derive(Debug, Default)]
 pub(super) struct Faulty {
     /// Payloads that came from other members, until they are durable here.
@@ -78,7 +78,7 @@ struct Repair {
 #[derive(Debug)]
 struct Held {
     response: Message,
-    /// What of it was sent.
+    /// The highest index that was acknowledged so far.
     sent: u64,
 }
 
@@ -92,7 +92,7 @@ impl Group {
         self.log().first_faulty()
     }
 
-    /// Entries whose payload is to be asked for, in order; not those that are being repaired.
+    /// The faulty entries that no repair is running for, in log order.
     pub fn faulty(&self) -> impl Iterator<Item = FaultyEntry> + '_ {
         let log = self.log();
         log.faulty().filter(|index| !self.faulty.repairs.contains_key(index)).map(|index| FaultyEntry {
@@ -107,8 +107,7 @@ impl Group {
         self.is_faulty() && self.is_single_voter()
     }
 
-    /// The bytes that were read for an entry are not what was written. A leader that has to repair its own log steps
-    /// down.
+    /// Handles a payload that failed its checksum. A leader that has to repair its own log steps down.
     pub fn damaged(&mut self, read: &EntryRead) -> Damage {
         let log = self.log();
         if !log.holds(read.index, read.term, read.location) || log.payload(read.index).is_some() {
@@ -128,8 +127,8 @@ impl Group {
         Damage::Faulty
     }
 
-    /// Takes a payload that another member holds for a lost one. The record is to be appended to the WAL, and
-    /// [`Group::wrote_repair`] to be told of it. `None` if it is not, or no longer, what is missing.
+    /// Accepts another member's payload for a faulty entry. The caller appends the record to the WAL and calls
+    /// [`Group::wrote_repair`]. Returns `None` if the payload does not match or is no longer needed.
     pub fn repair(&mut self, index: LogIndex, term: Term, payload: Payload) -> Option<WalRecord> {
         let log = self.log();
         if !log.is_faulty(index) || self.faulty.repairs.contains_key(&index) {
@@ -162,7 +161,7 @@ impl Group {
         self.faulty.repairs.get(&index).map(|repair| &repair.payload)
     }
 
-    /// Writes of the WAL became durable: what they repair is whole again.
+    /// Completes the repairs whose WAL writes are durable.
     pub(super) fn settle_repairs(&mut self) {
         if self.faulty.repairs.is_empty() {
             return;
@@ -178,7 +177,7 @@ impl Group {
         for index in done {
             let repair = self.faulty.repairs.remove(&index).expect("its key was just listed");
             let log = self.node.mut_store();
-            // A leader may have truncated it meanwhile.
+            // A leader may have truncated the entry meanwhile.
             if log.is_faulty(index) && log.log_term(index) == repair.term {
                 log.repaired(index);
                 log.supply(index, repair.term, repair.payload);
@@ -186,7 +185,7 @@ impl Group {
         }
     }
 
-    /// What this replica can give to one that lost an entry.
+    /// Looks up an entry that another replica has lost.
     pub fn copy_of(&self, index: LogIndex, term: Term, crc: u32) -> Copy {
         let log = self.log();
         if index <= log.truncated_index() {
@@ -209,8 +208,7 @@ impl Group {
         Copy::OnDisk(EntryRead { group: self.group, index, term, location })
     }
 
-    /// Lets time pass for a replica that must not campaign: a leader that was heard of long ago is no reason to refuse
-    /// votes, but no timeout is ever reached.
+    /// Ticks a replica that must not campaign. The leader's lease expires, but the election timeout never fires.
     pub(super) fn tick_without_campaign(&mut self) {
         self.raft(|node| {
             let elapsed = &mut node.raft.election_elapsed;
@@ -218,14 +216,13 @@ impl Group {
         });
     }
 
-    /// Whether an acknowledgement waits that may be sent now.
+    /// Whether a withheld acknowledgement may be sent now.
     pub(super) fn has_held_back(&self) -> bool {
         let limit = self.acknowledged_at_most();
         self.faulty.held.as_ref().is_some_and(|held| held.sent < held.response.index.min(limit))
     }
 
-    /// No acknowledgement leaves that counts a copy which is not intact. What was held back goes out as far as repairs
-    /// went since.
+    /// Limits outgoing acknowledgements to the intact entries, and sends withheld ones as repairs complete.
     pub(super) fn hold_back(&mut self) {
         if self.faulty.held.is_none() && !self.is_faulty() {
             return;

@@ -1,4 +1,4 @@
-//! What a group offers so that followers can serve reads: how current a follower is, and prompt news of commits.
+//! Support for follower reads: how stale a follower is, and prompt commit notifications.
 //!
 //! Invariant: nothing here affects Raft's safety. A follower serves only applied entries, however old its knowledge is.
 

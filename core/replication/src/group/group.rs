@@ -1,4 +1,4 @@
-//! The group itself: its parts, its start, and the one gate to raft-rs.
+//! The [`Group`] type: its fields, its start, and the only mutable access to raft-rs.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use super::{
     log_reads::LogReads, persist_queue::PersistQueue, read_index::ReadIndex,
 };
 
-/// One replica of one group. After any call, [`Group::poll`] hands out what there is to do.
+/// One replica of a Raft group. After any call, [`Group::poll`] returns the resulting work.
 pub struct Group {
     pub(super) group: GroupId,
     pub(super) replica: ReplicaId,
@@ -40,7 +40,7 @@ pub struct Group {
     /// Where the log ended when the members last changed here, or at the start.
     pub(super) last_at_membership: LogIndex,
     pub(super) applied_memberships: Vec<MembershipApplied>,
-    /// Replicas whose messages are listened to.
+    /// Replicas whose messages are accepted.
     pub(super) known: BTreeSet<ReplicaId>,
     pub(super) removed: BTreeSet<ReplicaId>,
     pub(super) reads: ReadIndex,
@@ -63,11 +63,10 @@ pub struct Group {
 }
 
 impl Group {
-    /// Starts a replica. Nothing is campaigned for yet; of a group with one voter, that one becomes leader at its
-    /// first tick or by [`Group::campaign`].
+    /// Starts a replica as a follower. A single voter becomes leader at its first tick or by [`Group::campaign`].
     pub fn new(start: GroupStart, timeouts: Stream, logger: &Logger) -> Result<Self, StartError> {
         start.check()?;
-        // raft-rs says at info what only its developers want to know; it is let through for those who ask for traces.
+        // raft-rs logs internals at level info. They pass only if tracing is enabled.
         let traces = logger.is_trace_enabled();
         let quiet = logger.clone().filter(move |record| traces || record.level().is_at_least(Level::Warning));
         let logger = Logger::root(quiet.fuse(), o!("group" => start.group.0, "replica" => start.replica.0));
@@ -92,15 +91,15 @@ impl Group {
             max_inflight_msgs: limits::RAFT_INFLIGHT_MESSAGES_MAX,
             check_quorum: true,
             pre_vote: true,
-            // Leases would rest on clocks.
+            // Lease-based reads would depend on clocks.
             read_only_option: ReadOnlyOption::Safe,
             // Followers learn the commit index with the next append or heartbeat, unless they serve consumers: see
-            // `send_commits_at_once`. Of the metadata every node reads its own replica.
+            // `send_commits_at_once`. Metadata commits are sent at once, because every node reads its own replica.
             skip_bcast_commit: start.group != GroupId::METADATA,
             // Merging would ignore the size limit of messages; proposals are batched before they come here.
             batch_append: false,
             priority: 0,
-            // raft-rs counts payloads of committed entries, which it is not shown; see `unapplied_bytes`.
+            // raft-rs cannot enforce this limit, because it never sees committed payloads. See `unapplied_bytes`.
             max_uncommitted_size: NO_LIMIT,
             max_committed_size_per_ready: NO_LIMIT,
         };
@@ -141,8 +140,8 @@ impl Group {
         Ok(group)
     }
 
-    /// The only way to change raft-rs's node: afterwards the election timeout is ours again, and reads of a leadership
-    /// that ended have failed.
+    /// The only way to mutate the raft-rs node. Afterwards it restores the seeded election timeout, and fails pending
+    /// reads if term or role changed.
     pub(super) fn raft<R>(&mut self, call: impl FnOnce(&mut RawNode<LogView>) -> R) -> R {
         let result = call(&mut self.node);
         let raft = &mut self.node.raft;
@@ -173,8 +172,8 @@ impl Group {
         self.raft(|node| node.tick());
     }
 
-    /// Lets a new leader's first heartbeat be due as if so many ticks had passed, fewer than there are between two: it then
-    /// beats together with others.
+    /// Advances a new leader's heartbeat timer by less than one interval, to align its heartbeats with those of other
+    /// groups.
     pub fn beat_earlier_by(&mut self, ticks: usize) {
         assert!(ticks < limits::HEARTBEAT_TICKS, "the first one is not due yet");
         self.raft(|node| {
@@ -197,28 +196,29 @@ impl Group {
         self.raft(|node| node.campaign()).expect("campaigning is refused by doing nothing");
     }
 
-    /// Gives up leadership, as a leader does whose CheckQuorum fails: the caller knows earlier that a majority is out of
-    /// reach. Does nothing on a replica that does not lead, or that needs nobody else to lead.
+    /// Steps down as on a failed CheckQuorum, when the caller already knows that a majority is unreachable. Does
+    /// nothing on a follower or a single voter.
     pub fn step_down(&mut self) {
         if self.is_leader() && !self.is_single_voter() {
             self.raft(|node| node.raft.become_follower(node.raft.term, INVALID_ID));
         }
     }
 
-    /// While set, a vote is granted although a leader was heard of recently: the caller knows better.
+    /// While set, votes are granted despite recent contact with a leader. The caller sets it when it has lost the
+    /// leader.
     pub fn ignore_lease(&mut self, ignore: bool) {
         self.lease_ignored = ignore;
     }
 
-    /// Another replica may speak to this one from now on: the group is about to add it, or already did.
+    /// Accepts messages of a replica that the group is about to add, or has added.
     pub fn introduce(&mut self, replica: ReplicaId) {
         if !self.removed.contains(&replica) {
             self.known.insert(replica);
         }
     }
 
-    /// Whether this replica must not campaign although nobody else can. Were it elected, it would become leader within
-    /// the call, and raft-rs requires the leader's log to be durable then. A leader keeps ticking, for its learners.
+    /// Whether the only voter must wait for its WAL before it campaigns. It would become leader within the call, and
+    /// raft-rs requires a durable log then. A leader keeps ticking, for its learners.
     pub(super) fn waits_as_single_voter(&self) -> bool {
         self.is_single_voter() && !self.queue.is_empty() && self.role() != Role::Leader
     }
@@ -227,7 +227,7 @@ impl Group {
         self.node.raft.promotable() && self.node.raft.prs().is_singleton()
     }
 
-    /// What changed of term, role and leader since this was asked last.
+    /// Term, role and leader, if any of them changed since the last call.
     pub fn take_role_change(&mut self) -> Option<RoleChange> {
         let now = RoleChange { term: self.term(), role: self.role(), leader: self.leader() };
         if now == self.reported {
@@ -247,13 +247,13 @@ impl Group {
             || self.has_held_back()
     }
 
-    /// The WAL laid out an entry of this group.
+    /// Records the WAL location of an entry.
     pub fn placed(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         self.node.mut_store().placed(index, term, location);
     }
 
-    /// Forgets the log up to `index`, which is applied and which nothing needs any more: neither a member that shall
-    /// be served from the log, nor recovery.
+    /// Compacts the log up to `index`. Those entries must be applied, and needed neither by a lagging member nor by
+    /// recovery.
     pub fn compact(&mut self, index: LogIndex) {
         self.node.mut_store().compact(index);
     }
@@ -263,15 +263,15 @@ impl Group {
         self.node.mut_store().evict(bytes)
     }
 
-    /// Hands over a payload that is needed before it was asked for, as recovery does. Ignored if it is not needed.
+    /// Caches a payload that was not requested, as recovery does. Ignored if the payload is not needed.
     pub fn supply(&mut self, index: LogIndex, term: Term, payload: Payload) {
         self.node.mut_store().supply(index, term, payload);
     }
 
-    /// A hard state to be written when the occasion is good, if the commit index moved since the last one was. Saves
-    /// recovery from waiting for an election; never needed.
+    /// A hard state record, if the commit index has advanced since the last one. Writing it is optional: it lets
+    /// recovery apply entries without waiting for an election.
     pub fn commit_record(&mut self) -> Option<WalRecord> {
-        // A vote goes through the queue, never past it; and no commit index leads the entries handed out.
+        // The record must not overtake a queued vote, and its commit index must not exceed the written entries.
         let commit = self.commit_index().min(self.log().last_log_index());
         if commit <= self.written.commit || self.queue.holds_unwritten() {
             return None;
@@ -349,7 +349,7 @@ impl Group {
         &self.membership
     }
 
-    /// Replicas that were members once.
+    /// Former members.
     pub fn removed(&self) -> &BTreeSet<ReplicaId> {
         &self.removed
     }

@@ -1,7 +1,7 @@
-//! A group that takes no part any more, because an entry cannot be applied here.
+//! Support for quarantine, when this replica cannot apply an entry.
 //!
-//! Owns its way out of leadership, and what its caller needs to apply entries once more. Invariant: nothing of the log or
-//! of the hard state is given up; whoever starts the group anew goes on as if the process had ended.
+//! Owns stepping down, and the log access that the caller needs to apply entries again. Invariant: log and hard state
+//! are kept, so a later start continues as after a crash.
 
 use kauri_base::ids::{LogIndex, Term};
 use kauri_log::{
@@ -12,21 +12,21 @@ use raft::INVALID_ID;
 
 use super::{Group, Payload};
 
-/// What is in the log at an index.
+/// Where the payload of a log entry can be found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stored {
-    /// Nothing that a state machine is shown.
+    /// An empty entry or a membership change.
     NoCommand,
     InMemory(Payload),
-    /// The payloads from this index on, as far as they are on disk only and up to a bound.
+    /// Reads for a bounded run of payloads, from this index on, that are not in memory.
     OnDisk(Vec<EntryRead>),
-    /// It is compacted or lost.
+    /// The entry is compacted or damaged.
     Gone,
 }
 
 impl Group {
-    /// Follows nobody, in the same term and with the same vote. Messages that wait are dropped. From now on the caller
-    /// neither ticks nor steps this group.
+    /// Becomes a follower without a leader, in the same term and with the same vote. Messages that wait are dropped.
+    /// From now on the caller neither ticks nor steps this group.
     pub fn stand_down(&mut self) {
         self.raft(|node| {
             let term = node.raft.term;
@@ -35,7 +35,8 @@ impl Group {
         self.outbox.clear();
     }
 
-    /// The entry at `index`, which the log reaches up to; at most `bytes` to read from disk, but at least one entry.
+    /// Finds the entry at `index`, which must not exceed the last index. Disk reads cover at most `bytes`, but at least
+    /// one entry.
     pub fn stored(&self, index: LogIndex, bytes: u64) -> Stored {
         let log = self.log();
         if index <= log.truncated_index() {
@@ -55,7 +56,7 @@ impl Group {
         if reads.is_empty() { Stored::Gone } else { Stored::OnDisk(reads) }
     }
 
-    /// The next entry behind `index` that is on disk only.
+    /// The next entry after `index` that is on disk only.
     pub fn next_on_disk(&self, index: LogIndex) -> Option<LogIndex> {
         let log = self.log();
         (index.0.max(log.truncated_index().0) + 1..=log.last_log_index().0)

@@ -1,8 +1,8 @@
 //! Lets an idle group stop its ticks and heartbeats.
 //!
-//! An idle leader marks its heartbeats. A follower with the same log then stops its election timer, and the leader stops
-//! when every reachable member has echoed the mark. The agreement holds for one term, leader and last index, and expires.
-//! A follower that wakes up alone asks for heartbeats before its election timeout ends.
+//! An idle leader marks its heartbeats. A follower with the same log then stops its election timer, and the leader
+//! stops when every reachable member has echoed the mark. The agreement holds for one term, leader and last index, and
+//! expires. A follower that wakes up alone asks for heartbeats before its election timeout ends.
 //!
 //! Invariant: hibernation only skips ticks, and Raft's safety does not depend on time. Reads still ask a majority.
 //! Does not detect failures: the caller watches nodes and calls [`Group::wake`].
@@ -27,7 +27,7 @@ pub(super) struct Hibernation {
     /// The other fields hold while this stays the same.
     position: Option<Position>,
     idle_ticks: usize,
-    /// Who sent the mark: followers on a leader, the leader on a follower.
+    /// The replicas that agreed to hibernate: followers on a leader, the leader on a follower.
     agreed: Vec<ReplicaId>,
     until: Option<Monotonic>,
 }
@@ -74,7 +74,7 @@ impl Group {
         self.hibernation = Hibernation { position: Some(self.position()), ..Hibernation::default() };
     }
 
-    /// Sees a valid message before raft-rs does. Returns `false` if it is not meant for raft-rs.
+    /// Updates hibernation for a validated message. Returns `false` if it is not meant for raft-rs.
     pub(super) fn step_hibernation(&mut self, message: &Message, message_type: MessageType) -> bool {
         self.wake_if_moved();
         let is_heartbeat = matches!(message_type, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
@@ -86,11 +86,11 @@ impl Group {
                 self.hibernation.agreed.push(from);
             }
         } else if !is_heartbeat || message.context.is_empty() || message.context == WAKE {
-            // Rounds of reads wake nobody: lag monitors ask for the offsets of all partitions.
+            // Read index heartbeats do not wake the group: lag monitors request the offsets of all partitions.
             self.hibernation.until = None;
             self.hibernation.agreed.clear();
         }
-        // This one responds to nothing, so CheckQuorum must not count it.
+        // A wake-up is not a response to a heartbeat, so CheckQuorum must not count it.
         !(is_heartbeat && message.context == WAKE)
     }
 

@@ -1,14 +1,15 @@
 //! The running hash of a group's log.
 //!
-//! Raft names an entry by index and term. After disks were rolled back, a term can be used twice, and two entries can have
-//! one name. The hash at an index covers all entries up to there, so it tells such logs apart. It is computed from the
-//! checksums that the WAL has anyway, and reads no payload.
+//! Raft names an entry by index and term. After disks were rolled back, a term can be used twice, and two entries can
+//! have one name. The hash at an index covers all entries up to there, so it tells such logs apart. It is computed from
+//! the checksums that the WAL has anyway, and reads no payload.
 //!
-//! Compaction drops hashes with their entries, but keeps *milestones*: the hashes at the first entry and at the first command
-//! of each term. A leader that restarts needs a new term, so two histories part at a milestone of one of them. Milestones
-//! therefore identify the history of a replica that is far behind.
+//! Compaction drops hashes with their entries, but keeps *milestones*: the hashes at the first entry and at the first
+//! command of each term. A leader that restarts needs a new term, so two histories part at a milestone of one of them.
+//! Milestones therefore identify the history of a replica that is far behind.
 //!
-//! Invariant: hashes and milestones depend on the entries alone. Does not act on a difference: [`super::divergence`] does.
+//! Invariant: hashes and milestones depend on the entries alone. Does not act on a difference: [`super::divergence`]
+//! does.
 
 use std::collections::VecDeque;
 
@@ -30,7 +31,7 @@ pub struct Milestone {
     is_command: bool,
 }
 
-/// What remains of the entries up to an index when they are compacted. The default is that of a new group.
+/// The running hash and the milestones up to an index. They outlive compaction. The default is for a new group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
     hash: u64,

@@ -1,7 +1,7 @@
 //! Payloads that have to be read back from disk: for members that lag, and for apply.
 //!
-//! Invariant: one read per first index is under way, and their number is bounded. A delivery that finds no room is
-//! dropped; raft-rs tries again with the member's next answer.
+//! Invariant: at most one read runs per first index, and the number of reads is bounded. An append beyond the bounds is
+//! dropped, and raft-rs retries at the member's next response.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ pub(super) struct LogReads {
 struct UnderWay {
     /// Terms of the entries that are read, to tell later whether they are still those of the log.
     terms: Vec<Term>,
-    /// Deliveries that go on when the payloads are there.
+    /// Appends that raft-rs sends once the payloads are read.
     deliveries: Vec<GetEntriesContext>,
 }
 
@@ -57,7 +57,7 @@ impl Group {
         }
     }
 
-    /// Reads payloads from `first` on, unless that is under way; `delivery` goes on afterwards.
+    /// Starts reading payloads from `first` on, unless that read is running. The append `delivery` is sent afterwards.
     pub(super) fn fetch(&mut self, first: LogIndex, delivery: Option<GetEntriesContext>) {
         let reads = &mut self.log_reads;
         if let Some(under_way) = reads.under_way.get_mut(&first) {
@@ -72,7 +72,7 @@ impl Group {
         let log = self.node.store();
         let locations = log.locations(first, limits::RAFT_MESSAGE_BYTES_MAX);
         if locations.is_empty() {
-            // It is lost here: who waits for it is served by another leader.
+            // The entry is faulty here. Another leader will send it.
             return;
         }
         let terms: Vec<_> = (first.0..).map(LogIndex).take(locations.len()).map(|index| log.log_term(index)).collect();
@@ -81,12 +81,12 @@ impl Group {
         reads.to_start.push(Fetch { first, terms, locations });
     }
 
-    /// Answers a [`Fetch`] with as many payloads as it named places, each checked against its CRC.
+    /// Completes a [`Fetch`] with one CRC-checked payload per location.
     pub fn fetched(&mut self, first: LogIndex, payloads: Vec<Payload>) {
         self.fetched_partly(first, payloads.into_iter().map(Some).collect());
     }
 
-    /// Answers a [`Fetch`] of which some payloads are not what was written, after [`Group::damaged`] was told of them.
+    /// Completes a [`Fetch`] with damaged payloads (`None`). The caller first reports those to [`Group::damaged`].
     pub fn fetched_partly(&mut self, first: LogIndex, payloads: Vec<Option<Payload>>) {
         let under_way = self.log_reads.under_way.remove(&first).expect("a read is answered once");
         assert_eq!(payloads.len(), under_way.terms.len(), "a read is answered as a whole");
@@ -96,7 +96,7 @@ impl Group {
                 log.supply(index, term, payload);
             }
         }
-        // What is compacted now is replaced by a state, and what moved is read where it lies.
+        // raft-rs retries: compacted entries now cause a snapshot, and relocated entries another read.
         for delivery in under_way.deliveries {
             self.raft(|node| node.on_entries_fetched(delivery));
         }

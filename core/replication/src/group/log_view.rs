@@ -1,12 +1,11 @@
 //! The log as raft-rs reads it: always in memory, always up to date.
 //!
-//! Owns, per entry, its term, kind, size and place on disk; the payloads of the newest entries; and payloads that were
-//! read back from disk for a purpose under way. raft-rs asks for terms and bounds constantly and takes no errors, so
-//! these never touch the disk. Payloads it needs only to send entries, and that may wait for a read.
+//! Owns each entry's term, kind, size and disk location, the payloads of the newest entries, and payloads that were
+//! read back. raft-rs reads terms and bounds often and accepts no errors, so these are always in memory. It needs
+//! payloads only to send entries, which may wait for a disk read.
 //!
-//! Invariant: entries are contiguous behind the truncated index, and an entry whose payload is not in memory has a
-//! place on disk. Appending at an index replaces everything from there on. A payload that is marked as lost is not
-//! looked for anywhere.
+//! Invariant: entries are contiguous after the truncated index, and a payload that is not in memory has a disk
+//! location. Appending at an index replaces all entries from there on. A faulty payload is never read.
 
 use std::{
     cell::RefCell,
@@ -22,7 +21,7 @@ use raft::{
 
 use super::{History, Payload, StartError, TERM_AT_CREATION, history::Hashes, term_runs::TermRuns};
 
-/// What an entry costs in a message beside its payload, generously.
+/// An upper bound on an entry's size in a message, without its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
 #[derive(Debug)]
@@ -35,9 +34,9 @@ pub struct LogView {
     /// Payloads of the newest entries: the last one belongs to the last entry.
     recent: VecDeque<Payload>,
     recent_bytes: usize,
-    /// Payloads of older entries, read back for a delivery or for apply.
+    /// Payloads of older entries, read back for sending or applying.
     fetched: BTreeMap<LogIndex, Payload>,
-    /// Entries of which the place on disk does not hold the payload any more.
+    /// Entries whose payload is damaged on disk.
     faulty: BTreeSet<LogIndex>,
     applied: LogIndex,
     unapplied_bytes: usize,
@@ -56,7 +55,7 @@ struct Item {
     kind: EntryKind,
 }
 
-/// What raft-rs asked for and could not get at once. Behind a cell, because its trait for storage only reads.
+/// Requests of raft-rs that could not be served at once. Kept in a cell, because its `Storage` trait takes `&self`.
 #[derive(Debug, Default)]
 struct Requests {
     reads: Vec<LogRead>,
@@ -71,7 +70,7 @@ pub(super) struct LogRead {
     pub(super) context: GetEntriesContext,
 }
 
-/// An [`EntryFile`] in eight bytes, for there are many items. Zero: not yet placed.
+/// An [`EntryFile`] packed into eight bytes. Zero: the entry has no location yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PackedFile(u64);
 
@@ -134,18 +133,18 @@ impl LogView {
         }
     }
 
-    /// The log of a replica that its group was created with.
+    /// The empty log of an initial member of a group.
     pub fn at_creation() -> Self {
         Self::new(LogIndex::TRUNCATED_AT_CREATION, TERM_AT_CREATION, History::default())
     }
 
-    /// The log of a replica that was added later: it knows nothing, not even the creation.
+    /// The empty log of a replica that was added later. It starts at index 0, so it needs a snapshot.
     pub fn of_newcomer() -> Self {
         Self::new(LogIndex(0), Term(0), History::default())
     }
 
-    /// Adds an entry found on disk, in the order of the WAL. Entries that were already compacted are skipped; an entry
-    /// at an index that is there replaces it and everything behind, as it did when it was written.
+    /// Adds an entry found on disk, in WAL order. Compacted entries are skipped. An entry at an existing index replaces
+    /// all entries from there on.
     pub fn recover(
         &mut self,
         index: LogIndex,
@@ -188,21 +187,21 @@ impl LogView {
         location: EntryLocation,
     ) -> Result<(), StartError> {
         self.recover(index, term, kind, location)?;
-        // What has no bytes cannot lose them.
+        // An empty payload cannot be damaged.
         if index > self.truncated && self.item(index).bytes() > 0 {
             self.faulty.insert(index);
         }
         Ok(())
     }
 
-    /// The payload at this place, which was found to be in the log, is lost.
+    /// Marks the payload of an entry in the log as damaged.
     pub fn mark_faulty(&mut self, index: LogIndex) {
         assert!(self.payload(index).is_none(), "a payload in memory is not lost");
         self.item(index);
         self.faulty.insert(index);
     }
 
-    /// The payload is where the entry's place says.
+    /// Marks the payload at the entry's location as intact again.
     pub(super) fn repaired(&mut self, index: LogIndex) {
         self.faulty.remove(&index);
     }
@@ -220,7 +219,7 @@ impl LogView {
         self.faulty.iter().copied()
     }
 
-    /// Lost payloads of entries up to `applied`, where the state holds what they did: the log begins behind them.
+    /// Compacts the log past faulty entries up to `applied`. The state includes them, so they need no repair.
     pub(super) fn pass_faulty(&mut self, applied: LogIndex) {
         if let Some(last) = self.faulty.range(..=applied).next_back().copied() {
             self.compact(last);
@@ -242,7 +241,7 @@ impl LogView {
         self.terms.term(index)
     }
 
-    /// Whether the entry at `index` is the one that lies at this place; not if a later one replaced it.
+    /// Whether the entry at `index` has this term and location. False if it was overwritten.
     pub fn holds(&self, index: LogIndex, term: Term, location: EntryLocation) -> bool {
         self.truncated < index
             && index <= self.last_log_index()
@@ -258,7 +257,7 @@ impl LogView {
             && self.item(index).location().is_some_and(|known| key(known) == key(location))
     }
 
-    /// A lost payload was replaced by one that lies here. Ignored if the log does not miss that entry.
+    /// Records the location of a repaired payload. Ignored unless it matches a faulty entry.
     pub(super) fn fill(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         if self.misses(index, term, location) {
             self.placed(index, term, location);
@@ -309,8 +308,7 @@ impl LogView {
         self.hashes.truncate(self.last_log_index());
     }
 
-    /// What lies behind a place, if the log holds that very entry; for a state that has applied everything up to there.
-    /// Everything is on disk.
+    /// The log after `index`, if the entry there has this term. All entries must be on disk.
     pub fn behind(&self, index: LogIndex, term: Term) -> Option<Self> {
         let holds = self.truncated <= index && index <= self.last_log_index() && self.log_term(index) == term;
         if !holds {
@@ -349,7 +347,7 @@ impl LogView {
         self.forget_fetched(index);
     }
 
-    /// The entry's records were laid out in the WAL. Ignored for an entry that was overwritten since.
+    /// Records the WAL location of an entry. Ignored if the entry was overwritten since.
     pub(super) fn placed(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         if index <= self.truncated || index > self.last_log_index() || self.log_term(index) != term {
             return;
@@ -417,8 +415,7 @@ impl LogView {
         self.recent_bytes + self.fetched.values().map(Payload::bytes).sum::<usize>()
     }
 
-    /// Drops payloads, oldest first, until `bytes` are freed. Those that are not applied stay; what is applied is
-    /// durable.
+    /// Drops cached payloads of applied entries, oldest first, until `bytes` are freed.
     pub(super) fn evict(&mut self, bytes: usize) -> usize {
         let mut freed = 0;
         while freed < bytes && !self.recent.is_empty() {
@@ -437,20 +434,20 @@ impl LogView {
         self.item(index).kind
     }
 
-    /// Where an entry of the log lies; `None` while it waits for its write.
+    /// The disk location of an entry; `None` until the WAL has assigned one.
     pub fn location(&self, index: LogIndex) -> Option<EntryLocation> {
         self.item(index).location()
     }
 
-    /// The files in which the entries from `first` on lie.
+    /// The files that hold the entries from `first` on.
     pub(super) fn files_from(&self, first: LogIndex) -> BTreeSet<EntryFile> {
         let skipped = first.0.saturating_sub(self.truncated.0 + 1);
         let items = self.items.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));
-        // Neighbours lie in the same file.
+        // Consecutive entries are usually in the same file.
         let mut files = BTreeSet::new();
         let mut last = PackedFile::NONE;
         for (item, index) in items.zip(self.truncated.0 + 1 + skipped..) {
-            // Of what is lost, nothing is needed where it lay.
+            // A faulty entry does not need its file.
             if item.file != last && !self.is_faulty(LogIndex(index)) {
                 last = item.file;
                 files.extend(item.file.file());
@@ -459,7 +456,7 @@ impl LogView {
         files
     }
 
-    /// The last entry up to `end` that lies in such a file.
+    /// The last entry up to `end` whose file matches the predicate.
     pub(super) fn last_in(&self, end: LogIndex, is_such: impl Fn(EntryFile) -> bool) -> Option<LogIndex> {
         let count = usize::try_from(end.0.saturating_sub(self.truncated.0)).unwrap_or(usize::MAX);
         let mut known = (PackedFile::NONE, false);
@@ -492,8 +489,8 @@ impl LogView {
         }
     }
 
-    /// Keeps a payload read from disk until it is applied, or for a delivery of an applied entry until
-    /// [`LogView::release_fetched`]. Ignored if the entry was overwritten or compacted since, or is in memory.
+    /// Caches a payload read from disk until it is applied or, if it is applied already, until
+    /// [`LogView::release_fetched`]. Ignored if the entry was overwritten or compacted, or is cached.
     pub(super) fn supply(&mut self, index: LogIndex, term: Term, payload: Payload) {
         if index <= self.truncated
             || index > self.last_log_index()
@@ -512,7 +509,7 @@ impl LogView {
         self.fetched.insert(index, payload);
     }
 
-    /// Deliveries are made: payloads that apply does not need are dropped.
+    /// Drops the read-back payloads of applied entries, after they were sent.
     pub(super) fn release_fetched(&mut self) {
         self.forget_fetched(self.applied);
     }
@@ -523,7 +520,7 @@ impl LogView {
         }
     }
 
-    /// Where the payloads from `first` on lie, up to the next one in memory and up to `bytes`; at least one.
+    /// The locations of consecutive uncached payloads from `first` on. Only the first may exceed `bytes`.
     pub(super) fn locations(&self, first: LogIndex, bytes: u64) -> Vec<EntryLocation> {
         let mut locations = Vec::new();
         let mut total = 0;
@@ -661,7 +658,7 @@ impl Storage for LogView {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut requests = self.requests.borrow_mut();
-        // Usable only if the log continues it.
+        // A snapshot is usable only if the log has all entries after it.
         let fits = |snapshot: &Snapshot| {
             let index = snapshot.get_metadata().index;
             index >= request_index && index >= self.truncated.0
@@ -709,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_go_on_as_far_as_payloads_are_in_memory() {
+    fn reads_return_the_cached_prefix() {
         let mut log = evicted();
         assert_eq!(read(&log, 5, 6, 0), Some(vec!["five".to_owned()]), "one at least");
         assert_eq!(read(&log, 2, 6, u64::MAX), None);
@@ -735,7 +732,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_of_an_entry_that_was_overwritten_is_ignored() {
+    fn updates_for_an_overwritten_entry_are_ignored() {
         let mut log = LogView::at_creation();
         log.append(&[entry(2, 2, "two"), entry(3, 2, "three")]);
         log.append(&[entry(2, 3, "other")]);

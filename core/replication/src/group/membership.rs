@@ -1,4 +1,4 @@
-//! Who belongs to a group.
+//! The voters and learners of a group.
 //!
 //! Owns the membership as data: four sets, their translation to and from raft-rs's form, and their bytes. Does not
 //! decide on changes.
@@ -77,8 +77,8 @@ impl Membership {
         Ok(Self { assignment: AssignmentNumber(u64::from_be_bytes(*assignment)), ..members })
     }
 
-    /// The membership after `change`, which raft-rs turned into `conf_state`. The change that leaves a joint configuration
-    /// names no assignment.
+    /// The membership after `change`, which raft-rs turned into `conf_state`. The change that leaves a joint
+    /// configuration names no assignment.
     pub(super) fn changed(&self, change: &ConfChangeV2, conf_state: &ConfState) -> Self {
         let named = change.context.first_chunk().map(|bytes| AssignmentNumber(u64::from_be_bytes(*bytes)));
         let members = Self::from_conf_state(conf_state).expect("raft-rs keeps its members in order");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encoding_of_version_1_is_this_for_ever() {
+    fn golden_bytes() {
         let membership = Membership {
             voters: set(&[2, 3]),
             learners: set(&[9]),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_raft_would_panic_on_is_refused() {
+    fn memberships_that_would_panic_raft_are_rejected() {
         let contradiction = Err(MembershipDecodeError::Contradiction);
         let bytes = |membership: Membership| membership.encode();
         let voter_and_learner = Membership { voters: set(&[1]), learners: set(&[1]), ..Membership::default() };

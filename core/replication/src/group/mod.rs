@@ -1,15 +1,14 @@
 //! One Raft group as one replica sees it.
 //!
-//! Owns raft-rs's node, the view of the log that it reads, and everything that raft-rs leaves to its user: what may
-//! be sent before which write is durable, which messages are fit to be stepped, which entries are applied next, who
-//! the members are, which reads are confirmed.
+//! Owns the raft-rs node, the log view that it reads, and the duties that raft-rs leaves to its user: ordering messages
+//! after writes, validating messages, delivering committed entries, tracking the membership and confirming reads.
 //!
 //! Invariant: nothing else calls raft-rs. It panics on misuse and on malformed messages, and draws its election
-//! timeouts from the operating system; [`Group`] keeps both away. A `Group` shares no state with anything, so a
-//! caller may contain a panic of one by dropping it.
+//! timeouts from the operating system; [`Group`] prevents both. A `Group` shares no state with anything, so a caller
+//! may contain a panic of one by dropping it.
 //!
-//! Does not own the disk, the network or a clock: it hands out what to write and to send, and is told what was
-//! written, what arrived and that a tick has passed. Knows entries as bytes and never looks at payloads.
+//! Does no I/O and has no clock: it returns records and messages, and the caller reports completed writes, received
+//! messages and ticks. Payloads are opaque bytes.
 
 mod apply;
 mod changes;

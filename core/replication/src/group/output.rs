@@ -1,4 +1,4 @@
-//! What a group wants done, and what it reports.
+//! The work and the events that a group returns to its caller.
 
 use kauri_base::ids::{LogIndex, ReplicaId, Term};
 use kauri_log::record::{EntryLocation, WalRecord};
@@ -11,22 +11,22 @@ use super::{Membership, ReadToken, SnapshotOffer};
 pub struct GroupOutput {
     /// Messages to send now. Ordered by receiver, and for one receiver in the order they have to be sent in.
     pub messages: Vec<Message>,
-    /// Records to append to the WAL, in this order. Each is answered by [`super::Group::wrote`] at once.
+    /// Records to append to the WAL, in this order. The caller reports each with [`super::Group::wrote`] at once.
     pub writes: Vec<Write>,
-    /// Entries to read from disk; each is answered by [`super::Group::fetched`].
+    /// Entries to read from disk; the caller completes each with [`super::Group::fetched`].
     pub fetches: Vec<Fetch>,
-    /// Reads that may be answered from the applied state: everything up to the named index is applied.
+    /// Reads that may be served from the applied state: everything up to the named index is applied.
     pub reads_ready: Vec<(ReadToken, LogIndex)>,
     /// Reads that will never be confirmed, because the role or the term changed.
     pub reads_failed: Vec<ReadToken>,
     /// Membership changes that were applied.
     pub memberships: Vec<MembershipApplied>,
-    /// A leader wants to send its state to us, because its log no longer reaches back to the end of ours.
+    /// A leader offers a snapshot, because it has compacted entries that this replica lacks.
     pub snapshot_offer: Option<SnapshotOffer>,
     /// Members that need a snapshot of ours: see [`super::Group::provide_snapshot`].
     pub snapshots_wanted: Vec<ReplicaId>,
-    /// Term, role or leader are not what they were at the last poll. Whoever waits for a proposal of another term or
-    /// of a leadership that ended has to be told.
+    /// Set if term, role or leader changed since the last poll. The caller must fail the proposals of an ended
+    /// leadership.
     pub role: Option<RoleChange>,
 }
 
@@ -68,7 +68,8 @@ pub struct Write {
     pub records: Vec<WalRecord>,
 }
 
-/// Entries to read from disk. Their indexes are contiguous and start at `first`; there is a term and a place for each.
+/// Entries to read from disk. Their indexes are contiguous and start at `first`; there is a term and a location for
+/// each.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fetch {
     pub first: LogIndex,
@@ -76,11 +77,11 @@ pub struct Fetch {
     pub locations: Vec<EntryLocation>,
 }
 
-/// What a replica is in its term.
+/// The Raft role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Follower,
-    /// Asks whether it would be elected, without disturbing anybody.
+    /// Runs a pre-vote, which does not raise the term.
     PreCandidate,
     Candidate,
     Leader,

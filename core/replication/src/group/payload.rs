@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_base::limits;
 
-/// Context and data of one entry, shared with whoever else holds them.
+/// The context and data of one entry, as shared buffers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Payload {
     pub context: Bytes,
@@ -15,7 +15,7 @@ impl Payload {
         self.context.len() + self.data.len()
     }
 
-    /// A small payload in an allocation of its own. A slice keeps the whole frame alive that it came in, and a small
+    /// Copies a small payload into its own allocation. A slice keeps the whole frame alive that it came in, and a small
     /// entry that stays in memory must not hold on to a megabyte. Large payloads stay shared.
     pub fn detached(self) -> Self {
         if self.bytes() >= limits::BATCH_SHARED_BYTES_MIN || self.bytes() == 0 {

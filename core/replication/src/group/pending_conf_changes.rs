@@ -1,7 +1,7 @@
-//! Where changes of membership lead that a log holds and that were not applied.
+//! Computes the membership that results from the unapplied changes in a log.
 //!
-//! For who looks at a log without running its group. Invariant: says what a running group would find, because it asks the
-//! same code.
+//! For offline tools that read a log without running its group. Invariant: the result equals that of a running group,
+//! because both use raft-rs.
 
 use std::collections::BTreeSet;
 
@@ -24,14 +24,13 @@ fn entry_type(kind: EntryKind) -> EntryType {
 }
 
 impl Membership {
-    /// The membership after these changes, the payloads of entries in their order. One that raft-rs refuses changes
-    /// nothing, as when it is applied.
+    /// The membership after the changes in these entry payloads. A change that raft-rs refuses is skipped, as in apply.
     #[must_use]
     pub fn after<'a>(&self, changes: impl IntoIterator<Item = (EntryKind, &'a Bytes)>) -> Self {
         let applied = LogIndex::TRUNCATED_AT_CREATION;
         let start = GroupStart {
             group: GroupId::METADATA,
-            // Whoever it is; it never speaks.
+            // The id does not matter: this replica sends no messages.
             replica: ReplicaId(u64::MAX),
             hard_state: HardState { term: TERM_AT_CREATION, vote: None, commit: applied },
             log: LogView::at_creation(),
@@ -85,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_lead_where_a_group_would_go() {
+    fn pending_changes_give_the_membership_of_a_running_group() {
         let before = Membership::new(ids(&[1, 2, 3]), []);
         let add = change(&[(ConfChangeType::AddLearnerNode, 9)]);
         let swap = change(&[(ConfChangeType::AddNode, 9), (ConfChangeType::RemoveNode, 3)]);

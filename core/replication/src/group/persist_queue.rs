@@ -1,8 +1,8 @@
-//! What waits for the disk, in order.
+//! The queue of `Ready` steps that wait for the WAL.
 //!
-//! raft-rs hands out its work in numbered steps. A step's messages that speak for what it stores (votes,
-//! acknowledgements) leave only when its records and those of every earlier step are durable; a step without records
-//! waits for the earlier ones all the same, because it may acknowledge what they store.
+//! raft-rs returns its work in numbered steps. A step's votes and acknowledgements are sent only when its records and
+//! those of all earlier steps are durable. A step without records also waits, because it may acknowledge earlier
+//! records.
 //!
 //! Invariant: first in, first out; nothing overtakes.
 

@@ -1,4 +1,4 @@
-//! What a leader knows of its members, and what the transport tells it.
+//! A leader's view of the replication progress of its members.
 
 use kauri_base::ids::{LogIndex, ReplicaId};
 use raft::{Progress, ProgressState};
@@ -10,9 +10,9 @@ use super::Group;
 pub enum ReplicationState {
     /// One message at a time, until it is known where the logs agree.
     Probe,
-    /// Many at a time.
+    /// Appends are pipelined.
     Replicate,
-    /// Nothing, until a snapshot's outcome is reported.
+    /// No appends are sent until the outcome of a snapshot is reported.
     Snapshot,
 }
 
@@ -22,10 +22,10 @@ pub struct ReplicaProgress {
     /// The member's log is known to hold everything up to here, durably.
     pub matched: LogIndex,
     pub next: LogIndex,
-    /// The member is known to know that everything up to here is committed.
+    /// The commit index that the member has reported.
     pub committed: LogIndex,
     pub state: ReplicationState,
-    /// Whether it was heard of within the last election timeout.
+    /// Whether the member responded within the last election timeout.
     pub recently_active: bool,
 }
 
@@ -65,7 +65,7 @@ impl Group {
         self.node.raft.prs().get(replica.0).map(|progress| ReplicaProgress::new(replica.0, progress))
     }
 
-    /// Whether a member that has this log up to an index lacks at most so many entries, and so many bytes of payloads.
+    /// Whether a member that matches up to `matched` lacks at most `entries` entries and `bytes` payload bytes.
     pub fn lacks_at_most(&self, matched: LogIndex, entries: u64, bytes: usize) -> bool {
         let (last, log) = (self.last_index(), self.log());
         if matched >= last {
@@ -74,7 +74,7 @@ impl Group {
         if matched.0 + entries < last.0 || matched < log.truncated_index() {
             return false;
         }
-        // What Raft has not handed to the log yet is of this turn.
+        // Entries of this turn are not in the log view yet, and are not counted.
         let stored = matched.0 + 1..=last.min(log.last_log_index()).0;
         let mut left = bytes;
         stored.map(LogIndex).all(|index| match left.checked_sub(log.entry_bytes(index)) {
@@ -86,8 +86,8 @@ impl Group {
         })
     }
 
-    /// Whether a member that can be reached has not acknowledged everything: then heartbeats are due more often, because a
-    /// lost message is only found by them.
+    /// Whether a reachable member has unacknowledged entries. Heartbeats are then sent more often, to detect lost
+    /// appends.
     pub fn has_unacknowledged(&self, is_reachable: impl Fn(ReplicaId) -> bool) -> bool {
         self.is_leader() && {
             let last = self.last_index().0;

@@ -1,4 +1,4 @@
-//! Proposals and leadership transfer: what only a leader does.
+//! Leader operations: proposals, reads and leadership transfer.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -14,10 +14,10 @@ use super::{Group, ReadError, ReadToken};
 pub enum ProposeError {
     #[error("this replica does not lead its group")]
     NotLeader { leader: Option<ReplicaId> },
-    /// Soon another replica leads, or this one again.
+    /// A leadership transfer is running. It soon completes or times out.
     #[error("leadership is being handed over")]
     Transferring,
-    /// Try again when something was applied.
+    /// Retry after more entries are applied.
     #[error("too much is proposed that is not applied")]
     Busy,
     #[error("a command of {0} bytes is too large")]
@@ -35,7 +35,7 @@ pub enum TransferError {
 
 impl Group {
     /// Appends commands, each a context and a payload, as one step. Returns their term and the index of the first; they
-    /// are committed there or, in another term, not at all.
+    /// commit at those positions or never.
     pub fn propose(&mut self, commands: Vec<(Bytes, Bytes)>) -> Result<(Term, LogIndex), ProposeError> {
         assert!(!commands.is_empty(), "a proposal holds at least one command");
         self.check_proposal(commands.iter().map(|(context, data)| context.len() + data.len()))?;
@@ -63,7 +63,7 @@ impl Group {
             }
             bytes += size;
         }
-        // Whatever it is, a proposal to an idle group is taken: it may be larger than the budget.
+        // An idle group accepts any proposal, because a single one may exceed the budget.
         if !is_idle && bytes > limits::GROUP_PROPOSED_BYTES_MAX {
             return Err(ProposeError::Busy);
         }
@@ -73,7 +73,7 @@ impl Group {
     /// One step for all entries: raft-rs then neither copies nor sends them one by one.
     pub(super) fn append_proposal(&mut self, entries: Vec<Entry>) -> Result<(Term, LogIndex), ProposeError> {
         if !self.is_leader() {
-            // raft-rs would forward it, unasked.
+            // raft-rs would forward the proposal to the leader.
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
         let first = self.last_index().next();
@@ -106,7 +106,7 @@ impl Group {
         }
     }
 
-    /// Hands leadership to another voter. Until it took over, or for an election timeout, nothing can be proposed.
+    /// Transfers leadership to another voter. Proposals are refused until that completes, or for an election timeout.
     pub fn transfer_leader(&mut self, to: ReplicaId) -> Result<(), TransferError> {
         if !self.is_leader() {
             return Err(TransferError::NotLeader { leader: self.leader() });
@@ -118,8 +118,8 @@ impl Group {
         Ok(())
     }
 
-    /// Has another voter campaign at once, although its log may lack entries of this leader: if it is elected, those that
-    /// are not committed are gone. Does nothing on a replica that does not lead.
+    /// Has another voter campaign at once, although its log may lack entries of this leader: if it is elected, those
+    /// that are not committed are gone. Does nothing on a replica that does not lead.
     pub fn yield_to(&mut self, to: ReplicaId) {
         if self.is_leader() {
             self.raft(|node| node.raft.send_timeout_now(to.0));

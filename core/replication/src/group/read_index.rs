@@ -1,8 +1,8 @@
 //! Linearizable reads (Raft thesis, section 6.4).
 //!
-//! A read asks the leader to confirm that it still is one, at an index that covers everything committed before the
-//! read began; the answer waits until that index is applied. One round of heartbeats confirms all reads that wait
-//! when it starts; reads that come while it is under way join the next one.
+//! The leader confirms its leadership at an index that covers everything committed before the read began, and the read
+//! waits until that index is applied. One round of heartbeats confirms all reads that wait at its start. Later reads
+//! join the next round.
 //!
 //! Invariant: one round outstanding. Every read ends exactly once: ready, or failed because role or term changed.
 
@@ -19,7 +19,7 @@ use super::GroupOutput;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadToken(pub u64);
 
-/// Why a read is not accepted. Both are worth another try.
+/// Why a read is not accepted. Both errors are retriable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     #[error("this replica does not lead its group")]
@@ -31,11 +31,11 @@ pub enum ReadError {
 #[derive(Debug, Default)]
 pub(super) struct ReadIndex {
     last_round: u64,
-    /// Confirmed by the round under way.
+    /// Reads that the running round will confirm.
     under_way: Option<Vec<ReadToken>>,
-    /// For the next round.
+    /// Reads that wait for the next round.
     joining: Vec<ReadToken>,
-    /// Confirmed at an index that is not applied yet.
+    /// Reads that are confirmed at an index that is not applied yet.
     confirmed: BTreeMap<LogIndex, Vec<ReadToken>>,
     waiting: usize,
     failed: VecDeque<ReadToken>,
@@ -75,7 +75,7 @@ impl ReadIndex {
         }
     }
 
-    /// Role or term changed: raft-rs forgot the round.
+    /// Fails all reads after a change of role or term, when raft-rs drops its round.
     pub(super) fn fail(&mut self) {
         self.failed.extend(self.under_way.take().into_iter().flatten());
         self.failed.extend(self.joining.drain(..));
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_reads_join_the_next_round_and_answers_wait_for_apply() {
+    fn later_reads_join_the_next_round_and_wait_for_apply() {
         let mut reads = ReadIndex::default();
         let mut out = GroupOutput::default();
         reads.join(ReadToken(1)).unwrap();

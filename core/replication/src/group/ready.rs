@@ -11,7 +11,7 @@ use raft_proto::ConfChangeI;
 use super::{Group, GroupOutput, HardState, ReadyNumber, Write, log_view::kind_of};
 
 impl Group {
-    /// Hands out everything there is to do. Called after any other call; cheap if nothing happened.
+    /// Returns all pending work in `out`. Call it after any other method; it is cheap if nothing happened.
     pub fn poll(&mut self, out: &mut GroupOutput) {
         loop {
             self.start_read_round();
@@ -25,7 +25,7 @@ impl Group {
         self.hold_back();
         self.offer_hibernation();
         self.anchor_messages();
-        // raft-rs walks over a hash map of members; for each of them, though, its order counts.
+        // raft-rs iterates over a hash map of members. A stable sort is deterministic and keeps each member's order.
         self.outbox.sort_by_key(|message| message.to);
         out.messages.append(&mut self.outbox);
         self.log_reads.poll(out);
@@ -52,7 +52,7 @@ impl Group {
         self.settle_repairs();
     }
 
-    /// Takes what is durable out of the queue.
+    /// Removes durable steps from the queue and releases their messages.
     fn settle(&mut self) {
         while let Some(mut step) = self.queue.pop(self.durable) {
             self.raft(|node| node.on_persist_ready(step.number.0));
@@ -100,7 +100,7 @@ impl Group {
                 data: entry.data,
             }));
         }
-        // The commit index alone is not worth a write; it goes along with the next one.
+        // A new commit index alone causes no write. It is added to the next one.
         if changes_vote || (!records.is_empty() && hard_state.commit > self.written.commit) {
             self.written = hard_state;
             records.push(self.hard_state_record());
@@ -123,7 +123,7 @@ impl Group {
         self.settle();
     }
 
-    /// Replicas named by a membership change in the log may speak before it is applied.
+    /// Accepts messages of the replicas that a membership change names, even before it is applied.
     fn meet_members_of(&mut self, entry: &Entry) {
         let Some(change) = membership_change(entry.get_entry_type(), &entry.data) else { return };
         for step in &change.changes {
@@ -132,8 +132,7 @@ impl Group {
     }
 }
 
-/// The membership change in an entry, if it is one. An entry whose bytes are no change changes nothing, on every
-/// replica alike.
+/// Decodes the membership change in an entry. Every replica ignores a malformed one.
 pub(super) fn membership_change(entry_type: EntryType, data: &[u8]) -> Option<ConfChangeV2> {
     match entry_type {
         EntryType::EntryNormal => None,

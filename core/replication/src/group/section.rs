@@ -1,8 +1,7 @@
-//! A group as a section of a checkpoint, and a start from one.
+//! Saves a group as a checkpoint section, and starts a group from one.
 //!
-//! Owns which part of the log goes into a section: everything that is not applied, with its payload, and the newest
-//! applied entries by their places, because a member that is a little behind may still need them after a restart of
-//! this replica. Does not own the state machine, which its caller adds.
+//! A section holds all unapplied entries with their payloads, and the locations of the newest applied entries, which a
+//! lagging member may need after a restart. The caller adds the state machine.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +21,7 @@ use super::{
     StartError,
 };
 
-/// What a group's caller adds to its section.
+/// The parts of a section that the group's caller supplies.
 #[derive(Clone, Debug)]
 pub struct SectionParts {
     pub level: FeatureLevel,
@@ -55,7 +54,7 @@ pub enum SectionStartError {
     Gone { index: LogIndex, file: EntryFileName },
 }
 
-/// For sentences about files.
+/// Displays an [`EntryFile`] as a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryFileName(pub EntryFile);
 
@@ -66,12 +65,11 @@ impl std::fmt::Display for EntryFileName {
 }
 
 impl Group {
-    /// What a checkpoint says about this replica. `write`: everything of this group in writes of the WAL up to this one
-    /// was handed out by now.
+    /// This replica's checkpoint section. It reflects all records of the group in the WAL writes up to `write`.
     pub fn section(&self, write: WriteNumber, parts: SectionParts) -> GroupSection {
         let log = self.log();
         let located = LogIndex(self.applied.0.saturating_sub(limits::CHECKPOINT_LOCATED_ENTRIES_MAX));
-        // An applied entry is durable and has a place; should one have none, nothing up to it can be named.
+        // Applied entries normally have a location. The section starts after the last one that has none.
         let truncated = (located.max(log.truncated_index()).0..self.applied.0)
             .map(|index| LogIndex(index + 1))
             .filter(|index| log.location(*index).is_none())
@@ -120,8 +118,8 @@ impl Group {
         SectionEntry { term, kind, payload }
     }
 
-    /// The first entry that a member needs to get from this log, if this replica leads. A member whose end lies before
-    /// the log gets the state instead.
+    /// On a leader, the first entry that any member still needs from this log. Members that need a snapshot do not
+    /// count.
     pub fn first_needed_by_members(&self) -> Option<LogIndex> {
         let truncated = self.log().truncated_index();
         let behind = self.progress().into_iter().filter(|member| {
@@ -133,21 +131,21 @@ impl Group {
         behind.map(|member| member.matched.next()).min()
     }
 
-    /// The file in which an entry lies; `None` while it waits for its write, and for one that the log does not hold.
+    /// The file that holds an entry; `None` if the entry is not written yet, faulty, or not in the log.
     pub fn file_of(&self, index: LogIndex) -> Option<EntryFile> {
         let log = self.log();
         let is_there = log.truncated_index() < index && index <= log.last_log_index();
-        // Of what is lost, nothing is needed where it lay.
+        // A faulty entry does not need its file.
         (is_there && !log.is_faulty(index)).then(|| log.location(index)).flatten().map(|location| location.file)
     }
 
-    /// The files in which the entries from `first` on lie.
+    /// The files that hold the entries from `first` on.
     pub fn files_from(&self, first: LogIndex) -> BTreeSet<EntryFile> {
         self.log().files_from(first)
     }
 
-    /// Everything in these files will be gone. Forgets the log up to the last applied entry that lies in one of them.
-    /// What is not applied must lie elsewhere by now.
+    /// Compacts the log past the applied entries in files that will be deleted. Unapplied entries must be stored
+    /// elsewhere by now.
     pub fn release(&mut self, is_released: impl Fn(EntryFile) -> bool) {
         if let Some(index) = self.log().last_in(self.applied, is_released) {
             self.compact(index);
@@ -156,8 +154,8 @@ impl Group {
 }
 
 impl GroupStart {
-    /// What a section says. `is_here`: whether a file that holds entries exists; applied entries in others, and all
-    /// before them, count as compacted.
+    /// Builds a start from a section. `is_here` says whether a file exists. The log is compacted past applied entries
+    /// in missing files.
     pub fn from_section(
         found: &FoundSection,
         is_here: impl Fn(EntryFile) -> bool,
@@ -197,7 +195,7 @@ impl GroupStart {
             };
             log.recover(index, term, kind, location)?;
         }
-        // Only now, because the running hash needs the entries whose files are gone.
+        // Compact last, because the running hash needs the entries whose files are gone.
         log.apply_to(truncated);
         log.compact(truncated);
         let start = Self {
@@ -219,12 +217,12 @@ impl GroupStart {
         Ok((start, inline))
     }
 
-    /// A lost payload was replaced by one that lies here. Ignored if the log does not hold that entry.
+    /// Records the location of a repaired payload. Ignored unless it matches a faulty entry.
     pub fn fill(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         self.log.fill(index, term, location);
     }
 
-    /// The payload that lies here is lost. Ignored if the log does not hold that entry there.
+    /// Marks the payload at this location as damaged. Ignored if the log does not hold that entry there.
     pub fn lose(&mut self, index: LogIndex, term: Term, location: EntryLocation) {
         if self.log.holds(index, term, location) && self.log.entry_bytes(index) > 0 {
             self.log.mark_faulty(index);
@@ -236,7 +234,7 @@ impl GroupStart {
         self.log.supply(index, term, payload.detached());
     }
 
-    /// The files that a start from this section needs, because entries that are not applied lie there.
+    /// The files that hold unapplied entries of this section. A start needs them.
     pub fn files_needed(section: &GroupSection) -> BTreeSet<EntryFile> {
         let indexes = (section.truncated.0 + 1..).map(LogIndex);
         let unapplied = section.entries.iter().zip(indexes).filter(|(_, index)| *index > section.applied);
@@ -247,7 +245,7 @@ impl GroupStart {
         files.collect()
     }
 
-    /// The oldest WAL file that a section's entries lie in.
+    /// The oldest WAL file that holds entries of a section.
     pub fn oldest_wal_file(section: &GroupSection) -> Option<FileSequence> {
         let files = section.entries.iter().filter_map(|entry| match &entry.payload {
             SectionPayload::Located(location) => match location.file {

@@ -1,8 +1,8 @@
-//! Snapshots: a member whose end of the log is no longer in the leader's needs the state instead.
+//! Snapshots, for members that need entries which the leader has compacted.
 //!
-//! raft-rs only starts a transfer and is told its outcome. Its own way of installing a snapshot is not used: a received
-//! one becomes an offer, the replica goes on ticking and voting on its old state, and when the caller has fetched the
-//! state and switched to it, the group is built anew from there.
+//! raft-rs only starts a transfer and learns its outcome; it never installs a snapshot. A received snapshot message
+//! becomes an offer. The replica keeps ticking and voting on its old state until the caller has fetched the snapshot.
+//! The caller then *switches*: it rebuilds the group from the snapshot.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,18 @@ use raft::{
 
 use super::{Group, GroupStart, HardState, History, Invalid, LogView, Membership, Refused};
 
-/// A leader wants to send its state.
+/// A leader's offer of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotOffer {
     pub from: ReplicaId,
     pub position: SnapshotPosition,
     /// The membership at the snapshot's index; names this replica.
     pub membership: Membership,
-    /// What the leader's caller attached.
+    /// The bytes that the leader passed to [`Group::provide_snapshot`].
     pub data: Bytes,
 }
 
-/// Where in the log a snapshot stands.
+/// The last entry that a snapshot includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPosition {
     pub index: LogIndex,
@@ -45,14 +45,14 @@ pub enum SnapshotOutcome {
 pub enum SnapshotError {
     #[error("this replica does not lead its group")]
     NotLeader { leader: Option<ReplicaId> },
-    /// It would refuse a snapshot that does not name it.
+    /// A replica refuses a snapshot whose membership lacks it.
     #[error("replica {0} is not in the applied membership")]
     NotMember(ReplicaId),
 }
 
 impl Group {
-    /// Answers [`super::GroupOutput::snapshots_wanted`]: the state as of the applied index, described by `data`. It goes
-    /// out with the member's next answer. Its membership is the applied one, so it always names its receiver.
+    /// Serves [`super::GroupOutput::snapshots_wanted`] with a snapshot at the applied index, described by `data`. The
+    /// offer is sent after the member's next response.
     pub fn provide_snapshot(&mut self, to: ReplicaId, data: Bytes) -> Result<SnapshotPosition, SnapshotError> {
         if !self.is_leader() {
             return Err(SnapshotError::NotLeader { leader: self.leader() });
@@ -70,7 +70,7 @@ impl Group {
         Ok(position)
     }
 
-    /// How the transfer to a member ended. Until this is told, nothing is sent to it: it has to be told always.
+    /// Reports how a transfer ended. The caller must always do so, because the member gets no entries until then.
     pub fn report_snapshot(&mut self, to: ReplicaId, outcome: SnapshotOutcome) {
         let status = match outcome {
             SnapshotOutcome::Installed => SnapshotStatus::Finish,
@@ -79,9 +79,8 @@ impl Group {
         self.raft(|node| node.report_snapshot(to.0, status));
     }
 
-    /// A snapshot that this log already covers is answered by raft-rs. Any other becomes an offer; its sender still
-    /// counts as a leader that was heard of. So does one that has applied an entry which is lost here: the leader's log
-    /// begins behind it.
+    /// raft-rs responds to a snapshot that this log already covers, unless it would repair a faulty entry. Any other
+    /// snapshot becomes an offer, and counts as a heartbeat of its sender.
     pub(super) fn step_snapshot(&mut self, message: Message) -> Result<(), Refused> {
         let metadata = message.get_snapshot().get_metadata();
         let position = SnapshotPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
@@ -111,9 +110,8 @@ impl Group {
         Ok(())
     }
 
-    /// Whether the state at `position` may replace this one: it is newer than what is committed here and its entry is not
-    /// in the log already, or it has applied an entry that is lost here; this replica knows of its term, and everything
-    /// that was handed out for writing is in the WAL before the record of the switch.
+    /// Whether the snapshot at `position` may replace this state. It must be ahead of the commit index and not in the
+    /// log, or cover a faulty entry. Its term must be known here, and all pending records must be in the WAL.
     pub fn may_switch(&self, position: SnapshotPosition) -> bool {
         let matches = self.node.raft.raft_log.match_term(position.index.0, position.term.0);
         let is_news = position.index > self.commit_index() && !matches;
@@ -121,16 +119,16 @@ impl Group {
         (is_news || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
     }
 
-    /// The new group starts with the written term and vote. A message of this turn may have changed them before any `Ready`.
+    /// The new group starts with the written term and vote. A message of this turn may have changed them before any
+    /// `Ready`.
     fn has_unwritten_state(&self) -> bool {
         let written = (self.written.term, self.written.vote.map_or(raft::INVALID_ID, |vote| vote.0));
         self.queue.holds_unwritten() || (self.term(), self.node.raft.vote) != written
     }
 
-    /// What to start in place of this group, once the state at `position` is here and the record of the switch is
-    /// durable behind everything this group handed out for writing; until then the group is left alone. The old log is
-    /// gone, but for what [`GroupStart::keep_behind`] keeps. `removed` are replicas that were members once, as far
-    /// as the sender knows.
+    /// The start of the group that replaces this one at the snapshot `position`. The caller pauses this group until the
+    /// switch record is durable. The old log is dropped, except for the part that [`GroupStart::keep_behind`] keeps.
+    /// `removed`: the former members that the sender knows.
     pub fn switch(
         &self,
         position: SnapshotPosition,
@@ -156,9 +154,8 @@ impl Group {
         }
     }
 
-    /// What to start in place of this group from its own state, as it is now, once a record of that is durable; as
-    /// [`Group::switch`], which is for another state. `None` while it leads, hands something out for writing, or knows to be
-    /// committed what is not written yet: that may not be taken back.
+    /// Like [`Group::switch`], but from this replica's own applied state. `None` while it leads, has unwritten records,
+    /// or has a commit index beyond its written log.
     pub fn restart(&self) -> Option<(SnapshotPosition, GroupStart)> {
         let position = SnapshotPosition { index: self.applied, term: self.log().log_term(self.applied) };
         let is_ahead = self.commit_index() > self.log().last_log_index();
@@ -179,13 +176,12 @@ impl Group {
         Some((position, start))
     }
 
-    /// Goes on under the leader that the replaced group followed in this term: it counts as heard of, and is told how far
-    /// this log goes.
+    /// Follows the leader of the replaced group, and acknowledges the commit index to it.
     pub fn resume_under(&mut self, leader: ReplicaId) {
         if leader == self.replica || !self.known.contains(&leader) {
             return;
         }
-        // What lies behind may not be the leader's.
+        // Uncommitted entries may differ from the leader's.
         let end = self.commit_index();
         let mut append = Message {
             from: leader.0,
@@ -201,8 +197,8 @@ impl Group {
         self.step_checked(append).expect("a message of a leader is stepped whoever is a member");
     }
 
-    /// A member says that it switched to the state at `position`: its log is known to reach so far, and it is sent what
-    /// follows. Ignored unless this replica leads and has the entry.
+    /// Handles a member's report that it installed the snapshot at `position`: replication continues from there.
+    /// Ignored unless this replica leads and has that entry.
     pub fn installed(&mut self, replica: ReplicaId, position: SnapshotPosition) {
         let holds = position.index <= self.log().truncated_index()
             || position.index <= self.log().last_log_index() && self.log().log_term(position.index) == position.term;
@@ -219,7 +215,7 @@ impl Group {
         };
         response.set_msg_type(MessageType::MsgAppendResponse);
         self.step_checked(response).expect("it was just found to be a member");
-        // A state that was announced and overtaken by another way may still be waited for.
+        // raft-rs may still wait for the outcome of another snapshot that it offered.
         self.report_snapshot(replica, SnapshotOutcome::Installed);
     }
 }

@@ -1,4 +1,4 @@
-//! What a group is started from: a creation, a recovery, or a state that was transferred.
+//! The initial state of a group: from its creation, from recovery, or from a snapshot.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +7,11 @@ use kauri_log::record::BatchOrigin;
 
 use super::{LogView, Membership};
 
-/// The term of every group's truncated index at its creation, and the lowest that its first members start in. Equal for all
-/// of them, or their logs would not match.
+/// The term of every group's truncated index at its creation, and the lowest that its first members start in. Equal for
+/// all of them, or their logs would not match.
 pub const TERM_AT_CREATION: Term = Term(1);
 
-/// What a replica must never forget.
+/// Raft's persistent state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: Term,
@@ -31,7 +31,7 @@ pub struct GroupStart {
     pub applied: LogIndex,
     /// The membership as of `applied`. Empty for a newcomer, which learns it by state transfer.
     pub membership: Membership,
-    /// Replicas that may speak to this one although neither its membership nor its log names them yet.
+    /// Replicas that may send messages to this one although neither its membership nor its log names them yet.
     pub introduced: BTreeSet<ReplicaId>,
     /// Replicas that were members once. Their ids are never used again.
     pub removed: BTreeSet<ReplicaId>,
@@ -39,7 +39,7 @@ pub struct GroupStart {
     pub fetched: Option<BatchOrigin>,
 }
 
-/// Why a group cannot be started from what was found.
+/// Why the recovered state of a group is inconsistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
     #[error("the log ends at {last} and continues at {index}")]
@@ -59,7 +59,7 @@ pub enum StartError {
 }
 
 impl GroupStart {
-    /// A replica named by the creation of its group. All of them start alike.
+    /// An initial member of a new group. All of them start with the same state.
     pub fn created(group: GroupId, replica: ReplicaId, membership: Membership) -> Self {
         let commit = LogIndex::TRUNCATED_AT_CREATION;
         Self {
@@ -75,7 +75,7 @@ impl GroupStart {
         }
     }
 
-    /// The first members start in this term, or in that of every creation if it is higher.
+    /// Raises the starting term to at least `term`.
     #[must_use]
     pub fn from_term(mut self, term: Term) -> Self {
         self.hard_state.term = self.hard_state.term.max(term);
@@ -98,9 +98,9 @@ impl GroupStart {
         }
     }
 
-    /// Keeps of the log that a transferred state replaces what lies behind it, if that log holds the very entry at which
-    /// the state stands: it may have been acknowledged (Raft, section 7). Otherwise what the log held is in the state, or
-    /// was never committed. Everything of that log is durable.
+    /// Keeps the old log's entries after the snapshot, if that log holds the snapshot's last entry: they may have been
+    /// acknowledged (Raft, section 7). Otherwise its entries are in the snapshot or were never committed. `log` must be
+    /// durable.
     pub fn keep_behind(&mut self, log: &LogView, commit: LogIndex) {
         let (index, term) = (self.log.truncated_index(), self.log.log_term(self.log.truncated_index()));
         if let Some(log) = log.behind(index, term) {

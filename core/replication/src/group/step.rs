@@ -1,4 +1,4 @@
-//! Messages of other replicas.
+//! Handles Raft messages from other replicas.
 
 use kauri_base::{
     ids::{LogIndex, ReplicaId},
@@ -8,12 +8,12 @@ use raft::prelude::{Message, MessageType};
 
 use super::{Group, Invalid, Payload, Role, validate::Receiver};
 
-/// Why a message was dropped. Dropping is always safe: whoever sent it tries again.
+/// Why a message was dropped. Dropping is always safe: the sender retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
     #[error("malformed or misdirected: {0}")]
     Invalid(#[from] Invalid),
-    /// An answer of a replica that is not a member, or no longer.
+    /// A response from a replica that is not a member.
     #[error("the sender is not a member")]
     NotMember,
     /// Too many entries wait to be applied.
@@ -32,7 +32,7 @@ pub enum Refused {
 }
 
 impl Group {
-    /// Takes a message of another replica, from the envelope of a peer. Never panics, whatever it is.
+    /// Handles a message from another replica. No input makes it panic.
     pub fn step(&mut self, mut message: Message) -> Result<(), Refused> {
         let receiver = Receiver {
             replica: self.replica,
@@ -89,9 +89,9 @@ impl Group {
         }
     }
 
-    /// raft-rs ignores vote requests for an election timeout after it heard of a leader. Where the caller knows that
-    /// the leader's node is down, or the leader itself asks for votes because it stepped down, that time counts as over,
-    /// for this message only: were it left so, this replica would campaign against the one it just voted for.
+    /// raft-rs ignores vote requests for an election timeout after contact with a leader. If the leader's node is down,
+    /// or the leader itself requests votes, that lease counts as expired. The timer is restored afterwards, or this
+    /// replica would campaign against the one it just voted for.
     fn step_vote_request(&mut self, message: Message) -> Result<(), Refused> {
         let has_lease = !self.lease_ignored && self.leader() != Some(ReplicaId(message.from));
         if has_lease || self.role() == Role::Leader {
@@ -101,23 +101,23 @@ impl Group {
         let expired = elapsed.max(limits::ELECTION_TICKS);
         self.node.raft.election_elapsed = expired;
         let result = self.step_checked(message);
-        // A granted vote or a new term has reset it.
+        // Restore the timer, unless a granted vote or a new term has reset it.
         if self.node.raft.election_elapsed == expired {
             self.node.raft.election_elapsed = elapsed;
         }
         result
     }
 
-    /// Whether an append would only make a log longer that is too far ahead of what is applied. An append that may
-    /// truncate or be rejected always passes: the leader must learn where the logs part. So does any append while nothing
-    /// can be applied: a new leader commits a large entry only by the one behind it, and bounds what is uncommitted itself.
+    /// Whether to drop an append because too many bytes are unapplied. An append that may truncate or be rejected
+    /// always passes: the leader must learn where the logs diverge. So does any append while nothing can be applied: a
+    /// new leader commits a large entry only through the next one, and it limits uncommitted bytes itself.
     fn is_full_for(&self, message: &Message) -> bool {
         self.applied.0 < self.node.raft.raft_log.committed
             && self.would_only_lengthen(message)
             && self.unapplied_bytes() >= limits::GROUP_UNAPPLIED_BYTES_MAX
     }
 
-    /// Whether a message appends behind the end of this log and does nothing else. Such a message may be dropped: the
+    /// Whether a message appends at the end of this log and does nothing else. Such a message may be dropped: the
     /// leader sends it again.
     fn would_only_lengthen(&self, message: &Message) -> bool {
         let last = self.last_index().0;
@@ -128,8 +128,8 @@ impl Group {
             && self.node.raft.raft_log.match_term(message.index, message.log_term)
     }
 
-    /// How many entries at the beginning of an append this log has already, if the message does nothing but make the log
-    /// longer behind them; `None` of any other message.
+    /// How many leading entries of an append this log already has. `None` if the message is not a matching append of
+    /// this term.
     pub fn known_of(&self, message: &Message) -> Option<usize> {
         let log = &self.node.raft.raft_log;
         let appends = message.msg_type == MessageType::MsgAppend as i32

@@ -1,4 +1,4 @@
-//! The terms of a log, run by run.
+//! The terms of a log, run-length encoded.
 //!
 //! Raft asks for the term of an index all the time, and a log of millions of entries has a handful of terms.
 //! Invariant: runs have strictly increasing first indexes and strictly increasing terms.
@@ -16,14 +16,14 @@ impl TermRuns {
         Self { runs: vec![(index, term)] }
     }
 
-    /// Term of `index`, which lies at or behind the start.
+    /// The term at `index`, which must not precede the truncated index.
     pub(super) fn term(&self, index: LogIndex) -> Term {
         let behind = self.runs.partition_point(|&(first, _)| first <= index);
         assert!(behind > 0, "terms are asked for within the log only");
         self.runs[behind - 1].1
     }
 
-    /// `index` follows what was pushed last.
+    /// Records the term of the next entry.
     pub(super) fn push(&mut self, index: LogIndex, term: Term) {
         let &(first, last) = self.runs.last().expect("there is always the run of the truncated index");
         assert!(index > first && term >= last, "terms never decrease along a log: {term} at {index} follows {last}");
@@ -32,7 +32,7 @@ impl TermRuns {
         }
     }
 
-    /// Forgets the terms of `index` and everything behind.
+    /// Forgets the terms from `index` on.
     pub(super) fn truncate(&mut self, index: LogIndex) {
         let kept = self.runs.partition_point(|&(first, _)| first < index);
         assert!(kept > 0, "the truncated index is never overwritten");
@@ -55,9 +55,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Against a plain list of terms.
         #[test]
-        fn runs_answer_like_a_list(steps in prop::collection::vec((0u8..8, 0u64..3, 0u64..20), 1..60)) {
+        fn runs_match_a_plain_list_of_terms(steps in prop::collection::vec((0u8..8, 0u64..3, 0u64..20), 1..60)) {
             let mut terms = vec![1u64];
             let mut start = 5u64;
             let mut runs = TermRuns::starting_at(LogIndex(start), Term(1));

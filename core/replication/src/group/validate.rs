@@ -1,7 +1,7 @@
-//! Which messages of a peer may be stepped.
+//! Validates Raft messages from peers.
 //!
 //! raft-rs trusts its input: it panics on unknown enum numbers, on entries that are not contiguous, on a commit index
-//! behind its log, and obeys replicas that were never members. Everything it assumes about a message is checked here,
+//! beyond its log, and obeys replicas that were never members. Everything it assumes about a message is checked here,
 //! before it sees the message. Dropping a message is always safe in Raft.
 
 use std::collections::BTreeSet;
@@ -18,10 +18,10 @@ use super::{Membership, ready::membership_change};
 const TERM_MAX: u64 = i32::MAX as u64;
 /// Far above any index, far below an overflow.
 const INDEX_MAX: u64 = 1 << 60;
-/// Contexts of messages (not of entries) are a round of reads or the mark of a leadership transfer.
+/// The context of a message (not of an entry) holds only a read round or a short tag.
 const CONTEXT_BYTES_MAX: usize = 64;
 
-/// What is wrong with a message.
+/// Why a message is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     #[error("message type {0} is unknown, or never travels between replicas")]
@@ -54,7 +54,7 @@ pub enum Invalid {
     Snapshot,
 }
 
-/// What a message is checked against.
+/// The state of the receiving replica that a message is checked against.
 pub(super) struct Receiver<'a> {
     pub(super) replica: ReplicaId,
     pub(super) known: &'a BTreeSet<ReplicaId>,
@@ -64,7 +64,7 @@ pub(super) struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    /// The type of a message that raft-rs can take.
+    /// Validates a message and returns its type.
     pub(super) fn check(&self, message: &Message) -> Result<MessageType, Invalid> {
         let message_type = MessageType::try_from(message.msg_type).map_err(|_| Invalid::Type(message.msg_type))?;
         if !travels(message_type) {
@@ -77,7 +77,7 @@ impl Receiver<'_> {
         match message_type {
             MessageType::MsgAppend => check_entries(message)?,
             MessageType::MsgHeartbeat => {
-                // A leader names at most what this replica acknowledged.
+                // A heartbeat's commit index never exceeds the index that this replica acknowledged.
                 if is_current && message.commit > self.last.0 {
                     let commit = LogIndex(message.commit);
                     return Err(Invalid::CommitBehindLog { commit, last: self.last });
@@ -127,8 +127,8 @@ impl Receiver<'_> {
     }
 }
 
-/// Proposals, reads and transfers are asked of the leader's node by other means; the rest are steps of a replica with
-/// itself.
+/// Whether a message type may come from a peer. Proposals, reads and transfer requests are never forwarded through
+/// Raft.
 fn travels(message_type: MessageType) -> bool {
     match message_type {
         MessageType::MsgAppend
@@ -154,7 +154,7 @@ fn travels(message_type: MessageType) -> bool {
 }
 
 fn check_numbers(message: &Message) -> Result<(), Invalid> {
-    // Term 0 would make it a step of a replica with itself.
+    // raft-rs treats a message with term 0 as local.
     if message.term == 0 || message.term > TERM_MAX {
         return Err(Invalid::Term(message.term));
     }
@@ -183,7 +183,7 @@ fn check_parts(message: &Message, message_type: MessageType) -> Result<(), Inval
 }
 
 fn check_entries(message: &Message) -> Result<(), Invalid> {
-    // raft-rs takes term 0 for that of every index outside its log: such an append would match anywhere.
+    // raft-rs reports term 0 for every index outside its log, so such an append would match anywhere.
     if message.log_term == 0 {
         return Err(Invalid::Term(0));
     }

@@ -1,16 +1,14 @@
-//! When a replica that has lost its leader campaigns.
+//! Schedules the campaigns of a replica that has lost its leader.
 //!
-//! The time since the leader was declared down is cut into slots of [`limits::CAMPAIGN_INTERVAL`]. The replicas that are up from
-//! our view take the slots in turn, in a fixed order, so that usually one campaigns at a time: the first at once, and
-//! everybody again until a leader is known. Nodes miss a leader at slightly different times and may see different
-//! replicas up; jitter keeps two of them from colliding for ever.
+//! Time is divided into slots of [`limits::CAMPAIGN_INTERVAL`]. The replicas that are up take the slots in a fixed
+//! order until a leader is known, so usually one campaigns at a time. The first starts at once. Nodes may have
+//! different views, so jitter prevents repeated collisions.
 //!
-//! A campaign takes as long as its messages and the writes of votes take, and that grows with load. One that is begun
-//! anew before it could end loses the votes it had, and makes all others take longer. So each attempt has twice the
-//! time of the one before.
+//! A campaign takes longer under load. Restarting it too early loses its votes and delays the others, so each attempt
+//! gets twice the time of the previous one.
 //!
-//! Invariant: a schedule only says when. Raft decides whether a campaign wins, and keeps two of them safe.
-//! The owner drops the schedule once a leader is known.
+//! Invariant: a schedule decides only the timing. Raft decides whether a campaign wins, and keeps two of them safe. The
+//! owner drops the schedule once a leader is known.
 
 use std::time::Duration;
 
@@ -22,7 +20,7 @@ const JITTER: Duration = limits::CAMPAIGN_INTERVAL.saturating_mul(2).checked_div
 /// How often the time of an attempt is doubled.
 const DOUBLINGS_MAX: u32 = 2;
 
-/// What one replica knows about its group's voters at one time.
+/// One replica's current view of its group's voters.
 #[derive(Clone, Copy, Debug)]
 pub struct Electorate<'a> {
     /// Voters in rank order (any fixed order that all replicas agree on) and whether their nodes are up from our
@@ -47,14 +45,14 @@ pub fn majority_up(voters: impl IntoIterator<Item = ReplicaId>, mut up: impl FnM
 /// One replica's schedule while its group has no leader that we know of.
 #[derive(Debug)]
 pub struct Campaign {
-    /// Place among the replicas that are up, and how many these are; none: not a voter.
+    /// This replica's rank among the voters that are up. `None` if it is not a voter.
     place: Option<Place>,
-    /// As of the last look.
+    /// The last known value of [`Electorate::electable`].
     electable: bool,
     next: Option<Monotonic>,
-    /// Since the leader is missed.
+    /// Campaigns started since the leader was lost.
     attempts: u32,
-    /// The last look began an attempt, which has time until `next`.
+    /// An attempt is running until `next`.
     under_way: bool,
 }
 
@@ -65,14 +63,14 @@ struct Place {
 }
 
 impl Campaign {
-    /// The leader is missing since `now`.
+    /// Starts a schedule when the leader is lost.
     pub fn new(now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) -> Self {
         let place = Place::of(electorate);
         let next = place.map(|place| place.first_slot(now, jitter));
         Self { place, electable: electorate.electable, next, attempts: 0, under_way: false }
     }
 
-    /// `electorate` is the present view: when it changed, the schedule follows it.
+    /// Adapts the schedule to the current view of the voters.
     pub fn follow(&mut self, now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) {
         let place = Place::of(electorate);
         let was_electable = std::mem::replace(&mut self.electable, electorate.electable);
@@ -84,7 +82,7 @@ impl Campaign {
         }
     }
 
-    /// Whether to campaign now, by the present view.
+    /// Whether to campaign now.
     pub fn poll(&mut self, now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) -> bool {
         self.follow(now, electorate, jitter);
         let (Some(place), Some(next)) = (self.place, self.next) else { return false };
@@ -181,7 +179,7 @@ mod tests {
         for times in [second, third] {
             assert!(times.len() >= 5, "and again until a leader is known: {times:?}");
             let pauses = times.windows(2).map(|pair| pair[1] - pair[0]);
-            // Whoever could not be elected in this time may be in twice as much.
+            // The time for an attempt doubles.
             for (pause, least) in pauses.zip([400, 800].into_iter().chain(std::iter::repeat(1600))) {
                 assert!((least..=least * 6 / 5).contains(&pause), "{times:?}");
             }
@@ -189,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_in_line_does_not_wait_for_one_who_dropped_out() {
+    fn a_replica_does_not_wait_for_the_slot_of_one_that_is_down() {
         let own = R3;
         let mut jitter = stream(3);
         let view = |second| [(R1, false), (R2, second), (R3, true)];
@@ -200,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_nobody_campaigns_and_with_one_at_the_next_slot() {
+    fn campaigns_start_only_with_a_reachable_majority() {
         let voters = [(R1, false), (R2, true), (R3, false)];
         let mut jitter = stream(2);
         let view = |electable| Electorate { voters: &voters, own: R2, electable };
@@ -215,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn who_is_no_voter_never_campaigns() {
+    fn a_non_voter_never_campaigns() {
         assert!(times(ReplicaId(9), &[(R1, false), (R2, true)], 2000).is_empty());
     }
 
     #[test]
     fn collisions_do_not_last() {
-        // R2 and R3 each believe that only themselves are up: every slot of one is a slot of the other.
+        // R2 and R3 each see only themselves as up, so their slots coincide.
         let a = times(R2, &[(R1, false), (R2, true), (R3, false)], 5000);
         let b = times(R3, &[(R1, false), (R2, false), (R3, true)], 5000);
         let lonely = a.iter().filter(|&&a| b.iter().all(|&b| a.abs_diff(b) > 20)).count();

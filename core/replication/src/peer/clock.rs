@@ -1,7 +1,7 @@
-//! What the wall clocks of other nodes say, compared with ours.
+//! Compares the wall clocks of peers with the local one.
 //!
-//! Invariant: nothing here ever decides about safety. A leader asks before it proposes to drop data because of time,
-//! and refuses while its own clock is far from the median of a reachable majority.
+//! Invariant: Raft's safety never depends on these clocks. A leader consults them before it deletes data by age, so
+//! that one wrong clock deletes nothing.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use kauri_base::{
 
 use super::{Peers, guests::Standing};
 
-/// What a peer's wall clock said, at a time on our monotonic clock.
+/// A peer's wall clock reading, and the local monotonic time of the sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ClockSample {
     wall: Wall,
@@ -20,7 +20,7 @@ pub(super) struct ClockSample {
 }
 
 impl ClockSample {
-    /// From a frame that arrived now; `round_trip` is what the echo in it measured. Half of it is taken for the way.
+    /// Samples a frame that just arrived. Half of `round_trip` counts as its transit time.
     pub(super) fn new(now: Now, wall: Wall, round_trip: Duration) -> Self {
         Self { wall: Wall(wall.0.saturating_add(milliseconds(round_trip / 2))), at: now.monotonic }
     }
@@ -42,9 +42,8 @@ impl Peers {
         Some(if is_wrong { Wall(now.wall.0.saturating_add(offset)) } else { now.wall })
     }
 
-    /// How far the time that most nodes have is ahead of ours, in milliseconds: the median of the wall clocks of all
-    /// reachable nodes, this one included. `None` unless a majority of all nodes is close to it: with one node away, one
-    /// wrong clock would else move it.
+    /// The median offset of the reachable nodes' wall clocks from the local one, in milliseconds. `None` unless a
+    /// majority of all nodes is close to the median: with one node down, one wrong clock could otherwise move it.
     pub fn median_clock_offset(&self, now: Now) -> Option<i64> {
         let members = || self.peers.iter().filter(|(_, peer)| peer.standing == Standing::Member);
         let offsets: Vec<i64> = members()
@@ -56,9 +55,8 @@ impl Peers {
         agreed(offsets, members().count() + 1)
     }
 
-    /// What time it may be while no majority agrees: what one said last, as far as time has gone on since. If none ever
-    /// did, the latest that any clock says, ours included: what is stamped too late stays longer than it has to, and what
-    /// is stamped too early would go too soon.
+    /// An estimate of the time while no majority agrees: the last agreed time plus the time since. Without one, the
+    /// latest of all clocks, because a late timestamp only keeps data longer, and an early one deletes it too soon.
     pub fn likely_wall(&self, now: Now) -> Wall {
         if let Some((then, wall)) = self.agreed {
             let since = i64::try_from(now.monotonic.since(then).as_millis()).unwrap_or(i64::MAX);
@@ -74,7 +72,7 @@ fn milliseconds(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The median of offsets, if more than half of `nodes` are no further from it than a clock may be.
+/// The median of offsets, if more than half of `nodes` are within [`CLOCK_ERROR_MAX`] of it.
 fn agreed(offsets: Vec<i64>, nodes: usize) -> Option<i64> {
     let median = median(offsets.clone())?;
     let agrees = |offset: &&i64| Duration::from_millis(offset.abs_diff(median)) <= CLOCK_ERROR_MAX;
@@ -110,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_at_the_ends_of_time_are_just_far_away() {
+    fn extreme_clock_values_do_not_overflow() {
         let now = Now { monotonic: Monotonic(u64::MAX), wall: Wall(i64::MIN) };
         let sample = ClockSample::new(Now::default(), Wall(i64::MAX), Duration::MAX);
         assert_eq!(sample.offset(now), i64::MAX);

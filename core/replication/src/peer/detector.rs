@@ -23,22 +23,21 @@ mod tests;
 /// Raft's own election timeout: silence for this long makes followers campaign without any verdict of ours.
 pub const ELECTION_TIMEOUT: Duration = limits::TICK.saturating_mul(limits::ELECTION_TICKS as u32);
 
-/// A number of a sender that grows with each turn in which it sends: the nanoseconds of its monotonic clock. Opaque
-/// to everybody else, who only echoes it.
+/// The sender's monotonic clock in nanoseconds. The receiver treats it as opaque and only echoes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ping(pub u64);
 
-/// The newest ping heard from the receiver of a frame.
+/// The newest ping that a frame's sender has received from its addressee.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Echo {
     /// The boot number of the process that sent the ping; another process has another clock.
     pub boot: BootNumber,
     pub ping: Ping,
-    /// How long ago the ping was heard when the frame was made.
+    /// The time between receiving the ping and sending this echo.
     pub hold: Duration,
 }
 
-/// What a frame tells the detector about its sender.
+/// The failure detection fields of a received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heard {
     pub boot: BootNumber,
@@ -46,14 +45,14 @@ pub struct Heard {
     pub echo: Option<Echo>,
 }
 
-/// What the next frame to a peer has to carry.
+/// The failure detection fields of an outgoing frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stamp {
     pub ping: Ping,
     pub echo: Option<Echo>,
 }
 
-/// What happened to a link with a peer, either one that we dialled or one that it dialled.
+/// A failure of an incoming or outgoing link to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LinkChange {
     /// An established link is gone.
@@ -62,14 +61,14 @@ pub enum LinkChange {
     DialFailed,
 }
 
-/// A change of what we believe about a pair of which we are one node.
+/// A change in the liveness of a peer, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Up(NodeId),
     Down(NodeId),
 }
 
-/// All pairs of this node.
+/// Tracks which peers of this node are up.
 #[derive(Debug)]
 pub struct Detector {
     boot: BootNumber,
@@ -87,18 +86,18 @@ struct Pair {
     /// The newest ping of ours that went out, and the newest that was echoed.
     sent: Option<Ping>,
     echoed: Option<Ping>,
-    /// Both directions worked at this time; before the first echo, the time we started to look.
+    /// The last time both directions were known to work. Before the first echo, the time when tracking began.
     proven: Monotonic,
     /// A connection was lost and nothing proves yet that the pair survived it.
     relink: Option<Relink>,
-    /// How often the limit is doubled, and since when the pair is up without another alarm.
+    /// How often false alarms have doubled the timeout. It decays from `calm_since` on.
     doublings: u32,
     calm_since: Monotonic,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// Not heard of since we look at it, and not for long enough to say so.
+    /// No echo has arrived yet, and the timeout has not expired.
     Starting,
     Up,
     Down {
@@ -111,7 +110,7 @@ enum State {
 enum Cause {
     /// No fresh echo, or a lost connection: may turn out to be a false alarm.
     Silence,
-    /// Never seen, or another process by now: nothing false about it.
+    /// The peer was never seen, or has restarted. This cannot be a false alarm.
     Certain,
 }
 
@@ -127,7 +126,7 @@ impl Detector {
         Self { boot, pairs: BTreeMap::new(), last_turn: None, verdicts: Vec::new() }
     }
 
-    /// Looks at exactly these peers from now on. Peers that are no longer named are forgotten without a verdict.
+    /// Tracks exactly these peers from now on. Peers that are no longer named are forgotten without a verdict.
     pub fn set_peers(&mut self, now: Monotonic, peers: impl IntoIterator<Item = NodeId>) {
         self.observe(now);
         let mut before = std::mem::take(&mut self.pairs);
@@ -138,7 +137,7 @@ impl Detector {
         });
     }
 
-    /// What the next frame to this peer carries. Only for frames that really leave in this turn.
+    /// The ping and echo for the next frame to a peer. Call it only for frames that are sent in this turn.
     pub fn stamp(&mut self, now: Monotonic, node: NodeId) -> Stamp {
         let ping = Ping(now.0);
         let Some(pair) = self.pairs.get_mut(&node) else { return Stamp { ping, echo: None } };
@@ -148,7 +147,7 @@ impl Detector {
         Stamp { ping, echo }
     }
 
-    /// This peer runs as the process of that boot number; an earlier one than known changes nothing.
+    /// Records a peer's boot number. A higher one marks the peer down, and a lower one is ignored.
     pub fn handle_boot(&mut self, now: Monotonic, node: NodeId, boot: BootNumber) {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
@@ -161,7 +160,7 @@ impl Detector {
         pair.boot = pair.boot.max(Some(boot));
     }
 
-    /// This peer runs as another process by now, whose boot number says nothing about those before.
+    /// Records a new process of a peer whose boot number cannot be compared with earlier ones.
     pub fn handle_replacement(&mut self, now: Monotonic, node: NodeId, boot: BootNumber) {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
@@ -197,8 +196,8 @@ impl Detector {
             (State::Up, LinkChange::Lost, None) => {
                 pair.relink = Some(Relink { lost: now, deadline: now + pair.doubled(limits::PEER_RELINK_AFTER) });
             }
-            // The connection went away and nobody answers where it was: that process is gone. Only a peer that made
-            // us look foolish before gets the benefit of the doubt.
+            // A lost connection and a failed redial mean that the process is gone. A peer with recent false alarms gets
+            // the full timeout.
             (State::Up, LinkChange::DialFailed, Some(relink)) if pair.doublings == 0 => {
                 pair.relink = Some(Relink { deadline: now, ..relink });
             }
@@ -208,7 +207,7 @@ impl Detector {
         }
     }
 
-    /// Everything that changed since the last call, in order.
+    /// The liveness changes since the last call, in order.
     pub fn poll(&mut self, now: Monotonic) -> impl Iterator<Item = Verdict> + '_ {
         self.pass(now);
         for (node, pair) in &mut self.pairs {
@@ -220,8 +219,7 @@ impl Detector {
         self.verdicts.drain(..)
     }
 
-    /// Takes note that this node runs; to be called in every turn in which nothing else is. Returns whether any
-    /// deadline moved by it.
+    /// Records that this node is running. Call it in every turn without another call. Returns whether a deadline moved.
     pub fn pass(&mut self, now: Monotonic) -> bool {
         let mut moved = self.observe(now);
         for pair in self.pairs.values_mut() {
@@ -230,7 +228,7 @@ impl Detector {
         moved
     }
 
-    /// Whether the next poll has something to tell whatever the time.
+    /// Whether liveness changes wait for the next poll.
     pub fn has_verdicts(&self) -> bool {
         !self.verdicts.is_empty()
     }
@@ -244,19 +242,19 @@ impl Detector {
         self.pairs.get(&node).is_some_and(|pair| pair.state == State::Up)
     }
 
-    /// Whether there is a verdict that the pair does not work.
+    /// Whether the peer was declared down. A new peer is neither up nor down.
     pub fn is_down(&self, node: NodeId) -> bool {
         self.pairs.get(&node).is_some_and(|pair| matches!(pair.state, State::Down { .. }))
     }
 
-    /// The boot number of the newest process heard of.
+    /// The boot number of the peer's newest known process.
     pub fn boot_of(&self, node: NodeId) -> Option<BootNumber> {
         self.pairs.get(&node).and_then(|pair| pair.boot)
     }
 
-    /// Every entry point passes here. Between two turns far apart we did not run, so that silence meanwhile says
-    /// nothing about others: all clocks of the pairs stand still for that time. Only what exceeds the normal
-    /// distance of turns counts, or an overloaded node would never notice a dead one. Returns whether any did.
+    /// Extends all deadlines by the time that this node itself was paused, because silence during a pause proves
+    /// nothing. Only the excess over [`limits::PEER_OWN_PAUSE`] counts, or an overloaded node would never detect a dead
+    /// peer. Returns whether there was a pause.
     fn observe(&mut self, now: Monotonic) -> bool {
         let since = self.last_turn.map_or(Duration::ZERO, |last| now.since(last));
         let pause = since.saturating_sub(limits::PEER_OWN_PAUSE);
@@ -285,7 +283,7 @@ impl Pair {
         }
     }
 
-    /// The peer runs as another process: nothing known of the old one applies to it.
+    /// Resets the state after the peer has restarted.
     fn restarted(&mut self, now: Monotonic) {
         self.state = match self.state {
             State::Starting => State::Starting,
@@ -295,15 +293,15 @@ impl Pair {
         self.relink = None;
     }
 
-    /// Takes an echo of our own; true if the pair came up by it.
+    /// Handles the echo of one of our pings. Returns true if the peer came up.
     fn prove(&mut self, now: Monotonic, echo: &Echo) -> bool {
         // A ping that we never sent, or whose echo we know, proves nothing.
         if self.sent.is_none_or(|sent| echo.ping > sent) || self.echoed.is_some_and(|echoed| echo.ping <= echoed) {
             return false;
         }
         self.echoed = Some(echo.ping);
-        // When the frame was made, not when it came: frames may have waited long in buffers of a cut link. A hold is
-        // believed up to the distance of two pings, because a longer one means that later pings of ours were lost.
+        // Use the frame's send time, because it may have waited in the buffers of a cut link. The hold time counts for
+        // at most one ping interval: a longer one means that later pings were lost.
         let pinged = Monotonic(echo.ping.0);
         self.proven = self.proven.max(pinged + echo.hold.min(limits::PING_INTERVAL)).min(now);
         if self.relink.is_some_and(|relink| pinged >= relink.lost) {
@@ -318,10 +316,10 @@ impl Pair {
                 self.come_up(now);
                 true
             }
-            // Only what was sent after the verdict revises it.
+            // Only a ping sent after the peer was declared down can bring it up.
             State::Down { since, .. } if pinged < since => false,
             State::Down { since, cause } => {
-                // Back within an election timeout as the same process: without us nobody would have noticed.
+                // The same process is back within an election timeout, so this was a false alarm.
                 if cause == Cause::Silence && now.since(since) < ELECTION_TIMEOUT && self.limit() < ELECTION_TIMEOUT {
                     self.doublings += 1;
                 }
@@ -364,7 +362,7 @@ impl Pair {
         limit.saturating_mul(1 << self.doublings).min(ELECTION_TIMEOUT)
     }
 
-    /// Returns whether a limit shrank.
+    /// Halves the timeout for each period without an alarm. Returns whether it shrank.
     fn decay(&mut self, now: Monotonic) -> bool {
         let before = self.doublings;
         while self.doublings > 0 && self.state == State::Up && now.since(self.calm_since) >= limits::PEER_ALARM_DECAY {

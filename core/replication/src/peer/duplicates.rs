@@ -1,8 +1,9 @@
 //! Tells a node that wants to join that a member has its id.
 //!
-//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the link that
-//! the joining node has dialled; no other frame takes that direction. Invariant: a node is refused only if both its data
-//! directory and its peer address differ from the member's. The metadata group refuses the duplicates that can be dialled.
+//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the
+//! link that the joining node has dialled; no other frame takes that direction. Invariant: a node is refused only if
+//! both its data directory and its peer address differ from the member's. The metadata group refuses the duplicates
+//! that can be dialled.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -19,7 +20,7 @@ use super::{
     section::{self, Section},
 };
 
-/// Its bytes are the member's peer address.
+/// The control message that refuses a duplicate id. Its payload is the member's peer address.
 const ID_IN_USE: ControlKind = ControlKind(9);
 
 /// A response that leaves with the next poll.
@@ -31,7 +32,8 @@ pub(super) struct Refusal {
 }
 
 impl Peers {
-    /// Whether the sender of this introduction is refused. With the member's address it is the member's new disk.
+    /// Refuses a joining node that has a member's id, and returns whether it did. At the member's address it counts as
+    /// a new disk.
     pub(super) fn refuse_duplicate(&mut self, now: Monotonic, link: LinkId, from: NodeId, hello: &Hello) -> bool {
         let member = if from == self.own.node {
             self.is_registered.then_some((self.own.directory, &self.own.address))
@@ -75,7 +77,7 @@ impl Peers {
         }
     }
 
-    /// The event for a frame that a seed has sent back, if the frame is such a response.
+    /// Decodes a seed's response that this node's id is in use.
     pub(super) fn decode_refusal(&self, bytes: Bytes) -> Option<PeerEvent> {
         let frame = Frame::decode(bytes).ok().filter(|frame| frame.header.to == self.own.node)?;
         let Section::Control(ID_IN_USE, address) = frame.sections().next()?.ok()? else { return None };

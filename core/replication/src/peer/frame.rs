@@ -1,12 +1,12 @@
 //! Frames between nodes: a header that every frame has, then sections.
 //!
-//! Owns the bytes on the wire (docs/reference/peer-protocol.md): big-endian, versioned, with a CRC-32C over everything but
-//! itself. Invariant: what [`Frame::decode`] accepts came out of [`FrameBuilder`] unchanged; whatever else arrives is
-//! a [`FrameError`], never a panic, and costs no more memory than a fixed multiple of its own size. Payloads of
+//! Owns the bytes on the wire (docs/reference/peer-protocol.md): big-endian, versioned, with a CRC-32C over everything
+//! but itself. Invariant: what [`Frame::decode`] accepts came out of [`FrameBuilder`] unchanged; any other input is a
+//! [`FrameError`], never a panic, and costs no more memory than a fixed multiple of its own size. Payloads of
 //! [`limits::BATCH_SHARED_BYTES_MIN`] and more are never copied, neither here nor when they are decoded: they are
 //! slices of what was given, and of the frame that arrived.
 //!
-//! Does not know what a frame means, which link it belongs to, or whether its sender is who it says.
+//! Does not interpret frames, track links or authenticate senders.
 
 use std::time::Duration;
 
@@ -25,13 +25,13 @@ use crate::peer::{
 #[cfg(test)]
 mod tests;
 
-/// "KAUR"
+/// The first bytes of every frame: "KAUR".
 pub const MAGIC: u32 = 0x4b41_5552;
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 132;
-/// Bytes of the length in front of a frame, which a driver takes off again.
+/// The size of the length prefix, which the receiving driver strips.
 pub const PREFIX_BYTES: usize = 4;
-/// Kind and length in front of a section's body.
+/// The size of a section's kind and length fields.
 pub(super) const SECTION_HEADER_BYTES: usize = 5;
 
 const CHECKSUM_AT: usize = 8;
@@ -42,13 +42,13 @@ const FLAG_ECHO: u8 = 2;
 /// The two links that each node keeps to each other one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// Raft messages without large payloads, short control messages, and what failure detection needs.
+    /// Raft messages without large payloads, short control messages, and pings.
     Raft,
     /// Large appends and transfers, so that none of these delays a heartbeat.
     Bulk,
 }
 
-/// How much of what the receiver of a frame sent on one of its links has arrived at the sender of the frame.
+/// Acknowledges the frames that have arrived on one link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Received {
     /// The link by the number that its dialler gave it (see [`super::section::Hello::link`]); 0 for none.
@@ -57,17 +57,18 @@ pub struct Received {
     pub frame: u64,
 }
 
-/// What every frame says about its sender.
+/// The header of every frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format of the sections. The header is the same at every level, so that an older build learns why it must end.
+    /// The format of the sections. The header is the same at every level, so that an older build learns why it must
+    /// exit.
     pub level: FeatureLevel,
     pub lane: Lane,
     /// None until the sender's cluster is formed.
     pub cluster: Option<ClusterId>,
     pub from: NodeId,
     pub to: NodeId,
-    /// Of the sender.
+    /// The sender's boot number.
     pub boot: BootNumber,
     /// The number of this frame on its link, counted from 1.
     pub number: u64,
@@ -77,7 +78,7 @@ pub struct Header {
     pub durable: WriteNumber,
     pub ping: Ping,
     pub echo: Option<Echo>,
-    /// Per lane.
+    /// The acknowledgement for each lane.
     pub received: [Received; 2],
 }
 
@@ -227,7 +228,7 @@ impl Frame {
         Ok(Self { header, body: frame.slice(HEADER_BYTES..) })
     }
 
-    /// The sections in order, each decoded when it is asked for. Nothing follows an error.
+    /// Decodes the sections lazily, in order. The iterator ends after an error.
     pub fn sections(&self) -> Sections {
         Sections { rest: Some(Cursor::new(self.body.clone())) }
     }
@@ -262,11 +263,10 @@ impl Sections {
     }
 }
 
-/// One frame under construction. Small parts are gathered in chunks that never move; large payloads lie between them
-/// as they are.
+/// A frame under construction. Small parts are copied into chunks, and large payloads are shared.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
-    /// Complete parts behind the header, in order.
+    /// Complete parts after the header, in order.
     parts: Vec<Bytes>,
     parts_bytes: usize,
     /// The chunk that small parts are added to, which follows `parts`.
@@ -294,7 +294,7 @@ impl FrameBuilder {
         out.put_u32(u32::try_from(length).expect("sections fit into a frame"));
     }
 
-    /// Room for exactly `length` further small bytes of the section started last.
+    /// Reserves `length` more bytes for the current section.
     pub(super) fn reserve(&mut self, length: usize) -> &mut BytesMut {
         if self.chunk.capacity() - self.chunk.len() < length {
             self.seal();
@@ -326,7 +326,7 @@ impl FrameBuilder {
     /// The frame with its length prefix, as slices to be written in order.
     ///
     /// # Panics
-    /// If the frame is longer than [`limits::PEER_FRAME_BYTES_MAX`]: whoever adds sections looks at their size first.
+    /// If the frame is longer than [`limits::PEER_FRAME_BYTES_MAX`]: the caller must check section sizes first.
     pub fn finish(mut self, header: &Header) -> Vec<Bytes> {
         self.seal();
         let length = self.bytes() - PREFIX_BYTES;

@@ -1,10 +1,12 @@
-//! Links with nodes that the metadata of this node does not name: one that joins, or one that joined while this node was away.
+//! Links with nodes that the metadata of this node does not name: one that joins, or one that joined while this node
+//! was away.
 //!
-//! Such a *guest* tells its address in its hello, and is dialled like a member. A node that joins knows addresses and no
-//! node ids. It dials these *seeds* with a negative receiver; the receiver admits it as a guest and closes that link.
+//! Such a *guest* tells its address in its hello, and is dialled like a member. A node that joins knows addresses and
+//! no node ids. It dials these *seeds* with a negative receiver; the receiver admits it as a guest and closes that
+//! link.
 //!
-//! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest counts for no majority. Does not
-//! authenticate anybody: the driver's TLS does.
+//! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest counts for no majority. Does
+//! not authenticate anybody: the driver's TLS does.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,7 +29,8 @@ pub(super) enum Standing {
 }
 
 impl Peers {
-    /// Admits guests from now on, if this node belongs to a cluster, has seeds or knows no other member. `configured` overrides other addresses.
+    /// Admits guests from now on, if this node belongs to a cluster, has seeds or knows no other member. `configured`
+    /// overrides other addresses.
     pub fn admit_guests(&mut self, configured: BTreeMap<NodeId, String>) {
         self.configured = Some(configured);
     }

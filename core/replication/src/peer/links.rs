@@ -1,9 +1,9 @@
 //! Links: one connection that we dial per peer and lane, only to send; connections that peers dial, only to receive.
 //! [`super::duplicates`] has the one exception.
 //!
-//! Owns when to dial, which frames are filled, and how far a link got. Invariants: nothing is queued for a link that
-//! is not established; the first frame of a link starts with a hello; numbers of frames on a link count from 1
-//! without gaps, on both ends. Does not decide which message goes where, nor whether a sender is believed.
+//! Owns when to dial, the frames under construction, and each link's progress. Invariants: nothing is queued without an
+//! established link, the first frame starts with a hello, and frame numbers count from 1 without gaps. Does not route
+//! messages or validate senders.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use kauri_base::{
 
 use crate::peer::frame::{FrameBuilder, HEADER_BYTES, Lane, PREFIX_BYTES};
 
-/// Names the links that this node dials. The top bit tells them from those that a driver names when it accepts one.
+/// Allocates the ids of outgoing links. The top bit distinguishes them from the ids that a driver gives accepted links.
 #[derive(Debug, Default)]
 pub(super) struct LinkIds {
     dialled: u64,
@@ -44,15 +44,15 @@ pub(super) struct Outgoing {
     /// Complete frames that wait for the end of the turn, and the one being filled.
     full: Vec<FrameBuilder>,
     open: Option<FrameBuilder>,
-    /// Bytes of `full`, and of what the socket did not take yet.
+    /// The bytes in `full`. `unsent_bytes` counts those that the socket has not accepted yet.
     full_bytes: usize,
     unsent_bytes: usize,
     /// Frames completed on the present link, the number of the newest one.
     frames: u64,
     last_sent: Monotonic,
-    /// Since when something is unacknowledged without any progress.
+    /// Since when unacknowledged frames have waited without progress.
     waiting_since: Option<Monotonic>,
-    /// The largest section since nothing was unacknowledged.
+    /// The size of the largest section since the link was last idle.
     largest_bytes: usize,
 }
 
@@ -110,14 +110,15 @@ impl Outgoing {
         self.last_sent = now;
     }
 
-    /// The link is gone or was never there: dialled again at once if it had worked, after a growing pause otherwise.
+    /// Handles a lost link or a failed dial. A link that had worked is redialled at once, any other with exponential
+    /// backoff.
     pub(super) fn lost(&mut self, now: Monotonic, jitter: &mut Stream) {
         let pause = match self.failures {
             0 => Duration::ZERO,
             failures => {
                 let pause = limits::PEER_DIAL_PAUSE_MIN.saturating_mul(1 << (failures - 1).min(16));
                 let pause = pause.min(limits::PEER_DIAL_PAUSE_MAX);
-                // Half to all of it, so that nodes which lost each other at once do not meet again and again.
+                // Jitter, so that nodes do not redial in lockstep.
                 pause / 2 + Duration::from_nanos(jitter.below(pause.as_nanos() as u64 / 2))
             }
         };
@@ -134,7 +135,6 @@ impl Outgoing {
         link
     }
 
-    /// The link in any state.
     pub(super) fn is_established(&self) -> bool {
         matches!(self.state, OutgoingState::Established { .. })
     }
@@ -175,7 +175,7 @@ impl Outgoing {
         (self.open.get_or_insert_default(), self.frames + 1)
     }
 
-    /// What is queued from now on goes into another frame.
+    /// Closes the current frame. Later sections go into a new one.
     pub(super) fn complete(&mut self) {
         if let Some(frame) = self.open.take() {
             self.frames += 1;
@@ -189,7 +189,7 @@ impl Outgoing {
         self.established().is_some() && now.since(self.last_sent) >= limits::PING_INTERVAL
     }
 
-    /// Whether one will be due before the next tick.
+    /// Whether a ping will be due before the next tick.
     pub(super) fn ping_due_soon(&self, now: Monotonic) -> bool {
         self.established().is_some() && now.since(self.last_sent) >= limits::PING_INTERVAL / 4
     }
@@ -209,12 +209,12 @@ impl Outgoing {
         self.unsent_bytes = self.unsent_bytes.saturating_sub(bytes);
     }
 
-    /// Something was charged to the window of this link.
+    /// Starts the stall timer when bytes are charged to this link's window.
     pub(super) fn charged(&mut self, now: Monotonic) {
         self.waiting_since.get_or_insert(now);
     }
 
-    /// The peer has frames of this link; `progress` if any of them were news, `idle` if nothing else is under way.
+    /// Handles an acknowledgement. `progress`: it covers new frames. `idle`: no frames remain in flight.
     pub(super) fn acknowledged(&mut self, now: Monotonic, progress: bool, idle: bool) {
         self.failures = 0;
         if idle {
@@ -232,7 +232,7 @@ impl Outgoing {
         self.waiting_since.map(|since| since + limits::PEER_BULK_STALL + sending)
     }
 
-    /// When this link needs attention because of itself; `down`: the pair of nodes is.
+    /// The next timer of this link. `down`: the peer is not up.
     pub(super) fn deadline(&self, lane: Lane, down: bool) -> Option<Monotonic> {
         match self.state {
             OutgoingState::Idle { dial_at } => Some(dial_at),
@@ -248,7 +248,7 @@ impl Outgoing {
         }
     }
 
-    /// Whether the link has to be given up although nobody said that it is gone.
+    /// Whether the link has timed out and must be closed.
     pub(super) fn is_hopeless(&self, now: Monotonic, lane: Lane, down: bool) -> Hopeless {
         match self.state {
             OutgoingState::Idle { .. } => Hopeless::No,
@@ -284,7 +284,7 @@ pub(super) enum Incoming {
     Open(OpenLink),
 }
 
-/// Who speaks on a link, as its hello said and every later frame has to repeat.
+/// The sender on a link, from its hello. Every later frame must match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct OpenLink {
     pub(super) node: NodeId,

@@ -1,9 +1,8 @@
 //! Everything between two nodes below Raft: links, frames, lanes, windows, failure detection.
 //!
-//! [`Peers`] is what a shard uses: it is told what happened to links, takes messages for other nodes, and answers with
-//! effects and [`PeerEvent`]s. Invariants: a message is handed on only if its frame is whole (checksum), comes over a
-//! link whose dialler proved to be a member or guest of this cluster in its newest process, and was addressed to this
-//! node; what exceeds a bound is dropped, because Raft sends again.
+//! A shard uses [`Peers`]: it passes link events and outgoing messages in, and gets effects and [`PeerEvent`]s.
+//! Invariants: a message is delivered only if its checksum is valid, it is addressed to this node, and it comes from
+//! the newest process of a member or guest. Messages beyond a limit are dropped, because Raft retransmits.
 //!
 //! Does not know Raft groups beyond their ids, nor what control messages mean.
 
@@ -48,16 +47,16 @@ pub use self::{
 #[cfg(test)]
 mod tests;
 
-/// Received bytes after which a frame is sent at once, so that a sender does not wait for the next ping to go on.
+/// After this many received bytes an acknowledgement is sent at once, and not with the next ping.
 const ACKNOWLEDGE_BYTES: usize = limits::PEER_GROUP_WINDOW_BYTES / 4;
 
-/// What this node says about itself to others.
+/// The identity that this node presents to its peers.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub node: NodeId,
-    /// Of this process; durable before the first peer hears of it.
+    /// The boot number of this process. It is durable before any peer learns it.
     pub boot: BootNumber,
-    /// Durable before the first peer hears of it.
+    /// The id of the data directory. It is durable before any peer learns it.
     pub directory: DirectoryId,
     /// None until the cluster is formed.
     pub cluster: Option<ClusterId>,
@@ -71,12 +70,12 @@ pub struct Identity {
     pub rack: Option<String>,
 }
 
-/// What a shard hears from its peers.
+/// An event that [`Peers`] reports to the shard.
 #[derive(Debug)]
 pub enum PeerEvent {
-    /// Both directions of the pair work (again).
+    /// The peer is reachable in both directions.
     Up(NodeId),
-    /// The pair does not work, or the node is another process than before.
+    /// The peer is unreachable, or has restarted.
     Down(NodeId),
     /// Messages to this node were lost with a link: replication to its replicas has to probe (`report_unreachable`).
     Unreachable(NodeId),
@@ -98,14 +97,14 @@ pub enum PeerEvent {
         kind: ControlKind,
         bytes: Bytes,
     },
-    /// A node of this cluster writes at a higher level than this one, so the cluster has finalized that level. It comes
-    /// before anything else of that frame.
+    /// A node of this cluster writes at a higher level than this one, so the cluster has finalized that level. This
+    /// event precedes the frame's other events.
     Level(FeatureLevel),
     /// A seed says that a member has this node's id, at this peer address.
     IdInUse {
         address: String,
     },
-    /// A link was closed because of what came over it. [`Rejection::PositionLost`] is about this node's own disk.
+    /// A link was closed because of a frame that it carried. [`Rejection::PositionLost`] is about this node's own disk.
     Rejected {
         link: LinkId,
         from: Option<NodeId>,
@@ -113,8 +112,8 @@ pub enum PeerEvent {
     },
 }
 
-/// Why a message was not taken. Dropped messages need no answer but Raft's own: a group may be told that the replica
-/// is unreachable, so that it probes instead of running ahead.
+/// Why a message was dropped. Raft retransmits; the caller may report the replica as unreachable, so that the leader
+/// probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
     #[error("no such peer is configured")]
@@ -141,7 +140,7 @@ pub struct Peers {
     configured: Option<BTreeMap<NodeId, String>>,
     /// The data directories of removed nodes.
     removed: BTreeSet<DirectoryId>,
-    /// The metadata name this node with its directory.
+    /// The metadata lists this node with its current data directory.
     is_registered: bool,
     refusals: Vec<duplicates::Refusal>,
     /// Links that peers dialled.
@@ -150,11 +149,11 @@ pub struct Peers {
     jitter: Stream,
     backlog: Backlog,
     closes: Vec<LinkId>,
-    /// What a majority's clocks said last, and when that was by our monotonic clock.
+    /// The last wall time that a majority agreed on, with the local monotonic time then.
     agreed: Option<(Monotonic, Wall)>,
     /// Collected since the last poll.
     events: Vec<PeerEvent>,
-    /// Set by a poll that left nothing to do, and taken away by whatever happens after it.
+    /// Set when a poll leaves no work, and cleared by any later event.
     rest: Option<Rest>,
 }
 
@@ -169,27 +168,28 @@ struct Peer {
     address: String,
     /// The address comes from the peer's own hello.
     has_told_address: bool,
-    /// The address of a member by the metadata. The configuration or a hello may override it in `address`.
+    /// The address of a member in the metadata. The configuration or a hello may override it in `address`.
     registered_address: String,
     standing: Standing,
     outgoing: [Outgoing; 2],
     window: SendWindow,
     /// Per lane the newest link that the peer dialled.
     incoming: [Option<LinkId>; 2],
-    /// Bytes received since a frame told the peer what arrived.
+    /// Bytes received since the last acknowledgement to the peer.
     unacknowledged: usize,
-    /// A frame goes out although neither time nor data ask for it.
+    /// The next poll sends a ping, even if none is due.
     ping_now: bool,
     clock: Option<ClockSample>,
-    /// Since when whoever has its address refuses connections.
+    /// Since when connections to the peer's address have been refused.
     refuses_since: Option<Monotonic>,
-    /// The peer's directory, as its last hello said, and its highest durable position heard of since.
+    /// The directory in the peer's last hello, and the highest durable WAL position that it has reported for it.
     seen: Option<Seen>,
-    /// The process of its last hello.
+    /// The process id in the peer's last hello.
     process: Option<u64>,
-    /// That process has echoed a ping, so it runs at the address that this node dials. A copy elsewhere never does.
+    /// The peer's process has echoed a ping, so it runs at the address that this node dials. A copy elsewhere never
+    /// does.
     hears_us: bool,
-    /// The peer's directory by the metadata, and those that were replaced.
+    /// The peer's directory in the metadata. `replaced` holds its earlier ones.
     registered: Option<DirectoryId>,
     replaced: BTreeSet<DirectoryId>,
 }
@@ -222,7 +222,7 @@ impl Peer {
 }
 
 impl Peers {
-    /// `durable` is the end of this node's WAL as recovered; `jitter` a stream of this node of its own.
+    /// `durable` is the end of this node's recovered WAL. `jitter` is a random stream that nothing else uses.
     pub fn new(own: Identity, durable: WriteNumber, mut jitter: Stream) -> Self {
         Self {
             detector: Detector::new(own.boot),
@@ -246,8 +246,8 @@ impl Peers {
         }
     }
 
-    /// The members of the cluster and their addresses (`host:port`) from now on; this node itself may be among them. Links to
-    /// a member that is no longer named or has moved are closed.
+    /// The members of the cluster and their addresses (`host:port`) from now on; this node itself may be among them.
+    /// Links to a member that is no longer named or has moved are closed.
     pub fn set_peers(&mut self, now: Now, addresses: &BTreeMap<NodeId, String>) {
         let now = now.monotonic;
         self.remove_peers(now, |node, peer| peer.standing == Standing::Member && !addresses.contains_key(&node));
@@ -311,8 +311,8 @@ impl Peers {
         self.removed = directories.into_iter().collect();
     }
 
-    /// What the metadata say about the data directories of all nodes: the present one, and those it replaced, which are
-    /// not listened to any more.
+    /// Sets each node's current and replaced data directories from the metadata. Links from replaced directories are
+    /// rejected.
     pub fn set_directories(
         &mut self,
         now: Now,
@@ -347,7 +347,7 @@ impl Peers {
         self.durable = self.durable.max(durable);
     }
 
-    /// Takes inputs about links, and says whether a poll has to follow; `None` for all others.
+    /// Handles a link input, and returns whether a poll must follow. `None` for other inputs.
     pub fn handle(&mut self, now: Now, input: &Input) -> Option<Urgency> {
         match input {
             Input::LinkUp { link } => self.link_up(now, *link),
@@ -373,7 +373,7 @@ impl Peers {
         Some(Urgency::Now)
     }
 
-    /// Whether a frame leaves anything to do. Nothing follows from a ping but other deadlines.
+    /// Whether a received frame needs a poll. A plain ping only moves deadlines.
     fn settle(&mut self, now: Monotonic, made_room: bool) -> Urgency {
         let owes_frame = |peer: &Peer| peer.ping_now || peer.unacknowledged >= ACKNOWLEDGE_BYTES;
         let until = self.find_deadline();
@@ -383,13 +383,13 @@ impl Peers {
             && !self.detector.has_verdicts()
             && until.is_none_or(|until| until > now)
             && !self.peers.values().any(owes_frame);
-        // Whatever was to be done before still is.
+        // Work that was pending before this frame is still pending.
         let had_rest = self.rest.is_some();
         self.rest = (is_calm && had_rest).then_some(Rest { until });
         if is_calm { Urgency::CanWait } else { Urgency::Now }
     }
 
-    /// A turn takes place anyway: pings that will be due soon leave with it, so that they need none of their own.
+    /// Sends the pings that are due soon with this tick, so that they need no wake-up of their own.
     pub fn tick(&mut self, now: Now) {
         self.expire_guests(now.monotonic);
         for peer in self.peers.values_mut() {
@@ -427,7 +427,7 @@ impl Peers {
         self.send_control_parts(now, to, kind, vec![bytes])
     }
 
-    /// The same with a message in parts, so that large ones need no copy.
+    /// Like [`Peers::send_control`], with the message in parts that are not copied.
     ///
     /// # Panics
     /// If `to` is this node.
@@ -450,13 +450,12 @@ impl Peers {
         peer.queue(now.monotonic, lane, None, length, |frame| section::encode_control(kind, parts, frame))
     }
 
-    /// What happened since the last poll goes to `events`, verdicts about nodes first; what is queued and due goes to
-    /// `effects`. May be called several times in a turn: messages sent in answer to events leave with the next call.
-    /// `backlog` is how many bytes wait for the WAL now: beyond [`limits::PEER_BACKLOG_BYTES_MAX`] arriving appends
-    /// are dropped.
+    /// Moves pending events to `events`, liveness changes first, and queued frames to `effects`. May be called several
+    /// times in a turn. `backlog` is the bytes that wait for the WAL: above [`limits::PEER_BACKLOG_BYTES_MAX`],
+    /// incoming appends are dropped.
     pub fn poll(&mut self, now: Now, backlog: usize, effects: &mut Effects, events: &mut Vec<PeerEvent>) {
         self.backlog.handed_on(backlog);
-        // Most turns are about clients, disks and one peer: the others then cost nothing.
+        // Fast path: most turns have no work for the peers.
         let moved = self.detector.pass(now.monotonic);
         if let Some(Rest { until }) = self.rest
             && !moved
@@ -510,7 +509,7 @@ impl Peers {
         next
     }
 
-    /// Whether both directions of the pair with this node work. True for this node itself.
+    /// Whether the node is reachable in both directions. True for the local node.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.own.node || self.detector.is_up(node)
     }
@@ -525,16 +524,16 @@ impl Peers {
         self.is_up(node) && runs_with == Some(directory)
     }
 
-    /// Whether the node is up and our Raft lane to it stands: false from the moment its process is gone, which is
-    /// sooner than a verdict. True for this node itself.
+    /// Whether the node is up and the Raft lane to it is established. This notices a dead process before the failure
+    /// detector does. True for the local node.
     pub fn is_connected(&self, node: NodeId) -> bool {
         node == self.own.node
             || self.is_up(node)
                 && self.peers.get(&node).is_some_and(|peer| peer.outgoing[Lane::Raft.index()].is_established())
     }
 
-    /// Since when all attempts to connect to the node were refused at once: nothing runs at its address. One without an
-    /// answer says nothing, for it may be this node that is cut off.
+    /// Since when every connection to the node was refused, so nothing runs at its address. Timeouts do not count,
+    /// because the local node may be cut off.
     pub fn refuses_since(&self, node: NodeId) -> Option<Monotonic> {
         self.peers.get(&node).and_then(|peer| peer.refuses_since)
     }
@@ -544,12 +543,12 @@ impl Peers {
         self.peers.get(&node).map(|peer| peer.address.as_str())
     }
 
-    /// The newest boot number heard of; for this node its own.
+    /// The newest known boot number of a node, which may be the local one.
     pub fn boot_of(&self, node: NodeId) -> Option<BootNumber> {
         if node == self.own.node { Some(self.own.boot) } else { self.detector.boot_of(node) }
     }
 
-    /// The highest durable WAL position that a peer told of the directory of its last hello.
+    /// A peer's current directory, and the highest durable WAL position that it has reported.
     pub fn position_of(&self, node: NodeId) -> Option<Seen> {
         self.peers.get(&node).and_then(|peer| peer.seen)
     }
@@ -574,14 +573,14 @@ impl Peers {
             empty: self.own.cluster.is_none(),
             seen: peer.seen,
         };
-        // Alone in the first frame: until it came, a receiver takes no more than a hello from whoever dialled it.
+        // The hello gets its own frame, because a receiver limits the size of a link's first frame.
         let (frame, _) = outgoing.frame_for(0);
         hello.encode(frame);
         assert!(frame.bytes() <= limits::PEER_HELLO_BYTES_MAX, "texts of the configuration are short");
         outgoing.complete();
     }
 
-    /// Only what found too much in a socket waits for it to take some.
+    /// Records bytes that the socket accepted. A poll is needed only if the link's queue was full.
     fn link_written(&mut self, link: LinkId, bytes: usize) -> Urgency {
         let Some((node, lane)) = self.dialled(link) else { return Urgency::CanWait };
         let peer = self.peers.get_mut(&node).expect("the node of a link is a peer");
@@ -635,7 +634,7 @@ impl Peers {
         let Incoming::Open(open) = incoming else { return };
         let Some(peer) = self.peers.get_mut(&open.node) else { return };
         let newest = &mut peer.incoming[open.lane.index()];
-        // A link that was replaced already says nothing when it goes.
+        // The loss of a link that was already replaced is ignored.
         if *newest == Some(link) {
             *newest = None;
             if open.lane == Lane::Raft {
@@ -656,7 +655,7 @@ impl Peers {
         peer.window.link_lost(lane);
     }
 
-    /// Ends links that nobody will ever report as gone.
+    /// Closes links that have timed out.
     fn give_up_links(&mut self, now: Monotonic) {
         let mut hopeless = Vec::new();
         for (&node, peer) in &self.peers {
@@ -759,7 +758,7 @@ impl Peer {
         if outgoing.established().is_none() {
             return Err(NotSent::NoLink);
         }
-        // What is small and belongs to no window is bounded by what its socket takes.
+        // Small messages outside the windows are limited only by the lane's unsent bytes.
         let windowed = group.is_some() || lane == Lane::Bulk;
         if (windowed && !self.window.admits(group))
             || (lane == Lane::Raft && outgoing.queued_bytes() >= limits::RAFT_LANE_UNSENT_BYTES_MAX)

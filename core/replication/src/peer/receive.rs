@@ -1,9 +1,8 @@
-//! What comes over links that peers dialled: who may speak there, and what of it is handed on.
+//! Incoming links: validates their senders and delivers their messages.
 //!
-//! Invariant: nothing a link says is used before a valid hello was the first thing on it, and every later frame
-//! repeats who that was. The first frame that breaks a rule closes its link, with a reason.
-//! Messages count only from a process that receives what this node sends to its address. So a copy of a data directory
-//! that runs elsewhere changes nothing here.
+//! Invariant: a link must begin with a valid hello, and every later frame must name the same sender. The first invalid
+//! frame closes the link. Messages count only from a process that has echoed a ping sent to its address, so a copy of a
+//! data directory that runs elsewhere has no effect.
 
 use std::time::Duration;
 
@@ -25,7 +24,7 @@ use crate::peer::{
     section::{ControlKind, Hello, Section, Seen},
 };
 
-/// How often what a majority's clocks say is written down.
+/// How often the wall time that a majority agrees on is recorded.
 const AGREED_ANEW: Duration = Duration::from_secs(1);
 
 /// Why a link was closed.
@@ -70,8 +69,8 @@ pub enum Rejection {
     TooManyLinks,
     #[error("a peer sent on a link that it was only to receive from")]
     WrongWay,
-    /// This node's own WAL ends before what it once told to be durable: its disk was damaged or rolled back. The
-    /// node must not go on.
+    /// This node's WAL ends before a position that it once reported as durable: its disk was damaged or rolled back.
+    /// The node must stop.
     #[error("node {witness} saw this node's WAL durable up to write {seen}, but it ends at write {durable}")]
     PositionLost { witness: NodeId, seen: WriteNumber, durable: WriteNumber },
 }
@@ -87,7 +86,7 @@ impl Peers {
         }
     }
 
-    /// Returns whether it made room for what waits to be sent.
+    /// Handles a received frame. Returns whether it freed room in a send window.
     pub(super) fn link_frame(&mut self, now: Now, link: LinkId, frame: Bytes) -> bool {
         let verdict = match self.incoming.get(&link) {
             Some(&incoming) => self.take_frame(now, link, incoming, frame),
@@ -104,7 +103,7 @@ impl Peers {
                     self.dialled_link_lost(now.monotonic, node, lane);
                     return true;
                 }
-                // Closed by us; what was under way when we did is not wanted.
+                // This node has closed the link, and ignores frames that were still in flight.
                 None => return false,
             },
         };
@@ -170,7 +169,7 @@ impl Peers {
             match section.map_err(|error| blame(error.into()))? {
                 Section::Hello(_) => return Err(blame(Rejection::SecondHello)),
                 Section::Raft(envelope, message) => {
-                    // Only nodes that both know to which cluster they belong have groups in common.
+                    // Raft messages count only if both nodes have the same cluster id.
                     let same = self.own.cluster.is_some() && self.own.cluster == header.cluster;
                     if same && hears_us && self.admits(&message) {
                         self.events.push(PeerEvent::Raft { from, envelope, message });
@@ -235,7 +234,7 @@ impl Peers {
         }
     }
 
-    /// A valid hello came: the link replaces the one before of the same node and lane.
+    /// Opens a link after a valid hello. It replaces the previous link of the same node and lane.
     fn open(&mut self, now: Monotonic, link: LinkId, header: &Header, hello: &Hello) -> Result<(), Rejection> {
         if let Some(seen) = hello.seen
             && seen.directory == self.own.directory
@@ -255,7 +254,7 @@ impl Peers {
         let is_new_process = is_other || peer.process != Some(hello.process);
         let is_connected = is_up && peer.incoming[Lane::Raft.index()].is_some();
         match known {
-            // Which of two directories a node has is the metadata's business. Until they say so, the one that runs has it.
+            // The metadata decides between two directories of a node. Until then the running one wins.
             Some(known) if is_other && is_up && peer.registered != Some(theirs) => {
                 return Err(Rejection::OtherDirectory { theirs, known });
             }
@@ -287,7 +286,7 @@ impl Peers {
             peer.seen = Some(Seen { directory: theirs, durable: WriteNumber(0) });
             peer.clock = None;
         }
-        // The peer lost a link or is new: it wants to know at once whether we hear it.
+        // The peer is new or has lost a link, and needs an echo at once.
         peer.ping_now = true;
         let open = OpenLink { node: header.from, lane: header.lane, boot: header.boot, number: hello.link, frame: 0 };
         self.incoming.insert(link, Incoming::Open(open));
@@ -301,7 +300,7 @@ impl Peers {
         Ok(())
     }
 
-    /// What the header of every valid frame tells. Returns whether something that was under way has arrived.
+    /// Processes the header of a valid frame. Returns whether it acknowledged frames in flight.
     fn heard(&mut self, now: Now, link: LinkId, header: &Header, length: usize) -> bool {
         let Some(Incoming::Open(open)) = self.incoming.get_mut(&link) else {
             panic!("frames are heard on open links");
@@ -331,7 +330,7 @@ impl Peers {
             }
             let heard = Heard { boot: header.boot, ping: header.ping, echo: header.echo };
             self.detector.handle_frame(now.monotonic, header.from, &heard);
-            // Once in a while is enough: in between time goes on by itself.
+            // The monotonic clock extrapolates between these samples.
             let is_old = self.agreed.is_none_or(|(then, _)| now.monotonic.since(then) >= AGREED_ANEW);
             if is_old && let Some(offset) = self.median_clock_offset(now) {
                 self.agreed = Some((now.monotonic, Wall(now.wall.0.saturating_add(offset))));

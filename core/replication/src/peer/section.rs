@@ -1,8 +1,8 @@
-//! The sections of a frame: who speaks on a link, Raft messages of groups, and opaque control messages.
+//! The sections of a frame: hellos, Raft messages of groups, and opaque control messages.
 //!
-//! A Raft message is encoded without the payloads of its entries; these follow as they are, so that neither side
-//! copies them. Invariant: a decoded message says of sender and receiver what its envelope says, and its entries
-//! hold exactly the payloads that came with it. Whether the message makes sense in its group is checked by the group.
+//! A Raft message is encoded without its entry payloads. They follow it, so that neither side copies them. Invariant: a
+//! decoded message has the sender and receiver of its envelope, and exactly the payloads that came with it. The group
+//! validates the rest.
 
 use std::fmt;
 
@@ -17,7 +17,7 @@ use raft::prelude::{Entry, Message, MessageType};
 
 use crate::peer::frame::{Cursor, FrameBuilder, SECTION_HEADER_BYTES};
 
-/// What a section is.
+/// The type of a section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SectionKind {
     Hello,
@@ -34,7 +34,7 @@ pub enum Section {
     Control(ControlKind, Bytes),
 }
 
-/// The first section of the first frame on every link: what its dialler says about itself beyond every header.
+/// The first section on every link. It identifies the dialling node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The sender's data directory.
@@ -43,7 +43,7 @@ pub struct Hello {
     pub process: u64,
     /// The dialler's number of this link. Later links of the same process have higher numbers.
     pub link: LinkId,
-    /// A hash of what the configuration says about the cluster's formation; opaque here.
+    /// An opaque hash of the settings that determine how the cluster forms.
     pub configuration: u64,
     /// `host:port` where peers reach the sender.
     pub address: String,
@@ -52,18 +52,19 @@ pub struct Hello {
     pub rack: Option<String>,
     /// The sender's data directory holds no cluster yet.
     pub empty: bool,
-    /// The highest position that the receiver of this hello ever told the sender to be durable.
+    /// The highest durable WAL position that the receiver of this hello has ever reported to its sender.
     pub seen: Option<Seen>,
 }
 
-/// A position of a WAL in the past, of the data directory it belongs to: another directory counts anew.
+/// A reported WAL position and its data directory. Positions of different directories cannot be compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     pub directory: DirectoryId,
     pub durable: WriteNumber,
 }
 
-/// Which replica speaks to which; checked before a message gets to raft-rs, which has none of these checks.
+/// The group, sender and receiver of a Raft message. They are checked before raft-rs gets it, which checks none of
+/// them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
     pub group: GroupId,
@@ -71,21 +72,21 @@ pub struct Envelope {
     pub to: ReplicaId,
 }
 
-/// A Raft message in short, for whoever watches.
+/// A summary of a Raft message, for traces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Spoken {
     pub envelope: Envelope,
     pub message: MessageType,
     pub term: Term,
-    /// Of an append: the first and the last entry that it carries.
+    /// The first and last entry of an append.
     pub entries: Option<(LogIndex, LogIndex)>,
-    /// What the message means by it: an append the entry before its own, an answer the last one that is there.
+    /// For an append, the index before its entries. For a response, the acknowledged or rejected index.
     pub index: LogIndex,
     pub is_refusal: bool,
 }
 
 impl Spoken {
-    /// Whether it says nothing but that its sender is there.
+    /// Whether the message is a heartbeat or a response to one.
     pub fn is_heartbeat(&self) -> bool {
         matches!(self.message, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
     }
@@ -102,7 +103,7 @@ impl fmt::Display for Spoken {
     }
 }
 
-/// What a control message is about. The modules that use control messages own the numbers.
+/// The type of a control message. The modules that use control messages own the numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ControlKind(pub u16);
 
@@ -151,7 +152,7 @@ impl SectionKind {
 }
 
 impl Section {
-    /// What a Raft message says; `None` for other sections.
+    /// Summarizes a Raft message; `None` for other sections.
     pub fn spoken(&self) -> Option<Spoken> {
         let Self::Raft(envelope, message) = self else { return None };
         let ends = message.entries.first().zip(message.entries.last());
@@ -165,7 +166,7 @@ impl Section {
         })
     }
 
-    /// What a replica says with it to hold durably: its log up to and including this entry.
+    /// The index that a successful append response acknowledges as durable.
     pub fn acknowledges(&self) -> Option<(Envelope, LogIndex)> {
         let Self::Raft(envelope, message) = self else { return None };
         let accepts = message.msg_type == MessageType::MsgAppendResponse as i32 && !message.reject;
@@ -200,8 +201,8 @@ fn rest(cursor: &mut Cursor) -> Bytes {
 const UUID_BYTES: usize = 16;
 
 impl ControlKind {
-    /// Tells a node that its data directory was replaced. The sender refuses that node's links, so this is the only message
-    /// that is delivered from a process that does not hear the receiver.
+    /// Tells a node that its data directory was replaced. The sender refuses that node's links, so this is the only
+    /// message that is delivered from a process that has not echoed a ping.
     pub const REPLACED: Self = Self(4);
 }
 
@@ -280,14 +281,14 @@ fn boolean(cursor: &mut Cursor) -> Result<bool, SectionError> {
     }
 }
 
-/// group, from, to, length of the message, count of entries
+/// The size of group, sender, receiver, message length and entry count.
 const RAFT_FIXED_BYTES: usize = 8 + 8 + 8 + 4 + 4;
 
 /// A Raft message taken apart, so that its size is known before anything is written.
 #[derive(Debug)]
 pub struct RaftSection {
     envelope: Envelope,
-    /// Its entries' data are empty.
+    /// The message without its entry payloads.
     message: Message,
     message_bytes: usize,
     payloads: Vec<Bytes>,
@@ -295,7 +296,7 @@ pub struct RaftSection {
 }
 
 impl RaftSection {
-    /// Takes the message apart. `None` if it is larger than any frame may be, or has more entries than a message.
+    /// Separates a message from its payloads. `None` if it exceeds the frame size or the limit on entries.
     ///
     /// # Panics
     /// If message and envelope name different replicas.
@@ -352,12 +353,12 @@ impl RaftSection {
 /// Largest section of a frame.
 pub(super) const SECTION_BYTES_MAX: usize = limits::PEER_FRAME_BYTES_MAX - super::frame::HEADER_BYTES;
 
-/// Bytes of a control message's section in a frame, if it says so many bytes.
+/// The size of the section for a control message of `bytes` bytes.
 pub(super) fn control_bytes(bytes: usize) -> usize {
     SECTION_HEADER_BYTES + 2 + bytes
 }
 
-/// The message is the parts one after the other; large ones are not copied.
+/// Encodes the concatenated parts as one control message. Large parts are not copied.
 pub(super) fn encode_control(kind: ControlKind, parts: impl IntoIterator<Item = Bytes>, frame: &mut FrameBuilder) {
     let parts: Vec<Bytes> = parts.into_iter().collect();
     frame.section(SectionKind::Control, 2 + parts.iter().map(Bytes::len).sum::<usize>());
@@ -401,7 +402,7 @@ fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError>
     Ok((envelope, message))
 }
 
-/// How often field 7 (`entries`) occurs at the top level of an encoded message; `None` if it is none.
+/// How often field 7 (`entries`) occurs at the top level of an encoded message; `None` if it is malformed.
 fn count_entries(mut message: Bytes) -> Option<u32> {
     const ENTRIES: u32 = 7;
     let mut count = 0;

@@ -1,4 +1,4 @@
-//! Whole nodes' peers in memory: what a shard sees of links that break, nodes that die and frames that are forged.
+//! Tests of the peer layer on an in-memory network, with broken links, dead nodes and forged frames.
 
 mod faults;
 mod flow;

@@ -1,10 +1,9 @@
-//! How much may be under way to one peer, and how much of what peers sent may wait here.
+//! Flow control: the send window for each peer, and the backlog of received appends.
 //!
-//! Invariants: what is unacknowledged at a peer is at most [`limits::PEER_WINDOW_BYTES`] (and
-//! [`limits::PEER_GROUP_WINDOW_BYTES`] per group) plus the one message that crossed the limit; the receiver holds at
-//! most [`limits::PEER_BACKLOG_BYTES_MAX`] plus one message that its WAL did not take yet. What exceeds a window is
-//! dropped, never queued: Raft sends it again. Peer sockets are always read, so that a heartbeat never waits behind
-//! what does not fit.
+//! Invariants: unacknowledged bytes are at most [`limits::PEER_WINDOW_BYTES`] per peer and
+//! [`limits::PEER_GROUP_WINDOW_BYTES`] per group, and received bytes that wait for the WAL at most
+//! [`limits::PEER_BACKLOG_BYTES_MAX`]. One message may cross each limit. Further messages are dropped, and Raft
+//! retransmits them. Peer sockets are always read, so a heartbeat is never blocked.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,12 +11,12 @@ use kauri_base::{ids::GroupId, limits};
 
 use crate::peer::frame::Lane;
 
-/// Messages under way to one peer, on both lanes.
+/// Messages in flight to one peer, on both lanes.
 #[derive(Debug, Default)]
 pub(super) struct SendWindow {
-    /// Per lane in the order of sending.
+    /// The unacknowledged messages of each lane, in send order.
     charges: [VecDeque<Charge>; 2],
-    /// Per group and lane.
+    /// Unacknowledged bytes per group and lane.
     groups: BTreeMap<GroupId, [usize; 2]>,
     total: usize,
 }
@@ -37,7 +36,7 @@ impl SendWindow {
         self.total < limits::PEER_WINDOW_BYTES && of_group < limits::PEER_GROUP_WINDOW_BYTES
     }
 
-    /// Whether messages of this group are under way on this lane. Later ones must not overtake them on the other.
+    /// Whether messages of this group are in flight on this lane. Later ones must not overtake them on the other.
     pub(super) fn holds(&self, lane: Lane, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|lanes| lanes[lane.index()] > 0)
     }
@@ -54,7 +53,7 @@ impl SendWindow {
         }
     }
 
-    /// The peer has the frames of the present link of a lane up to this number; true if that is news.
+    /// Releases the messages of a lane's frames up to this number. Returns whether there were any.
     pub(super) fn acknowledged(&mut self, lane: Lane, frame: u64) -> bool {
         let mut news = false;
         while self.charges[lane.index()].front().is_some_and(|charge| charge.frame <= frame) {
@@ -65,7 +64,7 @@ impl SendWindow {
         news
     }
 
-    /// The link of a lane is gone, and with it whatever was on it.
+    /// Releases all messages of a lane whose link was lost.
     pub(super) fn link_lost(&mut self, lane: Lane) {
         for charge in std::mem::take(&mut self.charges[lane.index()]) {
             self.release(lane, &charge);
@@ -87,19 +86,20 @@ impl SendWindow {
 /// Received appends that are not yet durable, of all peers together.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// At the last poll: what waited for the WAL, and what was handed on then.
+    /// The bytes that waited for the WAL or were delivered at the last poll.
     waiting: usize,
-    /// Admitted since.
+    /// The bytes admitted since the last poll.
     added: usize,
 }
 
 impl Backlog {
-    /// What was admitted is handed on now; what was handed on before is done or in `waiting`.
+    /// Called when a poll delivers the admitted appends. `waiting` is the bytes of earlier appends that are not durable
+    /// yet.
     pub(super) fn handed_on(&mut self, waiting: usize) {
         *self = Self { waiting: waiting.saturating_add(self.added), added: 0 };
     }
 
-    /// Whether an append of this size is to be handed on; counts it if so.
+    /// Whether an append of this size is admitted; counts it if so.
     pub(super) fn admit(&mut self, bytes: usize) -> bool {
         let room = self.waiting.saturating_add(self.added) < limits::PEER_BACKLOG_BYTES_MAX;
         if room {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_are_acknowledged_apart() {
+    fn lanes_are_acknowledged_separately() {
         let mut window = SendWindow::default();
         window.charge(Lane::Raft, 1, group(1), 10);
         window.charge(Lane::Bulk, 1, group(1), 20);

@@ -1,4 +1,4 @@
-//! Whom a replica asks for what it lost, and what the answers mean together.
+//! Requests a faulty entry from the other members, and combines their responses.
 //!
 //! Owns rounds: every other member is asked once, then there is a pause that grows from round to round. Invariant: one
 //! request is in flight at a time. A late response is accepted only if it carries a large payload.
@@ -18,20 +18,20 @@ use kauri_base::{
 use super::message::{PeerRequest, PeerResponse, Refusal, Reply};
 use crate::group::{FaultyEntry, Payload};
 
-/// The search of one replica; see the module head.
+/// One replica's search for the payload of its first faulty entry.
 #[derive(Debug)]
 pub struct Asking {
     entry: Option<FaultyEntry>,
     open: Option<Open>,
-    /// Who was asked in this round, and what came of it.
+    /// The result from each member in this round.
     round: BTreeMap<ReplicaId, Heard>,
-    /// The member that was asked last: the next one is the turn of who comes behind.
+    /// The member that got the last request. Members take turns in id order.
     last: ReplicaId,
     pause: Duration,
     pause_until: Option<Monotonic>,
 }
 
-/// The question without an answer.
+/// The request in flight.
 #[derive(Debug)]
 struct Open {
     number: u64,
@@ -41,23 +41,23 @@ struct Open {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Heard {
-    /// Nothing, or that it has no time.
+    /// The member did not respond, or was busy.
     Nothing,
     Compacted,
     HasNot,
 }
 
-/// What to do next.
+/// The next step of a repair.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// There is a question open, or a pause.
+    /// A request is in flight, or a pause is running.
     Wait,
     Ask(PeerRequest),
-    /// A round ended without the payload, and some member's state holds what the entry did.
+    /// A round ended without the payload, and a member has applied and compacted the entry.
     Compacted,
-    /// Every member was heard, and none has the payload or a state that holds what it did.
+    /// Every member responded, and none has the payload or has compacted the entry.
     Nowhere,
-    /// A round ended without the payload, and not everybody was heard.
+    /// A round ended without the payload, and some member was busy or did not respond.
     Unknown,
 }
 
@@ -75,8 +75,8 @@ impl Default for Asking {
 }
 
 impl Asking {
-    /// What to do about `entry`, the first that is lost and not being repaired. `others` are the other members.
-    /// `number` is counted over all questions of this process.
+    /// The next step for `entry`, the first faulty one without a running repair. `others` are the other members.
+    /// `number` counts the requests of this process.
     pub fn poll(
         &mut self,
         now: Monotonic,
@@ -118,25 +118,25 @@ impl Asking {
         }
     }
 
-    /// The last question did not leave this node.
+    /// Records that the last request could not be sent.
     pub fn not_sent(&mut self) {
         if let Some(open) = self.open.take() {
             self.round.insert(open.to, Heard::Nothing);
         }
     }
 
-    /// Takes an answer: the payload, if there is one, and what it is said to be that of. Nothing if it is not the answer
-    /// to the open question.
+    /// Handles a response. Returns the requested entry and the unverified payload, if there is one.
     pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
         let Some(open) = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number)) else {
-            // A large payload may always take longer than the timeout. The entry's checksum tells whether it is the right one.
+            // A large payload may always take longer than the timeout. The entry's checksum tells whether it is the
+            // right one.
             let Reply::Payload(payload) = answer.reply else { return None };
             return (payload.data.len() as u64 > RAFT_MESSAGE_BYTES_MAX).then_some((entry, payload));
         };
         let heard = match answer.reply {
             Reply::Payload(payload) => {
-                // Should it not be what is missing, this member has not got it.
+                // If the payload turns out to be wrong, this member counts as not having it.
                 self.round.insert(open.to, Heard::HasNot);
                 return Some((entry, payload));
             }
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_asked_in_turn_and_silence_is_no_answer() {
+    fn members_are_tried_in_turn_and_a_timeout_is_inconclusive() {
         let mut story = Story::new();
         assert_eq!((story.asked(), story.poll()), (2, Next::Wait));
         story.now = story.now + REPAIR_RESPONSE_TIMEOUT;
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_tells_what_is_lost_and_what_is_compacted() {
+    fn a_round_distinguishes_lost_and_compacted_entries() {
         let mut story = Story::new();
         for (replies, next) in [
             ([Refusal::Absent, Refusal::Lost], Next::Nowhere),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn without_other_members_it_is_nowhere() {
+    fn without_other_members_the_entry_is_lost() {
         let mut asking = Asking::default();
         assert_eq!(asking.poll(AT, OWN, ENTRY, &BTreeSet::new(), &mut 0), Next::Nowhere);
     }

@@ -1,7 +1,7 @@
-//! The messages of a repair, as bytes.
+//! The messages of an entry repair, and their encoding.
 //!
-//! They travel as control messages; large ones take the bulk lane. Invariant: what is decoded is bounded by the bytes
-//! that came, and by what an entry may have. The payload of an answer is a slice of the frame it came in.
+//! They are control messages; large ones use the bulk lane. Invariant: decoding is bounded by the input's size and the
+//! largest entry. A response's payload is a slice of the received frame.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -25,10 +25,10 @@ pub enum Reply {
 }
 
 record! {
-    /// Why there is no payload in the answer.
+    /// Why a response has no payload.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
     pub enum Refusal {
-        /// The state of that replica holds what the entry did.
+        /// The entry is only available through a snapshot.
         #[error("the entry is applied and no longer in the log")]
         Compacted = 1,
         #[error("the payload is lost here, too")]
@@ -109,9 +109,9 @@ mod tests {
         Reply::Payload(Payload { context: Bytes::from_static(b"ctx"), data: Bytes::from_static(b"data") })
     }
 
-    /// Nodes of different builds speak this: a change needs a new version.
+    /// Nodes of different builds exchange these bytes: a change needs a new version.
     #[test]
-    fn the_encoding_of_version_1_is_this_for_ever() {
+    fn golden_bytes() {
         let eight = u64::to_be_bytes;
         let head = [&[1][..], &eight(1), &eight(2), &eight(3), &eight(4)].concat();
         let golden = [&head[..], &eight(5), &eight(6), &[0, 0, 0, 7]].concat();
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn malformed_messages_are_rejected() {
         let bytes = question().encode();
         for end in 0..bytes.len() {
             assert!(PeerRequest::decode(&bytes[..end]).is_err());

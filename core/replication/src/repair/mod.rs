@@ -1,8 +1,8 @@
-//! Repair of lost payloads: a replica whose disk damaged entries of its log asks the other members for them, one by
-//! one, under the identity that it has.
+//! Entry repair: a replica with damaged payloads in its WAL fetches them from other members, one by one, and keeps its
+//! replica id.
 //!
-//! Pure. [`message`] owns the bytes, [`asking`] whom to ask next and what the answers mean together. Does not judge
-//! payloads: [`super::group::Group::repair`] does.
+//! [`message`] owns the encoding, and [`asking`] the order of requests. [`super::group::Group::repair`] verifies the
+//! payloads.
 
 pub mod asking;
 pub mod message;

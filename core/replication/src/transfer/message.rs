@@ -1,8 +1,7 @@
-//! The messages of a state transfer, as bytes: what a leader attaches to a Raft snapshot, questions and answers.
+//! The messages of a state transfer: the announcement in Raft's snapshot message, requests and responses.
 //!
-//! Questions and answers travel as control messages; large ones take the bulk lane. Invariant: what is decoded is
-//! bounded by the bytes that came, and holds nothing that its receiver could not have asked for. The payload of an answer
-//! is a slice of the frame it came in.
+//! Requests and responses are control messages; large ones use the bulk lane. Invariant: decoding allocates no more
+//! than the input's size, and rejects values out of range. A response's payload is a slice of the received frame.
 
 use std::collections::BTreeSet;
 
@@ -22,15 +21,15 @@ use crate::{
 const VERSION: u8 = 1;
 
 record! {
-    /// Where the log of a partition ends, or another place between two of its batches.
+    /// A batch boundary in a partition's log, usually its end.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub struct LogEnd where Self::check {
         pub next_offset: Offset,
-        /// Of all batches: equal on all replicas at equal next offset.
+        /// The size of all earlier batches. Equal on all replicas at the same offset.
         pub bytes: u64,
     }
 
-    /// What a leader attaches to the Raft message that starts a transfer.
+    /// The data that a leader attaches to the Raft message that starts a transfer.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Announcement where Self::check {
         pub log_start: Offset,
@@ -38,7 +37,7 @@ record! {
         pub end: LogEnd,
     }
 
-    /// Names a snapshot that a replica keeps for another one, for as long as its process lives.
+    /// Identifies a snapshot that a sender holds for a receiver. Valid within one process of the sender.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct SnapshotNumber(pub u64);
 }
@@ -48,16 +47,16 @@ pub type PeerRequest = rpc::Request<Ask>;
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Ask where Self::check {
-        /// Whole applied batches from the one at `from` on, none that ends behind `upper`: about so many bytes, at least one
-        /// batch if there is one.
+        /// Requests whole applied batches from `from` up to `upper`: about `bytes_max` bytes, but at least one batch if
+        /// there is one.
         Batches { from: Offset, upper: Offset, bytes_max: u32 } = 1,
         /// A snapshot of the state as it is now. Replaces one that was made before for the same replica.
         Snapshot = 2,
         /// A part of the image of a snapshot.
         Image { snapshot: SnapshotNumber, offset: u64, bytes_max: u32 } = 3,
-        /// The replica switched to the state at `position`, durably.
+        /// The receiver has durably installed the snapshot at `position`.
         Installed { position: SnapshotPosition } = 4,
-        /// The replica does not go on with the transfer.
+        /// The receiver abandons the transfer.
         GaveUp = 5,
     }
 }
@@ -79,20 +78,19 @@ pub enum Reply {
         offset: u64,
         bytes: Bytes,
     },
-    /// The batches that were asked for are gone, everywhere: the first that is left has this offset, and so many bytes of
-    /// the partition before it.
+    /// The requested batches are deleted. The first remaining batch begins at this boundary.
     Begins(LogEnd, BatchOrigin),
-    /// What was reported is known.
+    /// Acknowledges a report.
     Noted,
     Refused(Refusal),
 }
 
-/// Everything of a snapshot but its image and its batches.
+/// A snapshot's metadata, without its image and its batches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotHead {
     pub snapshot: SnapshotNumber,
     pub position: SnapshotPosition,
-    /// The membership at `position`; names the replica that asked.
+    /// The membership at `position`; it includes the receiver.
     pub membership: Membership,
     /// Replicas that were members once.
     pub removed: BTreeSet<ReplicaId>,
@@ -102,12 +100,12 @@ pub struct SnapshotHead {
     pub image_bytes: u64,
     /// CRC-32C of the whole image.
     pub image_crc: u32,
-    /// Of the entries up to `position`.
+    /// The running hash and milestones up to `position`.
     pub history: History,
 }
 
 record! {
-    /// Why a question is not answered.
+    /// Why a request is refused.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
     pub enum Refusal {
         #[error("the replica does not lead, or does not serve yet")]
@@ -238,7 +236,7 @@ impl rpc::ResponseBody for Reply {
     }
 }
 
-/// Everything that is left, as a slice of the message.
+/// The remaining bytes, as a slice of the message.
 fn rest(bytes: &Bytes, from: &mut Decoder<'_>) -> Result<Bytes, CodecError> {
     Ok(bytes.slice_ref(from.take(from.remaining())?))
 }

@@ -1,13 +1,13 @@
-//! State transfer: how a replica that is behind the retained log gets what it missed.
+//! State transfer: how a replica catches up after the leader has compacted entries that it lacks.
 //!
-//! The replica pulls. An announcement by Raft only starts it: first it fetches applied batches behind its own end,
-//! from whoever leads, while it goes on ticking and voting on its old state; when little is missing, it asks the leader
-//! for a snapshot of the rest (the state machine's image, the membership, where the log stands) and fetches that and the
-//! batches below it. What it then switches to is complete and is a state that was committed.
+//! Raft's snapshot message only starts a transfer; the receiver pulls the data. It first fetches the applied batches
+//! after its own log end, while it keeps ticking and voting on its old state. When few are missing, it requests a
+//! snapshot (the state machine's image, the membership and the log position) and fetches the remaining batches. It then
+//! switches to that committed state.
 //!
-//! Owns the messages ([`message`]) and both sides as state machines without a clock, a disk or a network. Invariant: at
-//! any moment there is at most one question of a replica open; an answer counts only if it answers that one; and a
-//! leader that announced a state hears how it ended, or takes the silence for a failure.
+//! Owns the messages ([`message`]) and both sides, as sans-I/O state machines. Invariants: a receiver has at most one
+//! request in flight and accepts only its response. A leader learns the outcome of every announced transfer, or times
+//! it out.
 //!
 //! Does not know what an image or a batch means; does not touch Raft.
 

@@ -1,9 +1,8 @@
-//! The side that misses something: what it asks next, and of whom.
+//! The receiving side of a state transfer.
 //!
-//! Owns the order of a transfer (batches until little is missing, a snapshot, its image and the rest of its batches, the
-//! report of the switch), time limits, the pace and the size of answers. Invariant: one question is open at a time, and only its answer is
-//! taken; whatever is lost is asked again, of the leader; what was appended is never fetched twice. So an
-//! announcement that comes again, a new leader or a restart costs at most what was under way.
+//! Owns the stages (batches, snapshot, image and remaining batches, report), timeouts, pacing and response sizes.
+//! Invariant: one request is in flight, and only its response is accepted. Lost requests are repeated to the leader.
+//! Appended batches are not fetched again after a repeated announcement or a leader change.
 //!
 //! Does not verify or store batches, nor judge whether the switch is possible: its caller does.
 
@@ -30,46 +29,46 @@ use crate::group::SnapshotPosition;
 pub struct Receiver {
     group: GroupId,
     replica: ReplicaId,
-    /// What was announced: once the log gets so far by itself, no transfer is needed.
+    /// The announced snapshot index. The transfer is unnecessary once the commit index reaches it.
     target: LogIndex,
     stage: Stage,
     open: Option<Open>,
     throttle: Throttle,
     choice: SourceChoice,
-    /// What one answer may hold: less after each one that did not come in time, as on a path that others fill, too.
+    /// The size limit of a response. It halves after each timeout, to cope with a congested link.
     answer_bytes_max: usize,
     pause_until: Monotonic,
-    /// When it got on last, and where the log ended then.
+    /// The time of the last progress. `reached` is the log end at that time.
     progressed: Monotonic,
     reached: Offset,
-    /// Why the last question was not answered as asked.
+    /// The last refusal, for diagnostics.
     refusal: Option<Refusal>,
     wake: Option<Monotonic>,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Much is missing, or it is not known how much.
+    /// Fetching batches, while the gap is large or unknown.
     Behind,
-    /// Little is missing: a snapshot is asked for.
+    /// Requesting a snapshot, because the gap is small.
     Snapshot,
-    /// What belongs to the snapshot is fetched, then waits for the switch.
+    /// Fetching the snapshot's image and remaining batches, then waiting for the switch.
     Delta(Box<Delta>),
-    /// The caller switches.
+    /// The caller is installing the snapshot.
     Switching,
-    /// The leader is told of the switch.
+    /// Reporting the installed snapshot to the leader.
     Reporting { position: SnapshotPosition, until: Monotonic },
 }
 
 #[derive(Debug)]
 struct Delta {
-    /// Who keeps it.
+    /// The replica that holds the snapshot.
     source: ReplicaId,
     head: SnapshotHead,
     image: Vec<u8>,
 }
 
-/// The question without an answer.
+/// The request in flight.
 #[derive(Debug)]
 struct Open {
     number: u64,
@@ -79,15 +78,15 @@ struct Open {
     is_move: bool,
 }
 
-/// What the replica knows of itself.
+/// The current state of the receiving replica.
 #[derive(Clone, Copy, Debug)]
 pub struct Local {
-    /// Who is asked: whoever leads, as far as it is known.
+    /// The replica to fetch from, normally the leader.
     pub source: Option<ReplicaId>,
     pub commit: LogIndex,
-    /// Where its batches end; none for a group without segments.
+    /// The end of the stored batches; `None` for a group without segments.
     pub log: Option<LogEnd>,
-    /// Whether everything is here that others compacted before the log begins here.
+    /// Whether the replica has the compacted records that precede its segments.
     pub is_whole: bool,
     /// Whether there is memory for batches.
     pub room: bool,
@@ -103,35 +102,35 @@ pub struct Move {
     pub response_bytes_max: usize,
 }
 
-/// What came of an answer.
+/// The caller's action after a response.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Taken {
     Nothing,
-    /// To be verified and appended ahead of the state machine: batches from this offset on.
+    /// Verify these batches and append them ahead of the state machine.
     Append {
         from: Offset,
         origin: BatchOrigin,
         batches: Bytes,
     },
-    /// The log is to go on there: what lies between is gone everywhere.
+    /// Reset the log to begin at this boundary, because the earlier batches are deleted.
     Begin(LogEnd, BatchOrigin),
 }
 
-/// How a transfer stands when nothing is to be asked.
+/// The status of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     UnderWay,
-    /// Everything of the snapshot is here: the caller switches when that is possible.
+    /// The whole snapshot is fetched. The caller switches to it when possible.
     Complete,
-    /// Raft brought everything that was announced.
+    /// Ordinary replication has reached the announced index.
     Needless,
     /// The leader knows of the switch, or does not need to.
     Reported,
-    /// It did not get on for too long.
+    /// The transfer has made no progress for too long.
     Stuck,
 }
 
-/// A state to switch to.
+/// A fully fetched snapshot.
 #[derive(Debug)]
 pub struct Complete {
     pub head: SnapshotHead,
@@ -139,7 +138,7 @@ pub struct Complete {
 }
 
 impl Receiver {
-    /// `target` is where the announced state stands.
+    /// `target` is the index of the announced snapshot.
     pub fn new(now: Monotonic, group: GroupId, replica: ReplicaId, target: LogIndex) -> Self {
         Self {
             group,
@@ -154,17 +153,17 @@ impl Receiver {
             progressed: now,
             reached: Offset(0),
             refusal: None,
-            // The first question is due.
+            // The first request is due.
             wake: Some(now),
         }
     }
 
-    /// A state was announced again, which changes nothing but what is aimed at.
+    /// Handles a repeated announcement, which only raises the target index.
     pub fn announced(&mut self, target: LogIndex) {
         self.target = self.target.max(target);
     }
 
-    /// The next question, if it is time for one. `number` is counted over all transfers of this process.
+    /// The next request, if one is due. `number` counts the requests of all transfers of this process.
     pub fn poll(&mut self, now: Monotonic, local: &Local, number: &mut u64) -> Option<PeerRequest> {
         self.wake = None;
         if let Some(log) = local.log
@@ -174,7 +173,8 @@ impl Receiver {
             self.progressed = now;
         }
         if !local.is_whole {
-            // That is copied meanwhile, and gets on by itself; so does the log.
+            // The compacted file is being copied separately. That counts as progress, and the snapshot must wait for
+            // it.
             self.progressed = now;
             if let Stage::Snapshot = self.stage {
                 self.stage = Stage::Behind;
@@ -210,7 +210,7 @@ impl Receiver {
         Some(PeerRequest { group: self.group, from: self.replica, to, number: *number, ask })
     }
 
-    /// Gives up what a former leader was asked, and what took too long.
+    /// Drops a request that has timed out or went to a former leader.
     fn follow(&mut self, now: Monotonic, local: &Local) {
         let is_late = |open: &mut Open| now.since(open.at) >= TRANSFER_RESPONSE_TIMEOUT;
         if let Some(late) = self.open.take_if(is_late) {
@@ -223,7 +223,7 @@ impl Receiver {
         self.open
             .take_if(|open| open.source != Source::Follower && local.source.is_some_and(|source| source != open.to));
         let Some(source) = local.source else { return };
-        // What a former leader keeps is a state that was committed, but nobody holds the log behind it for us any more.
+        // A former leader's snapshot is still valid, but nobody retains the entries after it any more.
         if let Stage::Delta(delta) = &self.stage
             && delta.source != source
         {
@@ -256,11 +256,11 @@ impl Receiver {
         }
     }
 
-    /// Takes an answer; nothing if it is not the answer to the open question.
+    /// Handles a response. `None` if it does not match the request in flight.
     pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
         let asked = self.ask(local);
-        // One large batch cannot be requested in parts, and may always take longer than the timeout. So it also counts as the
-        // response to a repetition of its request.
+        // One large batch cannot be requested in parts, and may always take longer than the timeout. So it also counts
+        // as the response to a repetition of its request.
         let is_large_and_next = match (&answer.reply, asked) {
             (Reply::Batches { from, batches, .. }, Some(Ask::Batches { from: next, .. })) => {
                 *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
@@ -306,7 +306,7 @@ impl Receiver {
                 Some(Taken::Nothing)
             }
             (Reply::Begins(at, origin), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
-                // What belonged to a snapshot may be gone, too.
+                // The batches of a pending snapshot may be deleted too.
                 self.stage = Stage::Behind;
                 // The log is reset only while it is at rest, and a follower may still serve the obsolete batches.
                 self.choice.ask_leader_once();
@@ -316,7 +316,7 @@ impl Receiver {
                 self.refused(now, refusal);
                 Some(Taken::Nothing)
             }
-            // The log moved on meanwhile, or the answer is nonsense: it is asked again.
+            // The response is stale or invalid, so the request is repeated.
             (
                 Reply::Batches { .. } | Reply::Snapshot(_) | Reply::Image { .. } | Reply::Begins(..) | Reply::Noted,
                 _,
@@ -343,7 +343,7 @@ impl Receiver {
                 }
             }
             Stage::Behind if gap <= TRANSFER_DELTA_BYTES_MAX || bytes == 0 => self.stage = Stage::Snapshot,
-            // It promised more: whoever leads there knows why.
+            // The snapshot includes batches that the source did not send. Retry after a pause.
             Stage::Delta(_) if bytes == 0 => self.pause_until = now + TRANSFER_PAUSE,
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) | Stage::Switching | Stage::Reporting { .. } => {}
         }
@@ -364,8 +364,8 @@ impl Receiver {
     }
 
     fn snapshot(&mut self, now: Monotonic, local: &Local, source: ReplicaId, head: SnapshotHead) {
-        // A leader that is behind what is committed here has just been elected, and will not stay behind. Batches that are
-        // here already, because a former leader had applied more, are compared when the state machine comes to them.
+        // A snapshot at or below the local commit index comes from a new leader, which will catch up. Stored batches
+        // beyond the snapshot are compared when their entries are applied.
         let behind = head.position.index <= local.commit;
         if behind || !head.membership.contains(self.replica) {
             self.pause_until = now + TRANSFER_PAUSE;
@@ -411,24 +411,24 @@ impl Receiver {
         }
     }
 
-    /// From the question for a snapshot on.
+    /// Requests a new snapshot after a pause.
     fn again(&mut self, now: Monotonic) {
         self.stage = Stage::Snapshot;
         self.pause_until = now + TRANSFER_PAUSE;
     }
 
-    /// The question that was asked last did not leave this node.
+    /// Records that the last request could not be sent.
     pub fn not_sent(&mut self, now: Monotonic) {
         self.open = None;
         self.reject(now);
     }
 
-    /// The state that was complete cannot be switched to.
+    /// Discards a fetched snapshot that cannot be installed.
     pub fn discard(&mut self, now: Monotonic) {
         self.again(now);
     }
 
-    /// What was to be appended is not what it should be.
+    /// Records that the received batches were invalid. They are requested again from the leader.
     pub fn reject(&mut self, now: Monotonic) {
         self.choice.fall_back(now);
         self.pause(now);
@@ -442,7 +442,7 @@ impl Receiver {
     pub fn standing(&self, now: Monotonic, local: &Local) -> Standing {
         match &self.stage {
             Stage::Reporting { position, until } => {
-                // Entries behind the place come from a leader that knows.
+                // A leader that sends later entries already knows of the switch.
                 if *until <= now || local.commit > position.index { Standing::Reported } else { Standing::UnderWay }
             }
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) if local.commit >= self.target => Standing::Needless,
@@ -454,8 +454,7 @@ impl Receiver {
         }
     }
 
-    /// What it is at, for whoever looks for the reason why it does not get on: of the stage, of the open question, of the
-    /// last refusal.
+    /// The stage, the request in flight and the last refusal, for log messages.
     pub fn describe(&self) -> String {
         let stage = match &self.stage {
             Stage::Behind => "fetches batches".to_owned(),
@@ -472,7 +471,7 @@ impl Receiver {
         format!("{stage}; questions open: {open}; last refusal: {:?}", self.refusal)
     }
 
-    /// The snapshot that is complete.
+    /// The metadata of the snapshot that is being fetched.
     pub fn head(&self) -> Option<&SnapshotHead> {
         match &self.stage {
             Stage::Delta(delta) => Some(&delta.head),
@@ -480,10 +479,10 @@ impl Receiver {
         }
     }
 
-    /// Takes out the state to switch to: nothing is asked until [`Receiver::installed`].
+    /// Takes the fetched snapshot. No request is sent until [`Receiver::installed`].
     ///
     /// # Panics
-    /// If it is not complete.
+    /// If the snapshot is not complete.
     pub fn complete(&mut self) -> Complete {
         let Stage::Delta(delta) = std::mem::replace(&mut self.stage, Stage::Switching) else {
             panic!("a state is switched to when there is one")
@@ -493,14 +492,14 @@ impl Receiver {
         Complete { head: delta.head, image: Bytes::from(delta.image) }
     }
 
-    /// The switch is durable: the leader is told from now on.
+    /// Records that the switch is durable, and starts reporting it to the leader.
     pub fn installed(&mut self, now: Monotonic, position: SnapshotPosition) {
         self.open = None;
         self.pause_until = now;
         self.stage = Stage::Reporting { position, until: now + TRANSFER_REPORT };
     }
 
-    /// The message that ends a transfer that is not gone on with.
+    /// The request that tells the leader that this transfer is abandoned.
     pub fn give_up(&self, to: ReplicaId, number: &mut u64) -> PeerRequest {
         *number += 1;
         PeerRequest { group: self.group, from: self.replica, to, number: *number, ask: Ask::GaveUp }

@@ -1,8 +1,8 @@
-//! The side that has the state: what a leader remembers of the replicas that fetch from it.
+//! The sending side of a state transfer: the leader's record of its receivers.
 //!
-//! Invariant: an announcement ends in exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because until it is told
-//! Raft sends nothing to that replica. Of a snapshot the image and the place are kept, and the log above the place is
-//! asked to stay, for as long as its receiver is heard of.
+//! Invariant: an announcement has exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because Raft sends no
+//! entries to that replica until then. A snapshot is kept, and the log after it pinned, while its receiver sends
+//! requests.
 
 use std::collections::BTreeMap;
 
@@ -40,18 +40,18 @@ struct Kept {
 /// How a transfer ended, for Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The replica has everything up to here, durably.
+    /// The replica has durably installed the snapshot at this position.
     Installed(SnapshotPosition),
     Failed,
 }
 
 impl Sender {
-    /// Raft's message that starts a transfer was handed out.
+    /// Records that Raft has sent a snapshot message to the replica.
     pub fn announced(&mut self, now: Monotonic, to: ReplicaId) {
         self.heard(now, to).announced = true;
     }
 
-    /// A replica asked something.
+    /// Records a request of the replica, which restarts its timeout.
     pub fn asked(&mut self, now: Monotonic, by: ReplicaId) {
         self.heard(now, by);
     }
@@ -69,25 +69,24 @@ impl Sender {
         self.heard(now, replica).snapshot = Some(Kept { number: head.snapshot, position: head.position, image });
     }
 
-    /// A part of the image of a snapshot that is kept for this replica; nothing if it is another one or has no such
-    /// place.
+    /// A part of the image kept for this replica. `None` for another snapshot or an offset beyond the image.
     pub fn image(&self, replica: ReplicaId, number: SnapshotNumber, offset: u64, bytes_max: usize) -> Option<Bytes> {
         let kept = self.receivers.get(&replica)?.snapshot.as_ref().filter(|kept| kept.number == number)?;
         let start = usize::try_from(offset).ok().filter(|start| *start <= kept.image.len())?;
         Some(kept.image.slice(start..kept.image.len().min(start.saturating_add(bytes_max))))
     }
 
-    /// The replica told how it ended. Nothing to do for Raft unless it was announced or installed.
+    /// Ends a transfer at the receiver's report. Returns the outcome if Raft needs it.
     pub fn ended(&mut self, replica: ReplicaId, ended: Ended) -> Option<Ended> {
         let announced = self.receivers.remove(&replica).is_some_and(|receiver| receiver.announced);
         match ended {
-            // What a replica has counts, whoever sent it.
+            // An installed snapshot counts even if a former leader sent it.
             Ended::Installed(_) => Some(ended),
             Ended::Failed => announced.then_some(ended),
         }
     }
 
-    /// Replicas that were not heard of for too long: their transfers failed. Only those that Raft waits for.
+    /// Drops receivers that have timed out. Returns those whose outcome Raft waits for.
     pub fn expire(&mut self, now: Monotonic) -> Vec<ReplicaId> {
         let mut failed = Vec::new();
         self.receivers.retain(|replica, receiver| {
@@ -107,12 +106,12 @@ impl Sender {
             .fold(None, |a, b| earliest(a, Some(b)))
     }
 
-    /// Entries behind this index are wanted by a replica that is about to switch to a snapshot.
+    /// Entries after this index are needed by a replica that is about to switch to a snapshot.
     pub fn pinned(&self) -> Option<LogIndex> {
         self.receivers.values().filter_map(|receiver| receiver.snapshot.as_ref()).map(|kept| kept.position.index).min()
     }
 
-    /// Whether this replica fetches, or was told to.
+    /// Whether a transfer to the replica is announced or running.
     pub fn serves(&self, replica: ReplicaId) -> bool {
         self.receivers.contains_key(&replica)
     }
@@ -154,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_after_an_announcement_is_a_failure_that_is_told_once() {
+    fn a_silent_receiver_is_reported_as_failed_once() {
         let mut sender = Sender::default();
         sender.announced(AT, LAGGARD);
         sender.asked(AT, ReplicaId(4));
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_is_for_raft_if_it_waits_or_if_the_replica_has_more() {
+    fn raft_gets_installations_and_failures_of_announced_transfers() {
         let mut sender = Sender::default();
         sender.announced(AT, LAGGARD);
         assert_eq!(sender.ended(LAGGARD, Ended::Failed), Some(Ended::Failed));

@@ -1,7 +1,8 @@
-//! Whether a move fetches its next batches from a follower or from the leader. Applied batches are equal on all replicas.
+//! Whether a move fetches its next batches from a follower or from the leader. Applied batches are equal on all
+//! replicas.
 //!
-//! Invariants: the leader gets a request often enough to keep the transfer open, and serves everything that the follower does
-//! not. Does not choose the follower.
+//! Invariants: the leader gets a request often enough to keep the transfer open, and serves everything that the
+//! follower does not. Does not choose the follower.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ pub(super) struct SourceChoice {
     keepalive_at: Monotonic,
     fallback_until: Monotonic,
     is_leader_next: bool,
-    /// The first of the follower's refusals in a row.
+    /// The time of the first of the follower's consecutive refusals.
     busy_since: Option<Monotonic>,
 }
 
@@ -38,7 +39,7 @@ impl SourceChoice {
         Self { keepalive_at: now + KEEPALIVE_INTERVAL, fallback_until: now, is_leader_next: false, busy_since: None }
     }
 
-    /// For the request that is sent now.
+    /// Chooses the source of the next request.
     pub(super) fn next(&mut self, now: Monotonic) -> Source {
         let source = if std::mem::take(&mut self.is_leader_next) || now < self.fallback_until {
             Source::Leader
@@ -55,7 +56,7 @@ impl SourceChoice {
         self.busy_since = None;
     }
 
-    /// A follower's budget refuses requests for a moment. A stalled disk refuses them for long.
+    /// Falls back to the leader only if the follower stays busy: a spent budget is brief, a stalled disk is not.
     pub(super) fn follower_busy(&mut self, now: Monotonic) {
         if now.since(*self.busy_since.get_or_insert(now)) >= KEEPALIVE_INTERVAL {
             self.fall_back(now);

@@ -1,7 +1,7 @@
-//! How fast a replica fetches: slowly at first, faster as long as that does not bring it to its leader's end soon.
+//! The rate limit of a transfer. It starts low, and doubles while the receiver catches up too slowly.
 //!
-//! Invariant: the rate only rises, and only when a look a second apart showed that the gap would not be closed within a
-//! minute. Knows nothing but bytes and time.
+//! Invariant: the rate never falls. It rises only if samples a second apart show that the gap would not close within a
+//! minute.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ use kauri_base::{
     time::Monotonic,
 };
 
-/// Time between two looks at the gap.
+/// The interval between two samples of the gap.
 const LOOK: Duration = Duration::from_secs(1);
-/// A gap that is closed within so long shrinks fast enough.
+/// The rate is high enough if the gap closes within this time.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 
-/// See the module head.
+/// An adaptive rate limiter for one transfer.
 #[derive(Debug)]
 pub struct Throttle {
     /// Bytes per second.
     rate: u64,
-    /// What was fetched so far is paid for from here on.
+    /// The time at which the rate has covered all bytes fetched so far.
     paid_at: Monotonic,
     looked: Option<(Monotonic, u64)>,
 }
@@ -37,7 +37,7 @@ impl Throttle {
         self.paid_at
     }
 
-    /// So many bytes came; so many are still missing.
+    /// Records that `bytes` were fetched and `gap` bytes are still missing.
     pub fn fetched(&mut self, now: Monotonic, bytes: usize, gap: u64) {
         let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate);
         let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
@@ -63,8 +63,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Fetches a MiB whenever that is allowed, while the leader's log grows by so many MiB per second; the seconds until
-    /// the gap is closed.
+    /// The seconds needed to close `gap` while the leader's log grows by `growth` MiB per second.
     fn seconds(mut gap: u64, growth: u64) -> Option<u64> {
         let mut throttle = Throttle::default();
         let start = Monotonic(1);
@@ -91,18 +90,18 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_that_grows_makes_it_faster() {
+    fn a_growing_gap_raises_the_rate() {
         assert!(seconds(100 * MIB, 100).is_some_and(|seconds| seconds < 120), "although 100 MiB come each second");
     }
 
     #[test]
-    fn a_large_gap_takes_about_a_minute_of_speed() {
+    fn a_large_gap_closes_within_minutes() {
         let seconds = seconds(100 << 30, 0).unwrap();
         assert!(seconds < 240, "{seconds} s for 100 GiB");
     }
 
     #[test]
-    fn nothing_is_fetched_before_it_is_paid_for() {
+    fn fetched_bytes_delay_the_next_request() {
         let mut throttle = Throttle::default();
         throttle.fetched(Monotonic(7), TRANSFER_RATE_MIN as usize, 1 << 40);
         assert_eq!(throttle.ready_at(), Monotonic(7) + Duration::from_secs(1));

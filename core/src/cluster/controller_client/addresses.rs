@@ -1,11 +1,12 @@
 //! The addresses of other nodes that this node may use.
 //!
-//! A copy of a data directory holds the addresses of the cluster that it was copied from, and looks like a node that has
-//! moved. So the identity file records the node's own addresses, its [`Home`]. A node that starts elsewhere, or with a new
-//! directory, does not trust the addresses in its metadata. It dials those of its configuration, and those that a connected
-//! node confirms. It trusts the metadata again when it has registered and all addresses there are confirmed.
+//! A copy of a data directory holds the addresses of the cluster that it was copied from, and looks like a node that
+//! has moved. So the identity file records the node's own addresses, its [`Home`]. A node that starts elsewhere, or
+//! with a new directory, does not trust the addresses in its metadata. It dials those of its configuration, and those
+//! that a connected node confirms. It trusts the metadata again when it has registered and all addresses there are
+//! confirmed.
 //!
-//! Invariant: an unconfirmed address from untrusted metadata is neither dialled, nor told to a peer or a client. Copies
+//! Invariant: an unconfirmed address from untrusted metadata is neither dialled nor sent to a peer or a client. Copies
 //! therefore cannot confirm the live cluster's addresses to each other.
 
 use std::{
@@ -30,19 +31,19 @@ const CONFIRMED_MAX: usize = 16 * CLUSTER_NODES_MAX;
 const FIRST_WARNING_AFTER: Duration = Duration::from_secs(10);
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
-/// See the module head.
+/// The addresses of other nodes, and whether each is confirmed.
 pub(in crate::cluster) struct AddressBook {
-    /// See [`Home::addresses`].
+    /// The hash of this node's own addresses; see [`Home::addresses`].
     own: u64,
     /// See [`Home::since`]. `None`: the directory is new at these addresses.
     trusted_since: Option<ImageVersion>,
-    /// Of the image that this node serves.
+    /// The version of the image that this node serves.
     version: ImageVersion,
     /// The registered addresses that may be used, or else those of the configuration.
     usable: Addresses,
-    /// Peer addresses that connected nodes have told, their own included.
+    /// Peer addresses that connected nodes have reported, including their own.
     confirmed: BTreeSet<(NodeId, String)>,
-    /// Where nodes serve clients, by their own hellos.
+    /// Each node's client endpoint, from its hello message.
     advertised: BTreeMap<NodeId, Endpoint>,
     has_news: bool,
     warn_at: Option<Monotonic>,
@@ -72,14 +73,14 @@ impl AddressBook {
         self.trusted_since.is_some_and(|since| since <= self.version)
     }
 
-    /// The current image and all later ones hold only addresses of this cluster.
+    /// Trusts the addresses in the current image and in all later ones, and records that in the identity file.
     pub(super) fn settle(&mut self, keeper: &mut IdentityKeeper) {
         self.trusted_since = Some(self.version);
         keeper.set_home(Some(Home { addresses: self.own, since: self.version }));
     }
 
-    /// Returns the peer addresses of the image that may be used. `is_registered`: the image holds this start's registration,
-    /// so that no entry from before a copy can follow.
+    /// Returns the peer addresses of the image that may be used. `is_registered`: the image holds this start's
+    /// registration, so that no entry from before a copy can follow.
     pub(in crate::cluster) fn follow(
         &mut self,
         image: &MetadataImage,
@@ -102,7 +103,7 @@ impl AddressBook {
             && (told.is_none() || told == registered.advertised(NodeConfig::LISTENER))
     }
 
-    /// A connected node has told this peer address. `advertised` comes with its own.
+    /// Records a peer address reported by a connected node. `advertised` is set if the node reports its own.
     pub(super) fn confirm(&mut self, node: NodeId, address: &str, advertised: Option<&Endpoint>) {
         if !self.trusts_metadata() && self.confirmed.len() < CONFIRMED_MAX {
             self.has_news |= self.confirmed.insert((node, address.to_owned()));

@@ -1,11 +1,10 @@
 //! Commands to the metadata group from any node.
 //!
 //! A command is proposed here if this node leads the metadata group, and is otherwise forwarded to the node that does.
-//! The outcome is handed on only when this node's own image is as new as the one the command was applied to: whoever
-//! got an answer from this node sees the change on this node.
+//! The outcome is delivered only when this node's image includes the command, so clients read their own writes.
 //!
-//! Invariant: every call ends exactly once: with what was decided, or with an error that says whether it may still be
-//! decided. A call is forwarded again only if the node it went to said that it did not propose it.
+//! Invariant: every call ends exactly once, with its outcome or with an error that says whether it may still be
+//! applied. A call is resent only if the receiver reported that it did not propose it.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -24,14 +23,14 @@ use crate::{
     waits::ControllerError,
 };
 
-/// How long a call may take in all.
+/// The total timeout of a call, including retries.
 const CALL_MAX: Duration = Duration::from_secs(20);
-/// A node that says it does not lead is not asked again before: it may not serve yet, and says so at once.
+/// The backoff after a node has refused a call, which a new controller does until it serves.
 const RETRY: Duration = Duration::from_millis(20);
-/// A call to a leader that does not answer is given up after this; what became of it is then unknown.
+/// How long to wait for the controller's response. After that, the call's outcome is unknown.
 const RESPONSE_MAX: Duration = Duration::from_secs(10);
 
-/// Who made a call.
+/// The origin of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     /// A client's request.
@@ -44,32 +43,31 @@ pub(super) enum Caller {
     Moves,
 }
 
-/// A call that ended.
 #[derive(Debug)]
 pub(super) struct Ended {
     pub(super) caller: Caller,
     pub(super) outcome: Result<MetadataOutcome, ControllerError>,
 }
 
-/// What the broker shall do with a call.
+/// How to deliver a call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Propose it here; report with `proposed_here`, `answered` or `not_proposed`.
+    /// Propose the command locally, and report the result with `answered`, `not_proposed` or `lost`.
     Propose { call: u64 },
     /// Send these bytes as [`PeerMessage::CommandRequest`].
     Forward { to: NodeId, call: u64, bytes: Bytes },
 }
 
-/// The calls of this node.
+/// This node's pending calls to the controller.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     next: u64,
     open: BTreeMap<u64, Call>,
     /// The calls of each user, from its oldest open one on.
     by_user: BTreeMap<UserId, VecDeque<u64>>,
-    /// Not proposed anywhere so far.
+    /// Calls that have not been proposed anywhere yet.
     unsent: BTreeSet<u64>,
-    /// Decided, but this node's image is older.
+    /// Applied calls that wait for this node's image to catch up.
     behind: BTreeMap<(ImageVersion, u64), (Caller, Result<MetadataOutcome, Refusal>)>,
     ended: Vec<Ended>,
 }
@@ -79,7 +77,7 @@ struct Call {
     caller: Caller,
     command: MetadataCommand,
     give_up: Monotonic,
-    /// Where it was sent and until when an answer is awaited.
+    /// The node that the call was sent to, and the response deadline.
     sent: Option<(NodeId, Monotonic)>,
     retry: Retry,
 }
@@ -88,13 +86,13 @@ struct Call {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Retry {
     AtOnce,
-    /// It was turned down since the last poll.
+    /// The call was refused; the next poll starts its backoff.
     Paused,
     At(Monotonic),
 }
 
-/// Numbers of what is asked of others do not repeat over starts of this node, whose disk may have been replaced between
-/// two: an answer to an earlier process is nobody's.
+/// The first request number of this process. It differs for each boot and data directory, so that a response to an
+/// earlier process matches no request.
 pub(super) fn first_number(directory: DirectoryId, boot: BootNumber) -> u64 {
     codec::hash(&directory.0.0).wrapping_add(boot.0) << 32
 }
@@ -118,7 +116,7 @@ impl Calls {
         has_room
     }
 
-    /// Whether the call waits for an answer of this node.
+    /// Whether the call awaits a response from `node`.
     pub(super) fn is_at(&self, call: u64, node: NodeId) -> bool {
         self.open.get(&call).is_some_and(|call| call.sent.is_some_and(|(to, _)| to == node))
     }
@@ -130,7 +128,7 @@ impl Calls {
         self.unsent.insert(id);
     }
 
-    /// Sends what is not sent. `leader` is the node that leads the metadata group and can be reached.
+    /// Times out late calls and sends unsent ones. `leader` is the controller, if it is reachable.
     pub(super) fn poll(&mut self, now: Monotonic, own: NodeId, leader: Option<NodeId>, steps: &mut Vec<Step>) {
         let late: Vec<u64> = self
             .open
@@ -177,14 +175,14 @@ impl Calls {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let next = |call: &Call| match (call.sent, call.retry) {
             (Some((_, until)), _) => until.min(call.give_up),
-            // Without a leader it waits for one, and the leader's coming is an event.
+            // A call that waits for a leader needs no retry timer: the election triggers a poll.
             (None, Retry::At(at)) => at.min(call.give_up),
             (None, Retry::AtOnce | Retry::Paused) => call.give_up,
         };
         self.open.values().map(next).min()
     }
 
-    /// Whether [`Calls::poll`] has anything to look at.
+    /// Whether [`Calls::poll`] has work to do.
     pub(super) fn are_open(&self) -> bool {
         !self.open.is_empty()
     }
@@ -193,19 +191,19 @@ impl Calls {
         self.open.get(&call).map(|call| &call.command)
     }
 
-    /// The command was applied.
+    /// Records the response to an applied command.
     pub(super) fn answered(&mut self, id: u64, response: MetadataResponse, image: ImageVersion) {
         let Some(call) = self.open.remove(&id) else { return };
         self.unsent.remove(&id);
         if let Ok(outcome) = &response.result
             && !fits(&call.command, outcome)
         {
-            // Another node said so; what it decided is not known.
+            // The response came from a peer, so fail the call rather than panic. Its outcome is unknown.
             let error = ControllerError::new(ErrorCode::UnknownServerError, "the answer does not fit the request");
             self.ended.push(Ended { caller: call.caller, outcome: Err(error) });
             return;
         }
-        // A node that is not taken in has no image that could catch up.
+        // A node whose registration is refused gets no metadata, so do not wait for its image.
         let is_final = call.caller == Caller::Registration && response.result.is_err();
         if response.version <= image || is_final {
             let outcome = response.result.map_err(ControllerError::from);
@@ -215,7 +213,7 @@ impl Calls {
         }
     }
 
-    /// The node it went to did not propose it: another attempt is safe.
+    /// Schedules a retry, which is safe because the receiver did not propose the command.
     pub(super) fn not_proposed(&mut self, id: u64) {
         if let Some(call) = self.open.get_mut(&id) {
             call.sent = None;
@@ -224,7 +222,7 @@ impl Calls {
         }
     }
 
-    /// It was proposed, and then leadership moved: it may or may not be applied.
+    /// Fails a call whose outcome is unknown, because leadership moved after it was proposed.
     pub(super) fn lost(&mut self, id: u64) {
         self.end(
             id,
@@ -235,7 +233,7 @@ impl Calls {
         );
     }
 
-    /// Links to the node broke: answers of it are lost.
+    /// Fails the calls sent to a node whose links broke, since their responses are lost.
     pub(super) fn peer_lost(&mut self, node: NodeId) {
         let lost: Vec<u64> = self
             .open
@@ -248,7 +246,7 @@ impl Calls {
         }
     }
 
-    /// This node's image moved on.
+    /// Ends the calls whose outcome this image includes.
     pub(super) fn image_moved(&mut self, image: ImageVersion) {
         while let Some(entry) = self.behind.first_entry() {
             if entry.key().0 > image {
@@ -259,7 +257,7 @@ impl Calls {
         }
     }
 
-    /// Calls that have not ended.
+    /// The number of calls whose outcome has not been delivered.
     pub(super) fn len(&self) -> usize {
         self.open.len() + self.behind.len() + self.ended.len()
     }
@@ -276,7 +274,7 @@ impl Calls {
     }
 }
 
-/// Whether an outcome is one of this command's.
+/// Whether `outcome` is a possible result of `command`.
 fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
     match (command, outcome) {
         (MetadataCommand::CreateTopic(command), MetadataOutcome::TopicCreated(topic)) => command.topic == *topic,
@@ -337,13 +335,13 @@ pub(crate) fn decode_forward(bytes: &[u8]) -> Result<(u64, MetadataCommand), Cod
     Ok((call, MetadataCommand::decode(kind, &fields)?))
 }
 
-/// What became of a forwarded command at the node it was forwarded to.
+/// The result of a forwarded command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Forwarded {
     Applied(MetadataResponse),
-    /// This node does not lead; nothing was proposed.
+    /// The receiver is not the controller and proposed nothing.
     NotProposed,
-    /// Proposed, and leadership moved.
+    /// Leadership moved after the command was proposed; its outcome is unknown.
     Lost,
 }
 
@@ -430,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_was_not_proposed_is_sent_again_and_one_that_was_is_not() {
+    fn a_call_is_resent_only_if_it_was_not_proposed() {
         let mut calls = Calls::default();
         calls.start(NOW, command(), caller());
         let mut steps = Vec::new();
@@ -453,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_another_call_answers_nothing() {
+    fn responses_to_other_calls_are_rejected() {
         let directory = |number| DirectoryId(Uuid([number; 16]));
         let mut calls = Calls::new(directory(1), BootNumber(3));
         calls.start(NOW, command(), caller());
@@ -472,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_survive_the_way_between_nodes() {
+    fn responses_round_trip() {
         for forwarded in [Forwarded::NotProposed, Forwarded::Lost, Forwarded::Applied(response(3))] {
             assert_eq!(Forwarded::decode(&forwarded.encode(9)), Ok((9, forwarded)));
         }

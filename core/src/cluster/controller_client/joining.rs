@@ -1,7 +1,7 @@
 //! How a node finds the metadata group before it can call the controller: cluster formation, and the group's members.
 //!
-//! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node hears of it, and the
-//! known members never go back to an older metadata version. Creates no replica.
+//! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node learns of it, and
+//! the known members never go back to an older metadata version. Creates no replica.
 
 use std::cmp::Ordering;
 
@@ -50,7 +50,7 @@ pub(in crate::cluster) fn decode_replaced(bytes: &[u8]) -> Result<(DirectoryId, 
     Codec::from_versioned(bytes, "a message about a directory", VERSION)
 }
 
-/// See the module head.
+/// The state of cluster formation, and the known members of the metadata group.
 pub(crate) struct Joining {
     logger: Logger,
     formation: Formation,
@@ -115,7 +115,7 @@ impl Joining {
         }
     }
 
-    /// Formation needs all nodes, and an operator who knows Raft expects a majority to be enough.
+    /// Warns about unreachable nodes: formation needs all of them, not just a majority as operators may expect.
     fn log_missing_nodes(&self, config: &NodeConfig, peers: &Peers) {
         let others = config.peers.iter().map(|peer| peer.node).filter(|node| *node != config.node);
         let missing: Vec<String> = others.filter(|node| !peers.is_up(*node)).map(|node| node.to_string()).collect();
@@ -145,7 +145,7 @@ impl Joining {
         }
     }
 
-    /// Of the members whose address is known. The others dial this node and tell theirs.
+    /// The known addresses of the members. Other members report theirs when they dial this node.
     pub(in crate::cluster) fn member_addresses(&self) -> Addresses {
         self.members.iter().filter_map(|member| Some((member.node, self.addresses.get(member.node)?.clone()))).collect()
     }
@@ -155,8 +155,8 @@ impl Joining {
         &self.members
     }
 
-    /// Whether these members are newer than the known ones. A node whose metadata has diverged may have told a version that
-    /// the cluster has not reached. Its new replica id shows which members are newer then.
+    /// Compares these members with the known ones by age. A diverged node may have announced a version that the cluster
+    /// has not reached, so a changed replica id takes precedence over the version.
     fn compare(&self, version: ImageVersion, members: &[GroupMember]) -> Ordering {
         let replaced = members.iter().filter_map(|member| {
             let known =
@@ -167,7 +167,7 @@ impl Joining {
         newest.map_or(version.cmp(&self.members_version), |(offered, known)| offered.cmp(&known))
     }
 
-    /// Returns false if newer members are known.
+    /// Replaces the known members. Returns false, and changes nothing, if newer ones are known.
     pub(in crate::cluster) fn set_members(
         &mut self,
         version: ImageVersion,

@@ -1,12 +1,13 @@
 //! This node's client of the controller, which is the leader of the metadata group.
 //!
 //! Owns everything that the node asks of the controller: commands of Kafka clients ([`calls`]), linearizable reads
-//! ([`read_index`]), blocks of producer ids and its own registration. It sends nothing itself: [`ControllerClient::poll`]
-//! returns actions. The controller's side is in [`crate::controller`]. [`joining`] finds the metadata group first.
+//! ([`read_index`]), blocks of producer ids and its own registration. It sends nothing itself:
+//! [`ControllerClient::poll`] returns actions. The controller's side is in [`crate::controller`]. [`joining`] finds the
+//! metadata group first.
 //!
-//! Invariant: a node that starts serves no metadata before it is registered, because a client that hears that its topic does
-//! not exist may drop its records. If the controller cannot be reached, the node serves the metadata from its disk after a
-//! timeout: the partitions that it leads need no controller. With security on it does not.
+//! Invariant: a node that starts serves no metadata before it is registered, because a client that is told that its
+//! topic does not exist may drop its records. If the controller cannot be reached, the node serves the metadata from
+//! its disk after a timeout: the partitions that it leads need no controller. With security on it does not.
 
 pub(super) mod addresses;
 pub(crate) mod calls;
@@ -36,16 +37,16 @@ use crate::{
     waits::{ControllerError, Event},
 };
 
-/// A registration that was refused or lost is tried again after this.
+/// The backoff after a refused or lost registration.
 const REGISTER_PAUSE: Duration = Duration::from_millis(200);
-/// Between two warnings about failed registrations.
+/// The minimum interval between warnings about failed registrations.
 const WARNING_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct ControllerClient {
     logger: Logger,
     registration: RegisterNode,
-    /// `None` while a registration is in flight, and after it.
+    /// When to register next; `None` while a registration is in flight and after it has succeeded.
     register_at: Option<Monotonic>,
     warned_at: Option<Monotonic>,
     /// The node cannot register before it belongs to a cluster.
@@ -62,7 +63,7 @@ pub(crate) struct ControllerClient {
 /// How a data directory comes into the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// The cluster was formed with it.
+    /// The cluster was formed with this directory.
     Formation,
     /// The node's configuration lists the nodes of the cluster.
     Replacement,
@@ -72,18 +73,18 @@ pub(crate) enum Admission {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MetadataReadiness {
-    /// The metadata from the disk are served from `until` on; `None`: the disk has none.
+    /// Waits for registration, and falls back to the stored metadata at `until`. `None`: there is no fallback.
     Loading { until: Option<Monotonic> },
-    /// The metadata from the disk.
+    /// The node serves its stored metadata, because the controller is unreachable.
     Stale,
     /// The image holds everything that was committed before this node registered.
     Current,
 }
 
-/// What the broker has to do for the client.
+/// An action that the controller client needs its owner to perform.
 #[derive(Debug)]
 pub(crate) enum Action {
-    /// This node is the controller. The result goes to [`ControllerClient::on_result`].
+    /// Propose the command locally. The result goes to [`ControllerClient::on_result`].
     Propose {
         call: u64,
         command: MetadataCommand,
@@ -94,7 +95,7 @@ pub(crate) enum Action {
         call: u64,
         bytes: Bytes,
     },
-    /// The result goes to [`ControllerClient::on_read_index`].
+    /// Request a read index. The result goes to [`ControllerClient::on_read_index`].
     ReadIndex {
         at: NodeId,
         number: u64,
@@ -103,12 +104,13 @@ pub(crate) enum Action {
     Registered,
     /// The cluster will never accept this data directory.
     Rejected(String),
-    /// The metadata knows a later start of this directory, so it was rolled back. It can register only with a higher number.
+    /// The metadata has a later boot number, so this directory was rolled back. It must register with a higher one.
     SkipBoots(BootNumber),
 }
 
 impl ControllerClient {
-    /// `has_metadata`: the node's disk holds a replica of the metadata group, which it may serve without the controller.
+    /// `has_metadata`: the node's disk holds a replica of the metadata group, which it may serve without the
+    /// controller.
     pub(crate) fn new(now: Monotonic, logger: Logger, registration: RegisterNode, has_metadata: bool) -> Self {
         let (directory, boot) = (registration.directory, registration.registration.boot);
         Self {
@@ -136,7 +138,7 @@ impl ControllerClient {
         self.call_for(None, now, command, waiter)
     }
 
-    /// The same for a command that any user may be allowed, and that counts for this user's share of the calls.
+    /// Like [`Self::call`], but counts against the user's share of pending calls.
     pub(crate) fn call_for(
         &mut self,
         user: Option<UserId>,
@@ -154,7 +156,8 @@ impl ControllerClient {
         Ok(())
     }
 
-    /// Dropped while an earlier report is in flight. Leaders repeat their reports until the image shows them.
+    /// Reports move progress, unless an earlier report is in flight. Leaders repeat their reports until the image shows
+    /// them.
     pub(crate) fn report_moves(&mut self, now: Monotonic, reports: ReportMoves) {
         if !reports.0.is_empty() && !std::mem::replace(&mut self.is_reporting_moves, true) {
             self.calls.start(now, MetadataCommand::ReportMoves(reports), Caller::Moves);
@@ -166,17 +169,18 @@ impl ControllerClient {
         self.reads.wait(request);
     }
 
-    /// Whether `image` is known to hold everything that was committed before `as_of`. If not, starts a read for a later call.
+    /// Whether `image` is known to hold everything that was committed before `as_of`. If not, starts a read for a later
+    /// call.
     pub(crate) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
         self.reads.is_current(image, as_of)
     }
 
-    /// The metadata group as of the last confirmation.
+    /// The metadata group's status as of the last linearizable read.
     pub(crate) fn quorum(&self) -> Option<&Quorum> {
         self.reads.quorum()
     }
 
-    /// A producer id that nobody had before. If this node has none left, an [`Event::ProducerIds`] follows.
+    /// Takes an unused producer id. If this node has none left, an [`Event::ProducerIds`] follows.
     pub(crate) fn take_producer_id(&mut self, request: RequestId) -> Option<ProducerId> {
         let id = self.producer_ids.take();
         if id.is_none() {
@@ -212,7 +216,8 @@ impl ControllerClient {
         }
     }
 
-    /// Starts the node's own calls that are due. Returns whether [`ControllerClient::poll`] needs to know the controller.
+    /// Starts the node's own calls that are due. Returns whether [`ControllerClient::poll`] needs to know the
+    /// controller.
     pub(super) fn start_due(&mut self, now: Monotonic, has_cluster: bool, admission: Admission) -> bool {
         self.has_cluster = has_cluster;
         if self.register_at.take_if(|at| has_cluster && *at <= now).is_some() {
@@ -231,7 +236,8 @@ impl ControllerClient {
         self.calls.are_open() || self.reads.is_open()
     }
 
-    /// `controller`: its node, if that can be reached. `image`: the version of the metadata that this node serves.
+    /// Returns the actions that are due. `controller` is set if reachable; `image` is the version that this node
+    /// serves.
     pub(crate) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>, image: ImageVersion) -> Vec<Action> {
         let (mut steps, mut actions) = (Vec::new(), Vec::new());
         actions.extend(self.later_boot.take().map(Action::SkipBoots));
@@ -249,7 +255,7 @@ impl ControllerClient {
             self.end_call(now, ended, &mut actions);
         }
         if matches!(self.readiness, MetadataReadiness::Loading { until: Some(until) } if until <= now) {
-            // Its replica of the metadata group may be new and still empty.
+            // The local metadata replica may be new and still empty.
             self.readiness = if image == ImageVersion(0) {
                 MetadataReadiness::Loading { until: None }
             } else {
@@ -296,12 +302,12 @@ impl ControllerClient {
             .min()
     }
 
-    /// Whether the call still waits for a result from this node.
+    /// Whether the call still awaits a result from node `from`.
     pub(crate) fn awaits(&self, call: u64, from: NodeId) -> bool {
         self.calls.is_at(call, from)
     }
 
-    /// What became of a command. `image`: a version that this node's image has at the next poll.
+    /// Handles a command's result. By the next poll, this node's image must have reached version `image`.
     pub(crate) fn on_result(&mut self, call: u64, result: Forwarded, image: ImageVersion) {
         match result {
             Forwarded::Applied(response) => {
@@ -315,7 +321,7 @@ impl ControllerClient {
         }
     }
 
-    /// `None`: the node could not confirm that it is the controller.
+    /// Handles a read index response. `confirmed` is `None` if the sender could not confirm its leadership.
     pub(crate) fn on_read_index(
         &mut self,
         now: Monotonic,
@@ -326,7 +332,7 @@ impl ControllerClient {
         self.reads.complete(now, from, number, confirmed);
     }
 
-    /// Responses of this node will not arrive.
+    /// Stops waiting for responses from a disconnected peer.
     pub(crate) fn on_peer_lost(&mut self, node: NodeId) {
         self.calls.peer_lost(node);
         self.reads.peer_lost(node);

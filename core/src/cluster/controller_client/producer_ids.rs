@@ -1,7 +1,7 @@
 //! Producer ids of this node: blocks from the metadata group, handed out one by one.
 //!
-//! Invariant: an id is handed out once in the life of the cluster. What is left of a block when the node stops is
-//! never used; there are 2^63 of them.
+//! Invariant: no id is handed out twice in a cluster. The rest of a block is discarded when the node stops; there are
+//! 2^63 ids.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -13,19 +13,19 @@ use crate::{
     time::Monotonic,
 };
 
-/// Ids asked for at once.
+/// The number of ids in a block.
 pub(super) const BLOCK: u32 = 1000;
-/// The next block is asked for when so few are left.
+/// The next block is requested when fewer ids than this are left.
 const REFILL_BELOW: i64 = 100;
 /// After a failure the next attempt waits for this long.
 const RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(super) struct ProducerIds {
-    /// What is left of each block: the next id, and the one behind the last.
+    /// The unused ids of each block, as a half-open range.
     blocks: VecDeque<(i64, i64)>,
     asked: bool,
-    /// After a failure.
+    /// When to retry after a failed allocation.
     pub(super) retry_at: Option<Monotonic>,
     waiting: BTreeSet<RequestId>,
 }
@@ -53,7 +53,7 @@ impl ProducerIds {
         self.waiting.len()
     }
 
-    /// Whether a block should be asked for now; the caller does so and reports with `arrived` or `failed`.
+    /// Whether to request a block now. If so, the caller must report the result with `arrived` or `failed`.
     pub(super) fn should_ask(&mut self, now: Monotonic) -> bool {
         let left: i64 = self.blocks.iter().map(|(next, end)| end - next).sum();
         self.retry_at.take_if(|at| *at <= now);
@@ -62,7 +62,7 @@ impl ProducerIds {
         ask
     }
 
-    /// The requests to go on with. A block that holds no ids, as only a broken leader could send, is a failure.
+    /// Adds a block and returns the requests to resume. An empty or invalid block counts as a failure.
     pub(super) fn arrived(&mut self, now: Monotonic, first: ProducerId, count: u32) -> BTreeSet<RequestId> {
         match first.0.checked_add(i64::from(count)) {
             Some(end) if first.0 >= 0 && end > first.0 => {
@@ -77,7 +77,7 @@ impl ProducerIds {
         }
     }
 
-    /// Ask again later.
+    /// Schedules a retry of the allocation.
     pub(super) fn failed(&mut self, now: Monotonic) {
         self.asked = false;
         self.retry_at = Some(now + RETRY);

@@ -1,13 +1,11 @@
 //! Linearizable reads of the metadata, from any node.
 //!
-//! A topic that a node does not know of may have been created while the node could not hear of it. Before it tells a client
-//! that there is no such topic, it asks the leader of the metadata group, which has a majority confirm that it still leads
-//! (ReadIndex: Raft, section 6.4) and answers with the version of its image. Once this node's image is as new, everything is
-//! in it that was decided before the client asked. Requests that come while a question is under way wait for the next one,
-//! so however many there are, a node asks one question at a time.
+//! A node's image may lack a recently created topic. Before it reports a topic as unknown, the node sends a read index
+//! request to the controller, which confirms its leadership (Raft, section 6.4) and returns its image version. Once the
+//! local image reaches that version, it includes everything committed before the client's request. One read is in
+//! flight at a time; requests that arrive meanwhile share the next one.
 //!
-//! Invariant: a request is told of a confirmation only if the question was asked after the request came. It does not own how
-//! long a request waits: that is its deadline.
+//! Invariant: a request is confirmed only by a read that started after it arrived. Handlers set their own deadlines.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,9 +22,9 @@ use crate::{
 };
 
 pub(crate) const VERSION: u8 = 1;
-/// A question without an answer for this long is asked again.
+/// A read without a response is retried after this long.
 const RESPONSE_MAX: Duration = Duration::from_secs(1);
-/// A node that could not confirm anything is not asked again before.
+/// The backoff after a node could not confirm its leadership.
 const RETRY: Duration = Duration::from_millis(20);
 
 /// The metadata group, as its leader sees it.
@@ -35,14 +33,14 @@ pub(crate) struct Quorum {
     pub(crate) leader: NodeId,
     pub(crate) term: Term,
     pub(crate) committed: LogIndex,
-    /// Where the log of each member is known to end.
+    /// The match index of each member.
     pub(crate) members: Vec<(ReplicaId, LogIndex)>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Asked {
     leader: NodeId,
-    /// `None`: in vain, and to be asked again.
+    /// `None` if the read failed and awaits a retry.
     number: Option<u64>,
     sent: Monotonic,
     until: Monotonic,
@@ -51,13 +49,13 @@ pub(crate) struct Asked {
 
 #[derive(Debug, Default)]
 pub(super) struct MetadataReadIndex {
-    /// Requests of clients for the next question.
+    /// Client requests that wait for the next read.
     waiting: BTreeSet<RequestId>,
     asked: Option<Asked>,
     last_number: u64,
-    /// Requests that were confirmed while this node's image was older.
+    /// Confirmed requests, by the image version that they wait for.
     behind: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
-    /// As of the last confirmation.
+    /// The metadata group's status as of the last successful read.
     quorum: Option<Quorum>,
     /// When the last confirmed read was sent, and its result.
     confirmed: Option<(Monotonic, ImageVersion)>,
@@ -126,7 +124,7 @@ impl MetadataReadIndex {
         }
     }
 
-    /// Nobody waits for it any more.
+    /// Removes a request that no longer waits.
     pub(super) fn forget(&mut self, request: RequestId) {
         self.waiting.remove(&request);
         if let Some(asked) = &mut self.asked {
@@ -138,14 +136,14 @@ impl MetadataReadIndex {
         });
     }
 
-    /// Requests that wait.
+    /// The number of waiting requests.
     pub(super) fn len(&self) -> usize {
         let asked = self.asked.as_ref().map_or(0, |asked| asked.requests.len());
         let behind: usize = self.behind.values().map(BTreeSet::len).sum();
         self.waiting.len() + asked + behind
     }
 
-    /// The node cannot be heard any more.
+    /// Retries at once if the pending read was sent to the disconnected `node`.
     pub(super) fn peer_lost(&mut self, node: NodeId) {
         if let Some(asked) = self.asked.as_mut().filter(|asked| asked.leader == node) {
             asked.number = None;
@@ -153,7 +151,7 @@ impl MetadataReadIndex {
         }
     }
 
-    /// Requests whose confirmation this image is as new as.
+    /// Removes and returns the confirmed requests whose version this image has reached.
     pub(super) fn caught_up(&mut self, image: ImageVersion) -> impl Iterator<Item = RequestId> + use<> {
         let newer = self.behind.split_off(&ImageVersion(image.0 + 1));
         std::mem::replace(&mut self.behind, newer).into_values().flatten()
@@ -188,7 +186,7 @@ pub(crate) fn encode_response(number: u64, confirmed: Option<&(ImageVersion, Quo
     (number, confirmed).to_versioned(VERSION).into()
 }
 
-/// The number of the question, and what is confirmed, by the leader that answers.
+/// Decodes a response from `leader`: the read's number and, on success, the image version and quorum.
 pub(in crate::cluster) fn decode_response(
     leader: NodeId,
     bytes: &[u8],
@@ -206,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_is_heard() {
+    fn messages_round_trip() {
         assert_eq!(decode_request(&encode_request(7)), Ok(7));
         let leader = NodeId(3);
         let members = vec![(ReplicaId(1), LogIndex(5)), (ReplicaId(2), LogIndex(4))];

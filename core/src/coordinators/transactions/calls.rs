@@ -1,6 +1,6 @@
 //! Calls to the leaders of other groups, repeated until one of them gives a final response.
 //!
-//! Invariant: a call ends once, by a response or because its owner cancels it. Does not know who leads.
+//! Invariant: a call ends once, by a response or because its owner cancels it. The owner looks up the leader.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -20,11 +20,11 @@ use crate::{
 };
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a retriable error. It doubles up to [`PAUSE_MAX`].
+/// The first backoff after a retriable error. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// What waits for a call.
+/// Why a call was made, which determines how its result is handled.
 #[derive(Clone, Debug)]
 pub(super) enum Purpose {
     Join(super::joining::Key),

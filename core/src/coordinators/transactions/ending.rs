@@ -1,7 +1,7 @@
-//! Takes the decisions of coordinators to the participants, as markers.
+//! Delivers the decisions of transaction coordinators to the participants, as markers.
 //!
-//! Invariant: the leader proposes Complete only when every participant has applied the marker or is deleted. Commands of the
-//! id's next transaction wait for that here, so clients do not poll.
+//! Invariant: the leader proposes Complete only when every participant has applied the marker or is deleted. Commands
+//! of the id's next transaction wait for that here, so clients do not poll.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -29,16 +29,16 @@ use crate::{
     waits::{Event, Waits},
 };
 
-/// The Raft group of a coordinator, and an id in it.
+/// A coordinator's Raft group and a transactional id.
 type Key = (GroupId, TransactionalId);
 
-/// A producer that is forgotten repeats its commit once more.
+/// The most early commits to remember. Evicting one only costs its producer another retry.
 const EARLY_COMMITS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Endings {
     by_id: BTreeMap<Key, Ending>,
-    /// One for each command that began to wait, in their order.
+    /// The deadlines of the waiting commands, in arrival order.
     deadlines: VecDeque<(Monotonic, Key)>,
     /// See [`Coordinators::defers_early_commit`].
     early_commits: BTreeSet<(i64, i16)>,
@@ -73,7 +73,7 @@ impl Coordinators {
         let Endings { by_id, deadlines, .. } = &mut self.transactions.endings;
         let waits = match command.action {
             Action::Init { .. } | Action::Join { adds: true, .. } => !planted!(JoinWhileEnding),
-            // With the marker's epoch it does not repeat the decision: it aborts the next transaction.
+            // An EndTxn with the marker's epoch is not a retry: it aborts the next transaction, so it must wait.
             Action::End { producer, spare, .. } => {
                 spare.is_some() && by_id.get(&key).is_some_and(|ending| ending.marker.producer == producer)
             }
@@ -89,10 +89,10 @@ impl Coordinators {
         }
     }
 
-    /// Whether a commit of version 2 of transactions comes while none is open, for the first time in this epoch.
+    /// Whether to defer a commit (transaction version 2) that arrives with no open transaction. True once per epoch.
     ///
-    /// The Java client (4.3.1) can send EndTxn ahead of all batches of its transaction, and INVALID_TXN_STATE is fatal to it.
-    /// After a retriable error it sends the batches first, and then the commit.
+    /// The Java client (4.3.1) can send EndTxn ahead of all batches of its transaction, and INVALID_TXN_STATE is fatal
+    /// to it. After a retriable error it sends the batches first, and then the commit.
     pub(crate) fn defers_early_commit(
         &mut self,
         replicas: &Replicas,
@@ -151,7 +151,7 @@ impl Coordinators {
         }
     }
 
-    /// The participant has the marker or is deleted, or the leadership of `term` is over.
+    /// Handles the end of a marker call: the participant applied it or is deleted, or the leadership of `term` ended.
     pub(super) fn marker_call_ended(
         &mut self,
         host: &mut Host<'_>,
@@ -184,7 +184,7 @@ impl Coordinators {
         let (partition, id) = key;
         let complete = TransactionCommand { id, action: Action::Complete { number: marker.number } };
         self.submit::<TransactionsState>(host, partition, &complete, Caller::Nobody);
-        // They share its entry.
+        // The waiting commands share one Raft entry with the Complete command.
         for (_, command, caller) in waiting {
             self.submit::<TransactionsState>(host, partition, &command, caller);
         }
@@ -196,7 +196,7 @@ impl Coordinators {
         }
     }
 
-    /// Proposes a marker to a group that this node leads and serves. A calling node hears when it is applied.
+    /// Proposes a marker to a group that this node leads and serves. A calling node is notified when it is applied.
     pub(super) fn propose_marker(
         &mut self,
         host: &mut Host<'_>,
@@ -225,20 +225,21 @@ impl Coordinators {
         Ok(())
     }
 
-    /// Asks the coordinators about the open transactions of a participant. Only a group that `kauri recover` rebuilt, or a
-    /// deleted `__transaction_state`, leaves one that gets no marker by itself.
+    /// Asks the coordinators about the open transactions of a participant. Only a group that `kauri recover` rebuilt,
+    /// or a deleted `__transaction_state`, leaves one that gets no marker by itself.
     pub(in crate::coordinators) fn resolve_open_transactions(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         let Some(wall) = host.network.agreed_wall(now) else { return };
         let age = i64::try_from(host.config.producer_id_expiration_check.as_millis()).unwrap_or(i64::MAX);
         for open in host.replicas.participant(group).map(|state| state.all_open()).unwrap_or_default() {
-            // Asking is safe at any time. The age only saves calls.
+            // The call is safe at any time; the age threshold only reduces traffic.
             if wall.0.abs_diff(open.since.0) >= age.min(60_000).unsigned_abs() {
                 self.resolve(now, group, open, None);
             }
         }
     }
 
-    /// The same for all transactions that were open when their leader here began to serve, and have not written since.
+    /// Asks the coordinators about the transactions that were open when their leader here began to serve, and have not
+    /// written since.
     pub(in crate::coordinators) fn resolve_inherited_transactions(&mut self, replicas: &Replicas, now: Now) {
         let mut inherited = Vec::new();
         for (group, replica) in replicas.iter().filter(|(_, replica)| replica.is_serving()) {
@@ -251,8 +252,8 @@ impl Coordinators {
         }
     }
 
-    /// Has the coordinator abort the transaction that a producer has open in a partition, unless it is decided already.
-    /// An [`Event::Aborted`] follows.
+    /// Asks the coordinator to abort the transaction that a producer has open in a partition, unless it is decided
+    /// already. An [`Event::Aborted`] follows.
     pub(crate) fn abort_transaction(
         &mut self,
         host: &mut Host<'_>,

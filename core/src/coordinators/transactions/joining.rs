@@ -29,7 +29,7 @@ use crate::{
     waits::{Event, Waits},
 };
 
-/// What a transaction writes to a participant.
+/// A transactional write to a participant.
 #[derive(Debug)]
 pub(crate) enum Write {
     Batch(Proposal),
@@ -38,7 +38,7 @@ pub(crate) enum Write {
 
 /// A participant and a producer.
 type Writer = (GroupId, ProducerIdentity);
-/// Any client can name any producer. A write must not wait for a call about another transactional id, and fail with it.
+/// Includes the transactional id: any client can name any producer, and must not make another id's writes fail.
 pub(super) type Key = (Writer, TransactionalId);
 
 #[derive(Debug, Default)]
@@ -50,12 +50,12 @@ pub(super) struct Joins {
 
 #[derive(Debug)]
 struct Join {
-    /// Without its number.
+    /// The transaction's tag, whose number is not known yet.
     tag: TransactionTag,
     term: Term,
     call: u64,
     deadline: Monotonic,
-    /// The first one caused the call.
+    /// The waiting writes. The first one started the call.
     writes: Vec<Write>,
 }
 
@@ -125,7 +125,8 @@ impl Coordinators {
         let state = host.replicas.participant(group).filter(|_| host.replicas[&group].is_serving());
         let open = state.and_then(|state| state.open_of(producer.id)).filter(|open| open.producer == producer);
         let open = open.filter(|_| !host.replicas[&group].inherited_transactions.contains(&producer.id));
-        // Only the coordinator knows whose producer this is. Groups of all users share a participant, and no ACL protects it.
+        // Always verify offset commits with the coordinator: all users' groups share a participant, and no ACL protects
+        // it.
         let open = open.filter(|_| matches!(write, Write::Batch(_)));
         let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
         let joins = &mut self.transactions.joins;
@@ -184,7 +185,7 @@ impl Coordinators {
         if let Some((newest, known)) = newest
             && number.is_some_and(|number| number < newest || producer.epoch < known.epoch)
         {
-            // The response is late, or the coordinator has lost transactions in a restore. It can tell which.
+            // The response is late, or the coordinator has lost transactions in a restore. Let the coordinator decide.
             let tag = TransactionTag { number: newest, ..tag };
             self.resolve(now, group, OpenTransaction { producer: known, tag, since: now.wall, written: () }, None);
         }
@@ -192,7 +193,7 @@ impl Coordinators {
             match number {
                 Some(number) => self.propose_write(host, writer, TransactionTag { number, ..tag }, write),
                 None if place == 0 => self.fail_write(host.waits, write, ErrorCode::InvalidTxnState),
-                // It arrived after the call, perhaps in the next transaction.
+                // This write arrived after the call began and may belong to the next transaction, so retry it.
                 None => self.write_in_transaction(host, now, (&key.1, tag.version), writer, write),
             }
         }
@@ -230,7 +231,7 @@ impl Coordinators {
         join.writes.into_iter().for_each(|write| self.fail_write(waits, write, error));
     }
 
-    /// `error` is in the terms of Produce.
+    /// Fails a write. `error` is a Produce error code, which TxnOffsetCommit translates.
     fn fail_write(&mut self, waits: &mut Waits, write: Write, error: ErrorCode) {
         match write {
             Write::Batch(Proposal { owner: ProposalOrigin::Produce(Waiter { request, part }), .. }) => {

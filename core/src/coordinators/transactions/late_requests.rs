@@ -1,14 +1,14 @@
-//! Keeps out the late copy of a transactional request.
+//! Rejects delayed duplicates of transactional requests.
 //!
-//! A client times out, closes its connection and repeats the request on a new one. If the first copy arrives afterwards, it
-//! acts on the producer's next transaction (KAFKA-17754). So a leader remembers each producer's connection. It refuses a
-//! request on any other connection with a retriable error, and moves to that connection when a refused request comes again.
-//! Nobody repeats a late copy, because its connection is closed.
+//! A client times out, closes its connection and repeats the request on a new one. If the first copy arrives
+//! afterwards, it acts on the producer's next transaction (KAFKA-17754). So a leader remembers each producer's
+//! connection. It refuses a request on any other connection with a retriable error, and moves to that connection when a
+//! refused request comes again. A late copy is never retried, because its connection is closed.
 //!
-//! kafkajs does not repeat EndTxn, so a transaction coordinator skips the refusal if the request cannot be such a copy: see
-//! [`Known::rules_out_late_copy`].
+//! kafkajs does not repeat EndTxn, so a transaction coordinator skips the refusal if the request cannot be such a copy:
+//! see [`Known::rules_out_late_copy`].
 //!
-//! Invariant: forgetting a connection costs its producer one retry, and admits nothing more.
+//! Invariant: forgetting a connection costs its producer one retry, and never admits a late copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,7 +25,7 @@ use crate::{
     time::Monotonic,
 };
 
-/// When `recent` is full it replaces `older`. So invented producers push out only those that are silent meanwhile.
+/// Each producer's connection. A full `recent` replaces `older`, so forged producer ids evict only idle producers.
 #[derive(Debug, Default)]
 pub(super) struct ProducerConnections {
     recent: BTreeMap<Key, Known>,
@@ -34,7 +34,7 @@ pub(super) struct ProducerConnections {
     open: BTreeSet<ConnectionId>,
 }
 
-/// Any client can name any producer, but only a transactional id that it may write to.
+/// Includes the transactional id, which ACLs protect: any client can name any producer id.
 type Key = (GroupId, ProducerId, TransactionalId);
 
 #[derive(Debug)]
@@ -47,7 +47,7 @@ struct Known {
     has_ended: bool,
     /// The correlation ids of the admitted requests have only grown.
     is_numbered_in_order: bool,
-    /// Since the last admitted request, and all of one connection.
+    /// The fingerprints refused since the last admitted request, all from one connection.
     refused: VecDeque<(ConnectionId, u64)>,
 }
 
@@ -63,11 +63,13 @@ struct Attempt {
 }
 
 impl Known {
-    /// Whether a request to a transaction coordinator cannot belong to an earlier transaction than the last admitted one.
+    /// Whether a request to a transaction coordinator cannot belong to an earlier transaction than the last admitted
+    /// one.
     ///
-    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later. The age of the
-    /// connection alone does not show that, because a proxy or a lost packet can delay a connection with its first request.
-    /// That request then has an old correlation id, or a low one if its client counts for each connection.
+    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later. The
+    /// age of the connection alone does not show that, because a proxy or a lost packet can delay a connection with its
+    /// first request. That request then has an old correlation id, or a low one if its client counts for each
+    /// connection.
     fn rules_out_late_copy(&self, attempt: &Attempt, is_new: bool, open: &BTreeSet<ConnectionId>) -> bool {
         let follows = |last: Attempt| {
             !open.contains(&last.connection)
@@ -80,7 +82,8 @@ impl Known {
 }
 
 impl ProducerConnections {
-    /// `is_new`: by the group's state, no earlier transaction of this epoch can have left a late request.
+    /// Whether a request may run. `is_new`: according to the group's state, no earlier transaction of this epoch can
+    /// have left a late request.
     fn admits(
         &mut self,
         group: GroupId,
@@ -90,7 +93,7 @@ impl ProducerConnections {
         attempt: Attempt,
     ) -> bool {
         if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
-            // No coordinator knows such an id.
+            // No need to track it: the coordinator refuses such an id.
             return true;
         }
         let (key, connection) = ((group, producer.id, id.into()), attempt.connection);
@@ -110,7 +113,7 @@ impl ProducerConnections {
             *known = new();
         }
         if producer.epoch < known.epoch {
-            // The epoch decides such a request.
+            // A request with an old epoch is fenced anyway.
             return true;
         }
         if known.last.map_or(is_new && known.refused.is_empty(), |last| last.connection == connection)
@@ -186,7 +189,7 @@ mod tests {
         }
     }
 
-    /// Whether each (term, epoch, connection, request) is admitted, for an epoch that the state knows if it is 0.
+    /// Whether each (term, epoch, connection, request) is admitted. Only epoch 0 has earlier transactions.
     fn admitted<const N: usize>(requests: [(u64, i16, u64, u64); N]) -> [bool; N] {
         let mut connections = ProducerConnections::default();
         requests.map(|(term, epoch, connection, request)| {
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn invented_producers_do_not_push_out_one_that_repeats_its_request() {
+    fn forged_producers_do_not_evict_one_that_retries() {
         let mut connections = ProducerConnections::default();
         let mut admits = |group, id, producer: usize| {
             let producer = ProducerIdentity::new(producer.try_into().unwrap(), 0);
@@ -221,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leadership_knows_no_connection_and_a_new_epoch_takes_any() {
+    fn a_new_term_forgets_connections_and_a_new_epoch_accepts_any() {
         assert_eq!(admitted([(1, 0, 7, 1), (1, 0, 7, 1), (2, 0, 7, 2), (2, 1, 9, 3)]), [false, true, false, true]);
     }
 }

@@ -1,4 +1,4 @@
-//! What nodes send each other about transactions. The layout is in docs/reference/peer-protocol.md.
+//! The peer messages for transactions. The layout is in docs/reference/peer-protocol.md.
 
 use kauri_protocol::ErrorCode;
 
@@ -13,7 +13,7 @@ pub(super) const VERSION: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message {
-    /// To the leader of `group`.
+    /// A request to the leader of `group`.
     Request {
         call: u64,
         group: GroupId,
@@ -27,9 +27,9 @@ pub(super) enum Message {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// To a coordinator. The sender knows that the producer's transactions up to `after` have ended.
+    /// A command for a coordinator. The sender knows that the producer's transactions up to `after` have ended.
     Command { command: TransactionCommand, after: u64 },
-    /// To a participant, which responds when it has applied the marker.
+    /// A marker for a participant, which responds when it has applied it.
     Marker(Marker),
 }
 
@@ -61,7 +61,7 @@ impl Message {
     }
 }
 
-/// A frame: the version, then messages up to its end.
+/// Decodes a frame: the version, followed by any number of messages.
 pub(super) fn decode(frame: &[u8]) -> Result<Vec<Message>, CodecError> {
     let (mut from, mut messages) = (Decoder::new(frame), Vec::new());
     from.version("transaction messages", VERSION)?;

@@ -1,11 +1,11 @@
 //! Connects transaction coordinators with the partitions and group coordinators that transactions write to.
 //!
 //! A participant's leader asks the coordinator for the transaction's number before its first write ([`joining`]). The
-//! coordinator's leader sends markers until every participant has applied one ([`ending`]). Both use [`calls`], also within
-//! one node. [`late_requests`] keeps out requests from connections that a producer has left.
+//! coordinator's leader sends markers until every participant has applied one ([`ending`]). Both use [`calls`], also
+//! within one node. [`late_requests`] keeps out requests from connections that a producer has left.
 //!
-//! Invariant: nothing here is durable or decides anything. A call may be lost, repeated or late, and a new leader starts
-//! again from the replicated state.
+//! Invariant: nothing here is durable or decides anything. A call may be lost, repeated or late, and a new leader
+//! starts again from the replicated state.
 
 mod calls;
 mod ending;
@@ -37,7 +37,7 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// See the module head.
+/// This node's in-memory state for calls between transaction coordinators and participants.
 #[derive(Debug)]
 pub(crate) struct Transactions {
     calls: Calls,
@@ -69,7 +69,7 @@ impl Transactions {
         self.calls.send(node, Message::Response { call, result });
     }
 
-    /// The same with the outcome of a command. A group coordinator's reply acknowledges a marker.
+    /// Responds to a call with the outcome of a command. A group coordinator's reply acknowledges a marker.
     pub(super) fn respond_for_coordinator(&mut self, node: NodeId, call: u64, outcome: Result<AnyReply, ErrorCode>) {
         self.respond(node, call, outcome.map(|reply| reply.try_of::<TransactionsState>().unwrap_or(Reply::Done)));
     }
@@ -98,7 +98,7 @@ impl Coordinators {
     }
 
     pub(crate) fn advance_transactions(&mut self, host: &mut Host<'_>, now: Now) {
-        // First, so that a command finds the ending that it has to wait for.
+        // Start endings first, so that the commands handled below can wait for them.
         while let Some(partition) = self.transactions.changed.pop_first() {
             self.start_endings(host, now, partition);
         }
@@ -122,7 +122,7 @@ impl Coordinators {
         }
     }
 
-    /// Once per turn, so that all calls and responses for a node share frames.
+    /// Sends the queued messages. Called once per turn, so that all messages to a node share frames.
     pub(crate) fn flush_messages(&mut self, network: &mut Network, now: Now) {
         for (node, bytes) in self.transactions.calls.take_frames() {
             network.send(now, node, PeerMessage::Transactions, bytes);
@@ -132,7 +132,8 @@ impl Coordinators {
     fn send_due_calls(&mut self, host: &mut Host<'_>, now: Now) {
         while let Some((call, group, purpose)) = self.transactions.calls.next_due(now.monotonic) {
             let (version, started) = (host.cluster.image().version(), self.transactions.calls.started(call));
-            // A restore can undo the creation of a group, and its id can be used again. An image that lags looks the same.
+            // A restore can undo the creation of a group, and its id can be used again. An image that lags looks the
+            // same.
             let is_lost = host.cluster.image().topic_of_group(group).is_none_or(|(topic, _)| {
                 matches!(purpose, Purpose::Resolve { .. }) && topic.name.as_str() != TRANSACTIONS_TOPIC
             }) && !host.cluster.image().is_deleted(group)
@@ -177,7 +178,7 @@ impl Coordinators {
         }
     }
 
-    /// An error that the caller retries, or the response follows.
+    /// Handles a call from a node. Returns a retriable error, or `Ok` if a response follows.
     fn serve_call(
         &mut self,
         host: &mut Host<'_>,
@@ -196,8 +197,8 @@ impl Coordinators {
         };
         self.coordinator_leader::<TransactionsState>(group).ok_or(ErrorCode::NotCoordinator)?;
         if let Action::Join { producer, participants, .. } = &command.action {
-            // A deposed leader may say yes: then the marker still comes, or the participant refuses the write. A no is
-            // fatal for the client, so it goes through the log.
+            // Accepting from stale state is safe: the marker still comes, or the participant refuses the write. A
+            // refusal is fatal for the client, so it goes through the log.
             let known = host.replicas.coordinator::<TransactionsState>(group).and_then(|state| state.get(&command.id));
             let number = known.and_then(|known| known.number_with(*producer, participants));
             if let Some(number) = number.filter(|number| *number > after) {

@@ -1,4 +1,4 @@
-//! The steps of a leader, for memberships and targets.
+//! Tests of the steps that a leader takes from a membership towards a target.
 
 use MembershipStep::{AddLearner, Confirm, Demote, Promote, Remove};
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ fn ids<T: FromIterator<ReplicaId>>(ids: &[u64]) -> T {
     ids.iter().map(|id| ReplicaId(*id)).collect()
 }
 
-/// What replica 1 sees as the leader. The target has number 20.
+/// The view of replica 1 as the leader. The target has number 20.
 #[derive(Clone, Default)]
 struct Case {
     target: Target,
@@ -66,7 +66,7 @@ impl Case {
 }
 
 #[test]
-fn a_replica_learns_before_it_takes_the_place_of_another() {
+fn a_replica_catches_up_as_a_learner_before_it_replaces_a_voter() {
     let target = &[1, 2, 9];
     assert_eq!(case(target, &[1, 2, 3], &[]).steps(), [AddLearner(ReplicaId(9))]);
     assert_eq!(case(target, &[1, 2, 3], &[9]).behind(&[9]).steps(), []);
@@ -106,13 +106,13 @@ fn no_change_costs_the_group_its_majority() {
 }
 
 #[test]
-fn a_voter_that_is_lost_goes_before_one_that_is_down() {
+fn a_lost_voter_is_removed_before_one_that_is_down() {
     let two_down = Case { lost: ids(&[3]), ..case(&[1, 9, 10], &[1, 2, 3], &[9, 10]).behind(&[2, 3, 10]) };
     assert_eq!(two_down.steps(), [Promote(ReplicaId(9)), Remove(ReplicaId(3))]);
 }
 
 #[test]
-fn a_group_that_lost_all_others_takes_in_those_that_are_replaced() {
+fn a_recovered_group_adds_only_replacement_replicas() {
     let recovered = |target: &[u64], voters: &[u64], learners: &[u64]| {
         let mut case = case(target, voters, learners).removed(&[2, 3]);
         case.target.is_move = false;

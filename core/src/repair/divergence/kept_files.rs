@@ -1,7 +1,8 @@
-//! The directory `diverged/`: the files of replicas that were given up.
+//! The `diverged/` directory, which preserves the files of discarded replicas.
 //!
-//! Invariant: a replica counts as kept only when its segments and its [`FileName::Diverged`] are durable there. Nothing here deletes a file. The
-//! names of the files are the only record, so an operator who removes them also ends the alert.
+//! Invariant: a replica counts as kept only when its segments and its [`FileName::Diverged`] are durable there. Nothing
+//! here deletes a file. The names of the files are the only record, so an operator who removes them also ends the
+//! alert.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,14 +17,14 @@ use crate::{
     time::Monotonic,
 };
 
-/// Between two listings of a directory that is not empty, and before another attempt on a full disk.
+/// The interval for listing a non-empty directory, and for retries on a full disk.
 const PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(in crate::repair) struct KeptFiles {
-    /// `None` before the first listing.
+    /// The replicas in the directory; `None` before the first listing.
     kept: Option<Vec<GivenUp>>,
-    /// The replica that is being kept, and what remains to be done for it.
+    /// The replica whose files are being preserved, and the remaining disk actions.
     keeping: Option<(GivenUp, VecDeque<DiskAction>)>,
     operation: Option<OperationId>,
     list_at: Monotonic,
@@ -39,7 +40,7 @@ impl KeptFiles {
         self.keeping.is_none() && self.operation.is_none()
     }
 
-    /// Begins to keep a replica whose segments are written. Only while idle.
+    /// Starts preserving a replica whose segments are flushed. Must be called only while idle.
     pub(super) fn keep(&mut self, given_up: GivenUp, rest: Bytes) {
         let file = FileName::Diverged(given_up);
         let actions = [
@@ -73,7 +74,7 @@ impl KeptFiles {
         }
     }
 
-    /// Returns false if the operation is none of these.
+    /// Handles a disk completion. Returns false if it belongs to another component.
     pub(in crate::repair) fn handle(
         &mut self,
         now: Monotonic,
@@ -86,7 +87,7 @@ impl KeptFiles {
         self.list_at = now + PAUSE;
         match (&mut self.keeping, result) {
             (Some((_, actions)), Ok(_)) => drop(actions.pop_front()),
-            // After a failed sync the written bytes may be gone, so that is not repeated.
+            // Never retry a failed sync: the written bytes may be lost.
             (Some((_, actions)), Err(DiskError::Full)) if !matches!(actions[0], DiskAction::Sync { .. }) => {
                 self.retry_at = now + PAUSE;
             }

@@ -1,11 +1,12 @@
 //! Replaces replicas whose history differs from that of their group's majority, as after a restore of old disks.
 //!
-//! Groups find the difference. The leader sends a [`Verdict`]. The replica stops, its files are kept in `diverged/`, and it is
-//! removed. Its node then asks the controller for a new replica id, and the group fills that as after a disk replacement.
+//! Replicas detect the difference by their log hashes. The leader sends a [`Verdict`]. The replica stops, its files are
+//! kept in `diverged/`, and it is removed. Its node then asks the controller for a new replica id, and the group fills
+//! that as after a disk replacement.
 //!
-//! Invariant: a replica is given up only if a majority goes on without it, or if the metadata has lost its partition. It is
-//! removed only after its files are kept. No step needs a record of its own: after a crash the leader repeats its verdict, or
-//! the node finds that the metadata assigns a replica which it has removed.
+//! Invariant: a replica is discarded only if a majority continues without it, or if the metadata has lost its
+//! partition. It is removed only after its files are kept. No step needs a record of its own: after a crash the leader
+//! repeats its verdict, or the node finds that the metadata assigns a replica which it has removed.
 
 mod kept_files;
 mod verdict;
@@ -35,7 +36,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// A conflict that has kept a group without a leader for so long is reported. Elections take less.
+/// A history conflict is reported after it has blocked a group for this long, which is longer than an election.
 const STOPPED_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
@@ -43,7 +44,7 @@ pub(crate) struct Divergences {
     /// Replicas that have stopped and are not removed yet.
     pub(super) leaving: BTreeMap<GroupId, GivenUp>,
     pub(super) files: KeptFiles,
-    /// Groups in which no history has a majority, and since when. `None`: for long enough to be reported.
+    /// Groups in which no history has a majority, and since when. `None` once the conflict has been reported.
     conflicts: BTreeMap<GroupId, Option<Monotonic>>,
 }
 
@@ -59,7 +60,7 @@ impl Divergences {
         self.conflicts.iter().filter(|(_, since)| since.is_none()).map(|(group, _)| *group)
     }
 
-    /// The replica is removed.
+    /// Forgets a replica that has been removed.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.leaving.remove(&group);
     }
@@ -97,13 +98,13 @@ impl Divergences {
     }
 }
 
-/// The partition that a replica belonged to, unless it is gone or its group id was given out again.
+/// The partition that a replica belonged to, unless it is gone or its group id was reused.
 pub(crate) fn partition_of<'a>(image: &'a MetadataImage, given_up: &GivenUp) -> Option<(&'a Topic, PartitionIndex)> {
     let (topic, index) = image.topic_of_group(given_up.group)?;
     topic.partition(index)?.created_with().iter().any(|first| first.id <= given_up.replica).then_some((&**topic, index))
 }
 
-/// The batches in a partition's log that are not applied. The last leader may have acknowledged them without saying so here.
+/// The unapplied batches in a partition's log. The last leader may have acknowledged them to clients.
 fn unapplied_batches(replica: &Replica) -> impl Iterator<Item = BatchView> {
     let group = &replica.group;
     (group.applied().0 + 1..=group.log().last_log_index().0).filter_map(move |index| {
@@ -122,7 +123,7 @@ fn name_of(image: &MetadataImage, given_up: &GivenUp) -> String {
 }
 
 impl Repair {
-    /// Called periodically. Verdicts and reports may get lost, so they are repeated until they have had their effect.
+    /// Sends verdicts to diverged replicas and reports removed ones. Called periodically, since messages may be lost.
     pub(crate) fn watch_histories(&mut self, host: &mut Host<'_>, now: Now) {
         let before = std::mem::take(&mut self.divergences.conflicts);
         for (id, replica) in host.replicas.active().filter(|(_, replica)| !replica.is_paused()) {
@@ -166,7 +167,7 @@ impl Repair {
         Ok(())
     }
 
-    /// Gives up those of these replicas that were created by metadata which a rollback has undone.
+    /// Discards the replicas among `groups` whose creation was undone by a metadata rollback.
     pub(crate) fn give_up_orphans(&mut self, host: &mut Host<'_>, groups: Vec<GroupId>) {
         for id in groups {
             let Some(own) = host.replicas.get(&id).and_then(|replica| replica.creation.topic) else { continue };
@@ -186,7 +187,8 @@ impl Repair {
         }
     }
 
-    /// Stops a replica. `fork`: the first offset, or else index, that the cluster does not share.
+    /// Stops a diverged replica. `fork` is the first offset that differs, or the first index in a group without
+    /// records.
     fn give_up(&mut self, host: &mut Host<'_>, id: GroupId, fork: u64, why: &str) {
         if !host.replicas.mark_diverged(id) {
             return;

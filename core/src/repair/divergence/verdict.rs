@@ -1,4 +1,4 @@
-//! The message by which a leader tells a replica that a majority has another history, and where the two histories part.
+//! The message by which a leader tells a replica that a majority has another history, and where the two histories fork.
 
 use bytes::Bytes;
 
@@ -16,11 +16,11 @@ record! {
         pub(super) group: GroupId,
         pub(super) leader: ReplicaId,
         pub(super) outvoted: ReplicaId,
-        /// Of the leader's history.
+        /// The landmarks of the leader's history.
         pub(super) landmarks: Vec<Landmark>,
     }
 
-    /// A milestone of a history, with its position as an operator knows it.
+    /// A milestone of a log history, with the position that is shown to operators.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub(super) struct Landmark {
         index: LogIndex,
@@ -30,7 +30,7 @@ record! {
     }
 }
 
-/// The landmarks of what a replica has applied.
+/// The landmarks of a replica's applied entries.
 pub(super) fn landmarks(replica: &Replica) -> Vec<Landmark> {
     let history = replica.group.log().history(replica.group.applied());
     let landmarks = history.milestones().iter().map(|milestone| {
@@ -43,7 +43,7 @@ pub(super) fn landmarks(replica: &Replica) -> Vec<Landmark> {
     landmarks.collect()
 }
 
-/// The first position at which two histories differ, or an earlier one if their landmarks do not tell.
+/// The first position at which two histories differ, or an earlier one if their landmarks are too sparse.
 pub(super) fn fork(ours: &[Landmark], theirs: &[Landmark]) -> u64 {
     let is_shared = |own: &&Landmark| theirs.iter().any(|other| (other.index, other.hash) == (own.index, own.hash));
     let Some(shared) = ours.iter().rfind(is_shared) else { return 0 };

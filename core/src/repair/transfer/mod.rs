@@ -1,8 +1,8 @@
-//! State transfer on this node: which replicas fetch what they missed, and which are fetched from.
+//! Snapshot transfers to and from this node.
 //!
 //! Connects the machines of [`crate::replication::transfer`] with groups, logs, peers and the WAL. Invariant: a group
-//! that is about to be replaced stands still from the moment the record of the switch is appended until it is durable;
-//! nothing of the new state is shown, and nothing of it acknowledged, before that.
+//! that is about to be replaced is paused from the moment the record of the switch is appended until it is durable; the
+//! new state is neither served nor acknowledged before that.
 
 mod queue;
 mod receive;
@@ -25,19 +25,19 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// To this node, at most [`TRANSFERS_MAX`](crate::limits::TRANSFERS_MAX).
+    /// Incoming transfers, at most [`TRANSFERS_MAX`](crate::limits::TRANSFERS_MAX).
     receivers: BTreeMap<GroupId, Receiver>,
     waiting: TransferQueue,
-    /// Groups whose new state is on its way into the WAL.
+    /// Groups whose switch record is not durable yet.
     switching: BTreeMap<GroupId, Switching>,
-    /// From this node.
+    /// Outgoing transfers.
     senders: BTreeMap<GroupId, Sender>,
-    /// Answers to be sent.
+    /// Responses to send.
     answers: Vec<(NodeId, PeerResponse)>,
-    /// Reads from the disk for answers.
+    /// The number of pending disk reads for responses.
     reads: usize,
     last_question: u64,
-    /// Switches since the start.
+    /// The number of snapshots installed since the start.
     pub(super) received: u64,
     last_snapshot: u64,
     /// A receiver waits for the budget of moves.
@@ -45,14 +45,14 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    /// Of a group that is being switched nothing is due: what comes next is the record on the disk.
+    /// The next deadline of any receiver. A group that is switching has none, because it waits for the WAL.
     pub(super) fn next_deadline(&self, moves: &MoveBudgets) -> Option<Monotonic> {
         let tended = self.receivers.iter().filter(|(group, _)| !self.switching.contains_key(group));
         let budget = self.is_throttled.then(|| moves.fetching.ready_at());
         tended.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
     }
 
-    /// The group is gone from this node.
+    /// Drops the transfers of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);
         self.waiting.remove(group);
@@ -62,12 +62,12 @@ impl Transfers {
 }
 
 impl Repair {
-    /// Whether the record that replaces the group by another state is on its way to the disk.
+    /// Whether the group's switch record is appended but not yet durable.
     pub fn is_switching(&self, id: GroupId) -> bool {
         self.transfers.switching.contains_key(&id)
     }
 
-    /// Replicas of this node that fetch what they missed.
+    /// The number of snapshots being received or installed.
     pub fn receiving(&self) -> usize {
         self.transfers.receivers.len() + self.transfers.switching.len()
     }
@@ -77,7 +77,7 @@ impl Repair {
         self.transfers.receivers.contains_key(&group) || self.transfers.waiting.contains(group, Purpose::Redundancy)
     }
 
-    /// This node does not lead the group any more: a later leadership announces anew.
+    /// Drops the outgoing transfers of a group that this node no longer leads.
     pub(crate) fn stop_sending(&mut self, group: GroupId) {
         self.transfers.senders.remove(&group);
     }

@@ -1,7 +1,7 @@
 //! The replicas of this node that wait for a snapshot transfer, and which of them starts next.
 //!
-//! Invariants: moves leave transfers free for replicas that restore redundancy, and other moves never keep all repairs and
-//! removals waiting. Transfers of one purpose start in the order of their arrival. Does not start or pace a transfer.
+//! Invariants: moves leave transfer slots free for replicas that restore redundancy, and ordinary moves never block all
+//! urgent ones. Transfers of one purpose start in the order of their arrival. Does not start or pace a transfer.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::{
 pub(super) enum Purpose {
     /// A voter has fallen behind, or a new disk is filled.
     Redundancy,
-    /// A repair or a removal.
+    /// A move that replaces a failed node's replica or drains a leaving node.
     UrgentMove,
     Move,
 }
@@ -29,10 +29,10 @@ pub(super) struct TransferQueue {
 }
 
 impl TransferQueue {
-    /// Replaces what the group has waited for. It keeps its number of arrival.
+    /// Queues a transfer, or updates the group's queued one, which keeps its arrival number.
     pub(super) fn push(&mut self, group: GroupId, purpose: Purpose, target: LogIndex) {
         self.arrivals += 1;
-        // Everything else on this node depends on the metadata.
+        // The metadata group goes first, because everything else on this node depends on it.
         let new = if group == GroupId::METADATA { 0 } else { self.arrivals };
         let place = (purpose, self.places.get(&group).map_or(new, |(_, arrival)| *arrival));
         self.remove(group);
@@ -57,7 +57,7 @@ impl TransferQueue {
         let has_room = running.iter().filter(|it| **it != Purpose::Redundancy).count() < MOVE_TRANSFERS_MAX;
         let may_start = match purpose {
             Purpose::Redundancy => true,
-            // The other moves may be an operator's, and take hours.
+            // Always allow one urgent move: the running moves may be an operator's, and take hours.
             Purpose::UrgentMove => has_room || !running.contains(&Purpose::UrgentMove),
             Purpose::Move => has_room,
         };
@@ -74,7 +74,7 @@ const _: () = assert!(MOVE_TRANSFERS_MAX + 1 < TRANSFERS_MAX);
 mod tests {
     use super::{Purpose::*, *};
 
-    /// What starts of `waiting`, in its order.
+    /// The transfers from `waiting` that start, in start order.
     fn started(mut running: Vec<Purpose>, waiting: &[Purpose]) -> Vec<Purpose> {
         let (mut queue, before) = (TransferQueue::default(), running.len());
         (0..).zip(waiting).for_each(|(group, purpose)| queue.push(GroupId(group), *purpose, LogIndex(1)));

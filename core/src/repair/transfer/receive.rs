@@ -1,4 +1,4 @@
-//! Fetching what a replica of this node missed.
+//! The receiving side of snapshot transfers.
 
 use bytes::Bytes;
 use slog::{error, info, warn};
@@ -23,11 +23,11 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Without a leader, each member is asked for so long: it may be behind itself.
+/// Without a leader, the source changes this often, because any one member may be behind too.
 const SOURCE_TURN: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Repair {
-    /// A leader announced a state, because its log no longer reaches back to the end of ours.
+    /// Queues a transfer after the leader announced a snapshot, because its log no longer reaches this replica's.
     pub(crate) fn on_snapshot_offer(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, offer: &SnapshotOffer) {
         let target = offer.position.index;
         let announcement = match Announcement::decode(&offer.data) {
@@ -51,7 +51,7 @@ impl Repair {
         self.start_waiting(host, now);
     }
 
-    /// An entry is lost here, and members that have its state no longer have it in their logs.
+    /// Queues a transfer for a locally lost entry that the other members have already compacted.
     pub(in crate::repair) fn request_snapshot(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, index: LogIndex) {
         if self.transfers.switching.contains_key(&id) || self.transfers.receivers.contains_key(&id) {
             return;
@@ -85,7 +85,7 @@ impl Repair {
         loop {
             let running = self.running_transfers(host);
             let Some((id, target)) = self.transfers.waiting.pop(&running) else { return };
-            // Raft may have brought it meanwhile.
+            // Log replication may have reached the target meanwhile.
             if let Some(replica) = host.replicas.get(&id)
                 && reached(replica) < target
                 && !self.transfers.receivers.contains_key(&id)
@@ -132,7 +132,7 @@ impl Repair {
                     let receiver = self.transfers.receivers.remove(&id).expect("looked at above");
                     if let Some(source) = local.source {
                         let question = receiver.give_up(source, &mut self.transfers.last_question);
-                        // If it gets lost, the leader takes the silence for the same.
+                        // If this message is lost, the leader's timeout has the same effect.
                         self.send_snapshot_request(host, now, &question);
                     }
                     continue;
@@ -150,8 +150,8 @@ impl Repair {
         self.start_waiting(host, now);
     }
 
-    /// Who is asked: the leader. Without one, a replica that lost an entry asks the other members in turn, because it may
-    /// be the one that has to lead: it does not without that entry, and the others not without what it has behind it.
+    /// The replica to fetch from, normally the leader. Without one, a replica that lost an entry tries the other
+    /// members in turn: it may have the only electable log, but cannot lead without that entry.
     fn source(&self, network: &Network, now: Monotonic, replica: &Replica) -> Option<ReplicaId> {
         let own = replica.group.replica();
         if let Some(leader) = replica.group.leader() {
@@ -165,8 +165,8 @@ impl Repair {
         others.get(turn.checked_rem(others.len())?).copied()
     }
 
-    /// The in-sync follower that serves a move to this replica, in this node's rack if possible. `None`: there is none, or only
-    /// the leader is in this rack.
+    /// The in-sync follower that serves a move to this replica, in this node's rack if possible. `None`: there is none,
+    /// or only the leader is in this rack.
     fn follower_for_move(&self, host: &Host<'_>, replica: &Replica) -> Option<ReplicaId> {
         let id = replica.creation.group;
         let (leader, partition) = (host.cluster.leaders().leader(id)?, host.cluster.image().partition_of_group(id)?);
@@ -249,12 +249,12 @@ impl Repair {
     }
 }
 
-/// Whether a move fills this replica. A voter that catches up, or the replica of a new disk, restores redundancy and does not wait.
+/// Whether a move is adding this replica. Other transfers restore redundancy and bypass the move budget.
 fn is_moving_here(image: &MetadataImage, replica: &Replica) -> bool {
     is_moving(image, replica, replica.group.replica())
 }
 
-/// Up to here the log brings what is committed by itself.
+/// The last committed index that the local log can apply without a snapshot.
 fn reached(replica: &Replica) -> LogIndex {
     let commit = replica.group.commit_index();
     replica.group.first_faulty().map_or(commit, |first| commit.min(LogIndex(first.0 - 1)))

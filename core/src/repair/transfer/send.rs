@@ -1,4 +1,4 @@
-//! Answering replicas that fetch what they missed.
+//! The sending side of snapshot transfers.
 
 use std::ops::Range;
 
@@ -24,12 +24,12 @@ use crate::{
 };
 
 impl Repair {
-    /// Raft's message that starts a transfer leaves.
+    /// Starts tracking a transfer when Raft sends its snapshot message.
     pub(crate) fn on_snapshot_offered(&mut self, now: Monotonic, id: GroupId, to: ReplicaId) {
         self.transfers.senders.entry(id).or_default().announced(now, to);
     }
 
-    /// Raft is told of transfers whose receivers fell silent.
+    /// Reports timed-out transfers to Raft as failed.
     pub(crate) fn expire_transfers(&mut self, host: &mut Host<'_>, now: Monotonic) {
         let mut failed = Vec::new();
         self.transfers.senders.retain(|id, sender| {
@@ -54,8 +54,8 @@ impl Repair {
         if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
             return Ok(());
         }
-        // Without a leader somebody may have lost an entry, and lead only with the state that has it: any state is one
-        // that was committed.
+        // Without a leader, any replica serves snapshots: a member that lost an entry may need one to lead. Applied
+        // state is always committed.
         let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
         let reply = if others_lead {
             // The image proves that the replica is wanted. This follower may not have applied its addition yet.
@@ -86,7 +86,7 @@ impl Repair {
         self.transfers.answers.push((node, question.respond(reply)));
     }
 
-    /// The answer, unless it waits for the disk.
+    /// Builds the response, or returns `None` if it waits for a disk read.
     fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, question: &PeerRequest) -> Option<Reply> {
         let (id, asking) = (question.group, question.from);
         let sender = self.transfers.senders.entry(id).or_default();
@@ -160,7 +160,7 @@ impl Repair {
         let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
         let (begins, position) = partition.log.served_from();
         if from < begins && partition.log.lacks_before().is_some() {
-            // Whoever asks may have what is lacking here.
+            // Do not report the range as deleted: this replica lacks it, and the requester may have the last copy.
             return Some(Reply::Refused(Refusal::Unreadable));
         }
         if from < begins && begins <= end.next_offset {
@@ -184,7 +184,7 @@ impl Repair {
         }
     }
 
-    /// A read for a transfer is over, with batches or without any.
+    /// Completes a disk read for a transfer and queues the response.
     pub(crate) fn transfer_read_ended(
         &mut self,
         logger: &Logger,
@@ -206,7 +206,7 @@ impl Repair {
         self.queue_snapshot_response(*node, question, reply);
     }
 
-    /// The state as it is now, for a replica that is close to it.
+    /// Takes a snapshot of the current state, for a replica that has fetched nearly all batches.
     fn snapshot_for(&mut self, host: &mut Host<'_>, now: Monotonic, id: GroupId, asking: ReplicaId) -> Reply {
         let kept: usize = self.transfers.senders.values().map(|sender| sender.image_bytes()).sum();
         let replica = host.replicas.get(&id).expect("the caller looked it up");
@@ -247,7 +247,7 @@ impl Repair {
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, parts) {
-                // What is small may get through; if not, it is asked again after a while.
+                // A small refusal may still fit. Otherwise the requester times out and retries.
                 host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, refused.encode());
             }
         }

@@ -1,9 +1,9 @@
-//! Replacing a group by a transferred state.
+//! Installs a received snapshot by switching the group to it.
 //!
-//! Invariant: the record of the switch is behind everything the old group wrote, and holds what a restart needs; the new
-//! group comes to be when it is durable, from the same start.
+//! Invariant: the switch record follows all WAL records of the old group and holds everything that a restart needs. The
+//! new group is created from the same state, once the record is durable.
 //!
-//! A log that begins anew is recorded in the same way: the group is replaced by itself, as it is, with an empty log.
+//! A log reset is recorded in the same way: the group switches to its own current state with an empty log.
 
 use bytes::Bytes;
 use slog::{info, warn};
@@ -20,24 +20,23 @@ use crate::{
     time::Now,
 };
 
-/// A state whose record is on its way to the disk.
+/// A switch whose WAL record is not durable yet.
 #[derive(Debug)]
 pub(super) struct Switching {
     write: WriteNumber,
     position: SnapshotPosition,
     start: GroupStart,
     state: State,
-    /// As bytes.
+    /// The encoding of `state`.
     image: Bytes,
-    /// Whom the old group followed.
+    /// The leader that the old group followed.
     leader: Option<ReplicaId>,
-    /// Or the replica's own, as it was.
+    /// True for a received snapshot; false for a log reset, which keeps the replica's own state.
     is_transferred: bool,
 }
 
 impl Repair {
-    /// Appends the record of the switch once everything of the snapshot is on the disk, but for as much as the record may
-    /// carry, and Raft's state allows it.
+    /// Appends the switch record once Raft allows it and the snapshot's unflushed batches fit into the record.
     pub(super) fn try_switch(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let replica = &host.replicas[&id];
         let receiver = self.transfers.receivers.get_mut(&id).expect("the caller looked it up");
@@ -46,11 +45,11 @@ impl Repair {
         if let Some(partition) = replica.partition()
             && partition.log.unsynced_bytes() >= SEGMENT_FLUSH_BYTES as u64
         {
-            // The leader's log grows meanwhile: this does not wait for its turn.
+            // Flush with priority, because the leader's log keeps growing.
             host.storage.flush(id);
             return;
         }
-        // Reads of the old log would end in the new one.
+        // Wait for reads of the old Raft log, whose results must not reach the new one.
         if !replica.group.may_switch(position) || host.storage.reads().reads_entries_of(id) {
             return;
         }
@@ -63,7 +62,7 @@ impl Repair {
                 return;
             }
         };
-        // A former leader may have sent more than this one has applied: the log is ahead of the new state then, too.
+        // The log may be ahead of the snapshot, if a former leader sent more than the current one has applied.
         if let (State::Partition(state), Some(partition)) = (&state, host.replicas.partition_mut(id))
             && (!partition.log.reaches_back_to(state.log_start())
                 || !partition.log.applied_to(state.next_offset(), head.end.bytes))
@@ -77,8 +76,7 @@ impl Repair {
         self.append_switch(host.replicas, id, position, start, (state, image), true);
     }
 
-    /// What comes next in the log of a replica is gone everywhere: it lets go of all that it has, and goes on where the others
-    /// begin.
+    /// Resets a partition log to the source's first segment, because the batches that it needs next were deleted.
     pub(super) fn begin_log(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, at: LogEnd) {
         let start = host.replicas[&id].group.restart();
         let Some(partition) = host.replicas.partition_mut(id) else { return };
@@ -88,7 +86,7 @@ impl Repair {
         let Some((position, start)) =
             start.filter(|_| is_behind && log.is_at_rest() && !host.storage.reads().reads_entries_of(id))
         else {
-            // It is asked for again, and told again. What is under way comes to its end meanwhile.
+            // Pause and repeat the request, so that pending disk operations can finish.
             host.storage.wake(id);
             self.transfers.receivers.get_mut(&id).expect("the caller looked it up").pause(now.monotonic);
             return;
@@ -104,7 +102,7 @@ impl Repair {
         self.append_switch(host.replicas, id, position, start, (state, image), false);
     }
 
-    /// Appends the record; the group stands still until it is durable.
+    /// Appends the switch record. The group is suspended until it is durable.
     fn append_switch(
         &mut self,
         replicas: &mut Replicas,
@@ -120,7 +118,7 @@ impl Repair {
         self.transfers.switching.insert(id, switching);
     }
 
-    /// Groups whose record of the switch is on the disk come to be anew.
+    /// Recreates the groups whose switch record is durable.
     pub(crate) fn finish_switches(&mut self, host: &mut Host<'_>, now: Now, durable: WriteNumber) {
         let durable = if planted!(SwitchBeforeSync) { WriteNumber(u64::MAX) } else { durable };
         let ready: Vec<GroupId> = self

@@ -2,9 +2,8 @@
 //! changed.
 //!
 //! Invariant: a session's epoch advances by one with each request, so that a lost or repeated request is noticed; the
-//! number of sessions, of partitions in them and of bytes in their names is bounded, and the session unused for longest gives
-//! way. Losing a
-//! session is always safe: the client starts another with a full request.
+//! number of sessions, of partitions in them and of bytes in their names is bounded, and the least recently used
+//! session is evicted. Losing a session is always safe: the client starts another with a full request.
 
 pub(super) mod topic;
 
@@ -28,24 +27,24 @@ use crate::{
     time::Monotonic,
 };
 
-/// Request wants no session, or ends the one it names.
+/// The session epoch of a request that uses no session, or closes one.
 const NO_SESSION: i32 = -1;
-/// Request starts a session.
+/// The session epoch of a request that creates a session.
 const FIRST: i32 = 0;
 
 /// A session unused for this long may be evicted in favour of a new one, as in Kafka.
 const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120);
 
-/// Of the topic names in a full cache. A response that names every partition of a session holds them.
+/// The limit on the mean topic name length in a full cache. It bounds the size of responses.
 const MEAN_NAME_BYTES_MAX: usize = 83;
 
-/// Which part of a topic a target is.
+/// A topic and partition index.
 pub(crate) type Place = (TopicKey, i32);
 
 /// High watermark, last stable offset and log start offset.
 type Ends = (i64, i64, i64);
 
-/// Why nothing can be read of a partition, and who leads it, as far as the client is told.
+/// A partition's error and leader hint, as sent to the client.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Failure {
     pub(crate) error: ErrorCode,
@@ -65,26 +64,26 @@ pub(crate) struct Target {
     pub(crate) offset: i64,
     pub(crate) leader_epoch: i32,
     pub(crate) bytes_max: i32,
-    /// What the client knows already, and asks again.
+    /// The error that the client already received for this position.
     pub(crate) told: Option<Failure>,
 }
 
 impl Target {
-    /// The partition, as this node knows it.
+    /// Looks up the partition's group in the image.
     pub(crate) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
         let partition = self.place.0.find(image)?.partition(PartitionIndex(self.place.1));
         partition.map(|partition| partition.group).ok_or(ErrorCode::UnknownTopicOrPartition)
     }
 }
 
-/// What a request turned into.
+/// How a fetch uses sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Session {
-    /// The answer names every partition and no session.
+    /// No session: the response lists every partition.
     None,
-    /// The answer names every partition and the new session.
+    /// A new session: the response lists every partition and the session id.
     Created(i32),
-    /// The answer names what changed.
+    /// An existing session: the response lists only changed partitions.
     Incremental(i32),
 }
 
@@ -92,9 +91,8 @@ pub(crate) enum Session {
 #[derive(Debug)]
 pub(crate) struct FetchSessions {
     sessions: BTreeMap<i32, State>,
-    /// Of the newest session. The first number of a process is drawn: a consumer that did not notice a restart goes on
-    /// with its session, and if somebody else had a session of that number by now, it would get what comes behind the
-    /// other's position, and miss what lies before.
+    /// The id of the newest session. It starts at a random value: after a restart, a consumer could otherwise continue
+    /// in another consumer's session with the same id, and skip records.
     last_id: i32,
     size: Size,
     size_max: Size,
@@ -103,11 +101,11 @@ pub(crate) struct FetchSessions {
     none_idle_until: Monotonic,
 }
 
-/// What sessions hold.
+/// The memory use of sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Size {
     partitions: usize,
-    /// Of the topics' names, once for each partition.
+    /// The bytes of topic names, counted once per partition.
     name_bytes: usize,
 }
 
@@ -134,16 +132,16 @@ impl Size {
 
 #[derive(Debug)]
 struct State {
-    /// The user that created it, if it had logged in.
+    /// The user that created the session, if logged in.
     owner: Option<Arc<str>>,
-    /// Requests of versions that name topics in another way do not fit.
+    /// Whether the session identifies topics by id. All its requests must agree.
     names_ids: bool,
     next_epoch: i32,
     /// A request of the session has no response yet.
     is_busy: bool,
     used: Monotonic,
     targets: BTreeMap<Place, Known>,
-    /// Partitions in the order in which they are read; those that gave records go to the end, for fairness.
+    /// The order in which partitions are read. For fairness, a partition that returned records moves to the end.
     order: BTreeMap<u64, Place>,
     next_order: u64,
     size: Size,
@@ -155,7 +153,7 @@ struct Known {
     offset: i64,
     leader_epoch: i32,
     bytes_max: i32,
-    /// What the client was told last; `None` before the first answer.
+    /// The offsets last sent to the client; `None` before the first response.
     told: Option<Ends>,
     failure: Option<Failure>,
 }
@@ -175,8 +173,8 @@ impl FetchSessions {
         }
     }
 
-    /// Resolves a request into the partitions to read and the kind of answer. Ids can be guessed, so the session of another user
-    /// does not exist for this one.
+    /// Resolves a request into its session and the partitions to read. Ids can be guessed, so another user's session is
+    /// treated as missing.
     pub(crate) fn open_as(
         &mut self,
         user: Option<&Arc<str>>,
@@ -187,7 +185,8 @@ impl FetchSessions {
         if self.sessions.get(&request.session_id).is_some_and(|state| state.owner.as_ref() != user) {
             request.session_id = 0;
         }
-        // A client sends the next epoch only after a response. Each waiting request holds a copy of the session's partitions.
+        // Refuse pipelining: real clients wait for the response, and each waiting request copies the session's
+        // partitions.
         let is_early = |state: &State| state.is_busy && state.next_epoch == request.session_epoch;
         if self.sessions.get(&request.session_id).is_some_and(is_early) {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
@@ -200,7 +199,7 @@ impl FetchSessions {
         Ok(opened)
     }
 
-    /// The request that [`FetchSessions::open_as`] accepted gets its response.
+    /// Marks the request accepted by [`FetchSessions::open_as`] as complete.
     pub(crate) fn respond(&mut self, session: Session) {
         self.set_busy(session, false);
     }
@@ -222,7 +221,7 @@ impl FetchSessions {
         let topics = std::mem::take(&mut request.topics);
         let in_session = request.session_epoch != NO_SESSION;
         let named = topics.into_iter().flat_map(move |topic| {
-            // A session outlives the frame that its partitions were named in.
+            // Copy the name, so that the session does not keep the request's frame alive.
             let name = TopicKey::new(version, topic.topic, topic.topic_id);
             let name = if in_session { name.detached() } else { name };
             topic.partitions.into_iter().map(move |partition| target(name.clone(), &partition))
@@ -275,7 +274,7 @@ impl FetchSessions {
         Ok((Session::Incremental(id), targets.collect()))
     }
 
-    /// Whether an incremental answer must name the partition. Remembers what it is told.
+    /// Records a partition's result, and returns whether the response must include it.
     pub(crate) fn tell(
         &mut self,
         session: Session,
@@ -308,7 +307,7 @@ impl FetchSessions {
     fn create(&mut self, now: Monotonic, version: i16, targets: &[Target]) -> i32 {
         let mut id = self.last_id;
         loop {
-            // Positive, and not one that is in use.
+            // Find an unused positive id.
             id = id.checked_add(1).unwrap_or(1);
             if !self.sessions.contains_key(&id) {
                 break;
@@ -340,7 +339,7 @@ impl FetchSessions {
         }
     }
 
-    /// Whether a session of this size may be created; evicts those that were not used for long if it takes that.
+    /// Evicts idle sessions until one of this size fits. Returns whether it does.
     fn make_room(&mut self, now: Monotonic, size: Size) -> bool {
         loop {
             let mut with_it = self.size;
@@ -370,7 +369,7 @@ impl State {
             Known { order, offset: 0, leader_epoch: -1, bytes_max: 0, told: None, failure: None }
         });
         if (known.offset, known.leader_epoch) != (target.offset, target.leader_epoch) {
-            // The client has made something of what it was told, and asks anew.
+            // The client has changed its position, so any error is new to it.
             known.failure = None;
         }
         known.offset = target.offset;
@@ -423,7 +422,7 @@ mod tests {
         FetchRequest { session_id, session_epoch, topics, ..Default::default() }
     }
 
-    /// Those of a process that has just started.
+    /// The session cache of a process that has just started.
     fn started(seed: u64) -> FetchSessions {
         FetchSessions::new(&Resources::REFERENCE, &mut Stream::new(seed, NodeId(1), "fetch sessions", 1))
     }
@@ -437,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_remembers_its_partitions_and_tells_only_changes() {
+    fn a_session_remembers_its_partitions_and_returns_only_changes() {
         let mut sessions = sessions();
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5), (1, 6)])).unwrap();
         let Session::Created(id) = session else { panic!("a session was asked for: {session:?}") };
@@ -472,10 +471,9 @@ mod tests {
         );
     }
 
-    /// Seed 1570: the session of one consumer had the number that another one's had had before the node started again, and
-    /// that one missed a record.
+    /// Regression for seed 1570: a session id was reused after a restart, and its old consumer missed a record.
     #[test]
-    fn a_session_from_before_a_restart_is_nobodys() {
+    fn a_session_from_before_a_restart_is_not_found() {
         let Ok((Session::Created(before), _)) = started(1).open(NOW, NAMES, &mut request(0, 0, &[(0, 42)])) else {
             panic!()
         };
@@ -488,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_names_topics_in_one_way() {
+    fn a_session_cannot_mix_topic_names_and_ids() {
         let mut sessions = sessions();
         let Ok((Session::Created(id), targets)) = sessions.open(NOW, IDS, &mut request(0, 0, &[(0, 5)])) else {
             panic!()
@@ -516,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_are_bounded_and_the_idle_give_way() {
+    fn sessions_are_bounded_and_idle_ones_are_evicted() {
         let mut sessions = sessions();
         for _ in 0..sessions.sessions_max {
             assert!(matches!(sessions.open(NOW, NAMES, &mut request(0, 0, &[(0, 5)])), Ok((Session::Created(_), _))));
@@ -527,7 +525,7 @@ mod tests {
         assert_eq!(sessions.sessions.len(), sessions.sessions_max);
     }
 
-    /// Nobody has topics with such names, but a session remembers whatever it is told, and every answer names it.
+    /// Such topics cannot exist, but a session stores any name and repeats it in every response.
     #[test]
     fn names_in_sessions_are_bounded() {
         let mut sessions = sessions();

@@ -1,7 +1,6 @@
 //! A topic as a fetch names it: by id from version 13 on (KIP-516), by name before.
 //!
-//! Invariant: whoever names an id never gets records of another topic, also if one was deleted and created again under
-//! the same name.
+//! Invariant: a fetch by id never returns records of another topic, even one recreated under the same name.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -24,12 +23,12 @@ impl TopicKey {
         if Self::is_id(version) { Self::Id(TopicId(id)) } else { Self::Name(name) }
     }
 
-    /// Whether requests and answers of this version name ids.
+    /// Whether this version identifies topics by id.
     pub(crate) fn is_id(version: i16) -> bool {
         version >= 13
     }
 
-    /// Without the frame that the name came in.
+    /// Copies the name, so that it does not keep the request's frame alive.
     pub(crate) fn detached(self) -> Self {
         match self {
             Self::Name(name) => Self::Name(name.detached()),
@@ -37,7 +36,7 @@ impl TopicKey {
         }
     }
 
-    /// Memory that a session needs for it.
+    /// The heap memory that the key takes in a session.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Name(name) => name.len(),
@@ -53,7 +52,7 @@ impl TopicKey {
         .map(AsRef::as_ref)
     }
 
-    /// The fields of an answer.
+    /// The name and id fields of a response.
     pub(crate) fn into_fields(self) -> (Str, Uuid) {
         match self {
             Self::Name(name) => (name, Uuid::ZERO),

@@ -1,8 +1,8 @@
 //! The audit log: logins, refusals and administrative commands, as log records with the tag [`AUDIT_TAG`].
 //!
-//! Invariant: whoever is refused causes a bounded number of records. Equal ones are counted and written once per second, and so
-//! are all beyond the allowance of one user, or of one address without a login. Every change of users, ACLs and quotas gets its
-//! own. No record holds a secret.
+//! Invariant: a refused client causes a bounded number of records. Duplicates are counted and written once per second,
+//! as are all records beyond the allowance of a user or an anonymous address. Every change of users, ACLs and quotas
+//! gets its own record. No record holds a secret.
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
@@ -18,15 +18,15 @@ use crate::{
 };
 
 const WINDOW: Duration = Duration::from_secs(1);
-/// Records of one user and outcome in one window.
+/// The most distinct records per user and outcome in one window.
 const DISTINCT_MAX: usize = 100;
-/// The same for administrative commands: one request may name many topics.
+/// The most administrative records per user in one window. One request may name many topics.
 const COMMANDS_MAX: usize = 1000;
-/// The same for one address without a login.
+/// The most failure records per anonymous address in one window.
 const STRANGERS_MAX: usize = 10;
-/// Beyond so many allowances in one window, further addresses share one.
+/// Beyond this many allowances in one window, further addresses share one.
 const ALLOWANCES_MAX: usize = 256;
-/// Of a text that a client chose.
+/// Client-supplied text is truncated to this length.
 const TEXT_CHARACTERS_MAX: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,9 +34,9 @@ pub(crate) enum Outcome {
     LoggedIn,
     LoginFailed,
     Refused,
-    /// Served, because security is only rehearsed.
+    /// A request that was served only because security is in rehearsal mode.
     WouldRefuse,
-    /// A read or a write.
+    /// An allowed read or write.
     Allowed,
     /// An administrative command.
     Command,
@@ -52,18 +52,18 @@ struct Line {
     rule: String,
 }
 
-/// Handlers record while they read the broker's image, so it takes shared references.
+/// The audit log. It uses interior mutability, because handlers record while they borrow the image.
 pub(crate) struct Audit {
     logger: Logger,
     state: RefCell<State>,
 }
 
-/// A user, and an address if it has not logged in.
+/// The key of a record limit: user, address (only without a login) and outcome.
 type Allowance = (String, Option<IpAddr>, Outcome);
 
 #[derive(Default)]
 struct State {
-    /// How often each line was repeated in this window, and how many had no room.
+    /// How often each line was repeated in this window, and how many records were omitted.
     window: BTreeMap<Allowance, (BTreeMap<Line, u64>, u64)>,
     window_ends: Monotonic,
     totals: [u64; Outcome::ALL.len()],
@@ -87,7 +87,7 @@ impl Outcome {
 
 impl Line {
     fn new(context: &RequestContext, operation: &'static str, resource: &str, rule: &str) -> Self {
-        // An escaped control character takes six bytes.
+        // Replace control characters, which would take six bytes each when escaped.
         let cut = |text: &str| {
             text.chars().take(TEXT_CHARACTERS_MAX).map(|it| if it.is_control() { '?' } else { it }).collect()
         };
@@ -101,7 +101,7 @@ impl Audit {
         Self { logger, state: RefCell::default() }
     }
 
-    /// `rule`: what decided.
+    /// Records an event for the connection's user. `rule` is the reason for the outcome.
     pub(crate) fn record(
         &self,
         context: &RequestContext,
@@ -113,7 +113,7 @@ impl Audit {
         self.record_as(context.client.user(), context, outcome, operation, resource, rule);
     }
 
-    /// The same for a user that the connection has just become.
+    /// Records an event for `user`, who may have logged in with this very request.
     pub(crate) fn record_as(
         &self,
         user: &str,
@@ -149,13 +149,13 @@ impl Audit {
         }
     }
 
-    /// A change of users, ACLs or quotas. It is never left out.
+    /// Records a change of users, ACLs or quotas. It is never rate limited.
     pub(crate) fn record_change(&self, context: &RequestContext, operation: &'static str, resource: &str, rule: &str) {
         self.state.borrow_mut().totals[Outcome::Command as usize] += 1;
         self.write(context.client.user(), Outcome::Command, &Line::new(context, operation, resource, rule), 1);
     }
 
-    /// Writes the counts of a window that is over. A node has a turn at every tick.
+    /// Writes the counts of a finished window. Needs no deadline, because every tick causes a turn.
     pub(super) fn poll(&mut self, now: Monotonic) {
         let state = self.state.get_mut();
         if now < state.window_ends {

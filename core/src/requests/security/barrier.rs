@@ -1,7 +1,8 @@
-//! Requests that wait until the other nodes serve a version of the image, so that a revocation holds when its command returns.
+//! Requests that wait until the other nodes serve a version of the image, so that a revocation holds when its command
+//! returns.
 //!
-//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A node that restarts
-//! does not go back: with security on, it serves nothing before it has registered.
+//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A node that
+//! restarts does not go back: with security on, it serves nothing before it has registered.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +18,9 @@ const VERSION: u8 = 1;
 #[derive(Debug, Default)]
 pub(super) struct Barrier {
     waiting: BTreeMap<RequestId, ImageVersion>,
-    /// What other nodes have reported.
+    /// The image version that each other node has reported.
     reached: BTreeMap<NodeId, ImageVersion>,
-    /// What other nodes wait for.
+    /// The image version that each other node waits for this node to reach.
     wanted: BTreeMap<NodeId, ImageVersion>,
 }
 
@@ -32,7 +33,7 @@ impl Barrier {
         self.waiting.remove(&request);
     }
 
-    /// What other nodes have to be asked, if any request waits.
+    /// The message that asks other nodes to report the awaited version, if any request waits.
     pub(super) fn request(&self) -> Option<Bytes> {
         self.waiting.values().max().map(|version| encode(false, *version))
     }
@@ -45,7 +46,7 @@ impl Barrier {
         Ok(())
     }
 
-    /// For the nodes that wait for this image.
+    /// Takes the responses for the nodes whose awaited version this image has reached.
     pub(super) fn responses(&mut self, image: ImageVersion) -> Vec<(NodeId, Bytes)> {
         let served = self.wanted.iter().filter(|(_, wanted)| **wanted <= image);
         let responses = served.map(|(node, _)| (*node, encode(true, image))).collect();
@@ -53,7 +54,8 @@ impl Barrier {
         responses
     }
 
-    /// The requests that pass, each with the nodes that have not reported. `others`: each node, and whether it can be reached.
+    /// The requests that pass, each with the nodes that have not reported. `others`: each node, and whether it can be
+    /// reached.
     pub(super) fn take_passed(
         &mut self,
         others: impl Iterator<Item = (NodeId, bool)> + Clone,

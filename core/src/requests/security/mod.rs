@@ -1,6 +1,7 @@
-//! What one running node keeps for security and quotas beside the replicated state.
+//! A node's local, unreplicated state for security and quotas.
 //!
-//! Invariant: nothing here is durable. The rules for logins are in [`crate::session`], and those for access in the API layer.
+//! Invariant: nothing here is durable. The rules for logins are in [`crate::session`], and those for access in the API
+//! layer.
 
 pub(super) mod audit;
 mod barrier;
@@ -35,7 +36,7 @@ use crate::{
     waits::{Event, Waits},
 };
 
-/// See the module head.
+/// Logins, audit log, quota buckets and the wait for revocations to propagate.
 pub(crate) struct Security {
     /// `None` without a cluster key.
     authenticator: Option<Authenticator>,
@@ -70,7 +71,7 @@ impl Security {
         self.authenticator.as_ref()
     }
 
-    /// The node's image moves on.
+    /// Notes changed users or quotas in a new image, and drops stale cached passwords.
     pub(crate) fn follow(&mut self, before: &SecurityState, after: &SecurityState) {
         if !after.has_other_users_or_quotas(before) {
             return;
@@ -84,7 +85,7 @@ impl Security {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// An [`Event::Verified`] follows.
+    /// Starts verifying a password or token. An [`Event::Verified`] follows.
     pub(crate) fn verify(&mut self, context: &RequestContext, proof: Proof, login: &Unverified) {
         if let Unverified::Password { user, .. } = login {
             self.unverified.insert(context.id, (context.clone(), format!("User:{user}")));
@@ -93,7 +94,8 @@ impl Security {
     }
 
     pub(crate) fn forget(&mut self, request: RequestId) {
-        // A remembered password is accepted at once. So a client knows that its guess is wrong without waiting for the refusal.
+        // Audit abandoned logins: a cached password is accepted at once, so any delay already tells a client that it
+        // guessed wrong.
         if let Some((context, user)) = self.unverified.remove(&request) {
             let reason = "the connection closed before the password was verified";
             self.audit.record(&context, Outcome::LoginFailed, "Login", &user, reason);
@@ -129,13 +131,14 @@ impl Security {
         authenticator.verified(now, cluster.image().security(), login, result)
     }
 
-    /// An [`Event::AppliedEverywhere`] follows when every node that can be reached serves this node's image or a newer one.
+    /// An [`Event::AppliedEverywhere`] follows when every node that can be reached serves this node's image or a newer
+    /// one.
     pub(crate) fn await_all_nodes(&mut self, network: &mut Network, cluster: &Cluster, now: Now, request: RequestId) {
         self.barrier.wait(request, cluster.image().version());
         network.others().collect::<Vec<_>>().into_iter().for_each(|node| self.ask_for_image(network, now, node));
     }
 
-    /// Also for a node that may have missed the request.
+    /// Asks a node to report when it reaches the awaited image version. Also used to resend a lost request.
     pub(crate) fn ask_for_image(&mut self, network: &mut Network, now: Now, node: NodeId) {
         if let Some(bytes) = self.barrier.request() {
             network.send(now, node, PeerMessage::ImageVersion, bytes);

@@ -1,21 +1,22 @@
-//! Ties a producer id to whoever got it.
+//! Ties a producer id to the user or transactional id that it was issued to.
 //!
-//! A batch with another writer's producer id could fence that writer, or make its next batches look like duplicates, which are
-//! acknowledged and dropped. So the high bits of an id are a tag of its holder. Any node can check the tag, and none stores it.
+//! A batch with another writer's producer id could fence that writer, or make its next batches look like duplicates,
+//! which are acknowledged and dropped. So the high bits of an id are a tag of its holder. Any node can check the tag,
+//! and none stores it.
 //!
-//! Invariant: a tagged id is as unique as the number in its low bits. An id without a tag comes from a time without logins, and
-//! everybody may use it.
+//! Invariant: a tagged id is as unique as the number in its low bits. An id without a tag was issued without a login,
+//! and any client may use it.
 
 use crate::{
     codec,
     ids::{ProducerId, UserId},
 };
 
-/// `kauri recover` skips 2^32 numbers, so this is room for 2,000 recoveries.
+/// The low bits of an id, which hold its number. `kauri recover` skips 2^32 numbers, so this allows 2,000 recoveries.
 const NUMBER_BITS: u32 = 43;
 const TAGS: u64 = 1 << (i64::BITS - 1 - NUMBER_BITS);
 
-/// Who gets a producer id, or writes with one.
+/// The user or transactional id that owns a producer id.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Holder(u64);
 
@@ -30,13 +31,13 @@ impl Holder {
         (number >> NUMBER_BITS == 0).then(|| ProducerId((self.tag(number) << NUMBER_BITS).cast_signed() | number))
     }
 
-    /// Whether it may write a batch with this id. About one in a million ids of other users passes.
+    /// Whether this holder may write a batch with this id. About one in a million ids of other users passes.
     pub(crate) fn may_use(self, id: ProducerId) -> bool {
         let number = ProducerId(id.0 & ((1 << NUMBER_BITS) - 1));
         id.0 < 0 || id == number || Some(id) == self.tagged(number)
     }
 
-    /// It depends on the number too, so that no two users have the same tag for all their ids.
+    /// The tag depends on the number too, so that no two users have the same tag for all their ids.
     fn tag(self, number: i64) -> u64 {
         1 + codec::hash([self.0.to_be_bytes(), number.to_be_bytes()].as_flattened()) % (TAGS - 1)
     }

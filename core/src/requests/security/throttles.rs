@@ -1,7 +1,8 @@
 //! Token buckets for the quotas of this node's clients.
 //!
 //! A bucket holds [`BURST`] of its rate. A request may overdraw it, and the next one waits until the debt is paid.
-//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full or its rate changes.
+//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full or
+//! its rate changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,19 +16,19 @@ use crate::{
 };
 
 const BURST: Duration = Duration::from_secs(10);
-/// What one request may cost. It keeps the sums finite under absurd quotas.
+/// The most that one request is charged, which keeps the sums finite under absurd quotas.
 const COST_MAX: Duration = Duration::from_secs(86_400);
-/// One percent of a second.
+/// One percent of a second: the unit of `request_percentage`.
 const PERCENT_NANOS: f64 = 1e7;
-/// Beyond them, the new client ids of a user share one bucket.
+/// Beyond this many buckets, the new client ids of a user share one bucket.
 const BUCKETS_MAX: usize = 100_000;
 
-/// Hashes of the user and the client id, as far as the quota counts by them. A client id may be long.
+/// A quota and the hashes of the user and client id that it is keyed by. Hashed, because a client id may be long.
 type Bucket = (QuotaKey, Option<u64>, Option<u64>);
 
 #[derive(Debug, Default)]
 pub(super) struct Throttles {
-    /// When each bucket is full again at this rate. With another rate it starts full.
+    /// When each bucket will be full again, and at which quota. A changed quota refills the bucket.
     full_at: BTreeMap<Bucket, (Monotonic, Quota)>,
     sweep_at: Monotonic,
 }

@@ -1,7 +1,7 @@
 //! Passwords and tokens that wait for the driver to verify them.
 //!
-//! Invariant: the driver has a few for each thread at a time, and addresses take turns. So a flood from one address
-//! delays the login of another by a few verifications.
+//! Invariant: the driver gets a few verifications per thread at a time, round-robin by address. So a flood from one
+//! address delays other logins only briefly.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,9 +15,9 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(crate) struct Verifications {
-    /// One for each connection at most.
+    /// The queued verifications, at most one per connection.
     waiting: BTreeMap<RequestId, (IpAddr, Proof)>,
-    /// No queue is empty.
+    /// The waiting requests of each address. No queue is empty.
     queues: BTreeMap<IpAddr, VecDeque<RequestId>>,
     last: Option<IpAddr>,
     running: usize,
@@ -35,7 +35,7 @@ impl Verifications {
         self.queues.entry(address).or_default().push_back(request);
     }
 
-    /// The driver has ended one.
+    /// Records that the driver has finished a verification.
     pub(in crate::requests) fn ended(&mut self) {
         self.running -= 1;
     }

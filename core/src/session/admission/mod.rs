@@ -1,12 +1,12 @@
 //! The memory of requests: how many bytes the driver may read from each connection.
 //!
-//! Credit has three sources. Every connection has a small *allowance*. A busy one gets a *window* for a short time, so that it is
-//! read without a round trip to the core. Nobody ever waits for these two. A frame that needs more *borrows* from the shared
-//! budget, in pieces no larger than what its client has already sent.
+//! Credit has three sources. Every connection has a small *allowance*. A busy one gets a *window* for a short time, so
+//! that it is read without a round trip to the core. Nobody ever waits for these two. A frame that needs more *borrows*
+//! from the shared budget, in pieces no larger than what its client has already sent.
 //!
-//! Invariant: a frame gets a piece only if its whole rest fits beside the pieces of all incomplete frames. So the frame that got
-//! the last piece can always complete, and then the one before it: incomplete frames never deadlock. Complete frames need no
-//! more of this memory. docs/design/requests.md says what happens to those who keep it.
+//! Invariant: a frame gets a piece only if its whole rest fits beside the pieces of all incomplete frames. So the frame
+//! that got the last piece can always complete, and then the one before it: incomplete frames never deadlock. Complete
+//! frames need no more of this memory. docs/design/requests.md describes how it is reclaimed from slow clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,27 +22,27 @@ use crate::{
     time::Monotonic,
 };
 
-/// The largest window. A connection with this much in unanswered requests borrows nothing for another one.
+/// The largest window. A connection with this many bytes of pending requests borrows no more.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// A window is taken back after this time, so that idle and throttled connections keep none.
 const WINDOW_LEASE: Duration = Duration::from_secs(2);
 const PIECE_BYTES_MAX: usize = 1 << 20;
 /// A client is overdue if it has not sent its piece, or keeps a complete request waiting, for this long.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
-/// A frame of this age that still waits gets precedence, and overdue clients are closed for it.
+/// A frame that has waited this long gets precedence, and overdue clients are closed to make room for it.
 const STARVED_AFTER: Duration = Duration::from_secs(1);
 /// A large frame leaves room for an older one for this long at most.
 const YIELD_MAX: Duration = Duration::from_secs(5);
-/// Time between two reviews, while frames wait.
+/// How often to look for memory to reclaim while frames wait.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
-/// More deferred frames than these are tried again in reviews only, which bounds the cost of a turn.
+/// Above this many deferred frames, they are retried only once per `REVIEW_INTERVAL`, which bounds the cost of a turn.
 const DEFERRED_RETRIES_MAX: usize = 256;
 
-/// Connections that have a limit together.
+/// A set of connections that share a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
     Node,
-    /// Those that have yet to log in.
+    /// Connections that have not logged in yet.
     Strangers,
     User(UserId),
 }
@@ -51,33 +51,33 @@ pub(super) enum Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
     Open,
-    /// It is behind other requests. [`Admission::wake`] follows when they go on.
+    /// Earlier requests block it. [`Admission::wake`] is called when they progress.
     Closed,
-    /// Its client is over a quota.
+    /// The client is over a quota until this time.
     Until(Monotonic),
 }
 
-/// See the module head.
+/// Distributes the request memory among connections as read credit.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
     budget: usize,
     accounts: BTreeMap<ConnectionId, Account>,
     borrowed: BTreeMap<Scope, Borrowed>,
     borrowers: BTreeSet<ConnectionId>,
-    /// All windows together. They have a quarter of the budget, beside it.
+    /// The sum of all windows. They may use a quarter of the budget, in addition to it.
     window_bytes: usize,
-    /// When windows end.
+    /// When the credit windows of connections expire.
     leases: Timeline,
     /// Frames that want credit, by their age.
     queue: Timeline,
-    /// The same for those that wait until other frames are complete.
+    /// Frames that must wait for other frames to complete, by age.
     deferred: Timeline,
-    /// When the quotas of frames allow them to be read.
+    /// Throttled frames, by the time at which their quota allows reading.
     gated: Timeline,
     /// The connection whose frame has precedence over later ones, and since when.
     senior: Option<(Monotonic, ConnectionId)>,
     review_at: Monotonic,
-    /// Leave with the next [`Admission::admit`].
+    /// Credits that the next [`Admission::admit`] passes to the driver.
     credits: Vec<(ConnectionId, usize)>,
 }
 
@@ -89,12 +89,12 @@ struct Borrowed {
     complete: usize,
 }
 
-/// `credit + unanswered` equals the allowance plus `window` plus what is `borrowed`.
+/// One connection's memory. `credit + unanswered` equals the allowance plus `window` plus what is `borrowed`.
 #[derive(Debug, Default)]
 struct Account {
-    /// Beside the node.
+    /// The scope that limits the connection in addition to [`Scope::Node`].
     scope: Option<Scope>,
-    /// What the driver has, including what it has read of the next frame.
+    /// The driver's credit, including the bytes already read of the next frame.
     credit: usize,
     unanswered: usize,
     window: usize,
@@ -102,7 +102,7 @@ struct Account {
     has_lease: bool,
     borrowed: Borrowed,
     last_frame_bytes: usize,
-    /// When it last got credit or completed a frame.
+    /// When the connection last got credit or completed a frame.
     progressed: Monotonic,
     frame: Option<Frame>,
 }
@@ -112,11 +112,11 @@ struct Account {
 struct Frame {
     length: usize,
     api: ApiKey,
-    /// Its place in the queue.
+    /// When the frame began to wait, which determines its queue position.
     began: Monotonic,
-    /// It has no credit left.
+    /// The frame has no credit left.
     waits: bool,
-    /// It is in a queue only if this is open.
+    /// The frame is queued only while its gate is open.
     gate: Gate,
 }
 
@@ -155,7 +155,7 @@ impl Admission {
         self.update(id, |account| account.scope = Some(Scope::User(user)));
     }
 
-    /// A frame is complete. What a driver delivers without credit counts as borrowed.
+    /// Records a complete frame. Bytes delivered without credit count as borrowed.
     pub(super) fn received(&mut self, now: Monotonic, id: ConnectionId, length: usize) {
         self.update(id, |account| {
             let complete = account.borrowed.total() + length.saturating_sub(account.credit);
@@ -166,7 +166,7 @@ impl Admission {
         });
     }
 
-    /// Frames of so many bytes have their responses.
+    /// Releases `bytes` of request frames whose responses were sent.
     pub(super) fn answered(&mut self, now: Monotonic, id: ConnectionId, bytes: usize) {
         self.give(now, id, |account| {
             account.unanswered -= bytes;
@@ -176,11 +176,11 @@ impl Admission {
         self.wake(now, id);
     }
 
-    /// The driver reports on its credit.
+    /// Handles a credit report from the driver.
     pub(super) fn report(&mut self, now: Monotonic, id: ConnectionId, report: CreditReport) {
         match report {
             CreditReport::Exhausted { length, received, api_key } => self.update(id, |account| {
-                // Otherwise more credit is on its way, and the driver reports again if that does not suffice.
+                // If the counts differ, more credit is on its way, and the driver reports again if it is not enough.
                 if received == account.credit {
                     let api = api_key.and_then(|key| ApiKey::try_from(key).ok()).unwrap_or(ApiKey::Produce);
                     let began = account.frame.filter(|frame| frame.gate == Gate::Open).map_or(now, |frame| frame.began);
@@ -195,7 +195,7 @@ impl Admission {
         }
     }
 
-    /// The [`Gate`] of the connection may have opened.
+    /// Queues the connection's frame again, because its [`Gate`] may have opened.
     pub(super) fn wake(&mut self, now: Monotonic, id: ConnectionId) {
         if let Some(frame) =
             self.accounts.get(&id).and_then(Account::waiting_frame).filter(|frame| frame.gate != Gate::Open)
@@ -205,7 +205,7 @@ impl Admission {
         }
     }
 
-    /// Quotas have changed.
+    /// Makes all throttled frames due, after quotas have changed.
     pub(super) fn end_throttles(&mut self) {
         self.gated = self.gated.iter().map(|(_, id)| (Monotonic(0), *id)).collect();
     }
@@ -232,7 +232,7 @@ impl Admission {
             let gate = match account.borrowed.incomplete {
                 0 if account.unanswered >= WINDOW_BYTES_MAX => Gate::Closed,
                 0 => gate(id, frame.api),
-                // What holds memory must go on.
+                // A frame that already holds memory must be allowed to complete.
                 _ => Gate::Open,
             };
             if gate != Gate::Open {
@@ -263,7 +263,8 @@ impl Admission {
         effects.client_credits.append(&mut self.credits);
     }
 
-    /// What the window may grow by, if that completes the frame. A client earns a window with a complete request.
+    /// The bytes by which the window may grow, if that completes the frame. A client earns a window with a complete
+    /// request.
     fn window_growth(&self, account: &Account, frame: Frame) -> Option<usize> {
         let free = self.budget / 4 - self.window_bytes;
         let earned = (8 * account.last_frame_bytes).max(account.unanswered);
@@ -271,15 +272,15 @@ impl Admission {
         (account.scope != Some(Scope::Strangers) && account.credit + bytes >= frame.length).then_some(bytes)
     }
 
-    /// Zero if complete requests hold the memory.
+    /// The next piece of credit for a frame. Zero if complete requests hold all the memory.
     fn piece(&self, account: &Account, frame: Frame) -> usize {
         let earned = account.credit.max(account.last_frame_bytes).clamp(CLIENT_ALLOWANCE_BYTES, PIECE_BYTES_MAX);
         account.scopes().map(|scope| self.free(scope)).fold(earned.min(frame.length - account.credit), usize::min)
     }
 
-    /// By how much the rest of the frame does not fit beside the incomplete frames of the scope, and `kept` bytes more.
+    /// The bytes by which the frame's rest, the scope's incomplete frames and `kept` exceed the scope's limit.
     fn shortage(&self, scope: Scope, account: &Account, frame: Frame, kept: usize) -> usize {
-        // Large frames leave room for usual ones.
+        // Large frames leave room for normal-sized ones.
         let limit = self.limit(scope).min(if self.is_large(frame) { self.budget / 8 * 7 } else { self.budget });
         (self.borrowed_in(scope).incomplete + kept + frame.length - account.credit).saturating_sub(limit)
     }
@@ -299,7 +300,7 @@ impl Admission {
         self.senior = self.senior.filter(goes_on).or(oldest.map(|(_, id)| (now, *id)));
     }
 
-    /// What the frame must leave for the senior, which a steady flow of smaller frames would starve otherwise.
+    /// The bytes that this frame must leave for the frame with precedence, which smaller frames could otherwise starve.
     fn reserved(&self, now: Monotonic, frame: Frame) -> usize {
         let yields = |since| since < frame.began && now < frame.began + YIELD_MAX && self.is_large(frame);
         let Some((_, id)) = self.senior.filter(|(since, _)| yields(*since)) else { return 0 };
@@ -337,20 +338,20 @@ impl Admission {
         is_due
     }
 
-    /// The first of `holders` whose complete requests hold the memory that frames wait for.
+    /// The shortest prefix of `holders` whose complete requests hold the memory that waiting frames need.
     pub(super) fn in_the_way(&self, holders: impl Iterator<Item = ConnectionId>) -> BTreeSet<ConnectionId> {
         let wanted = self.queue.iter().flat_map(|(_, id)| self.accounts[id].scopes());
         let full: BTreeSet<Scope> = wanted.filter(|scope| self.free(*scope) == 0).collect();
         let holders = holders.filter(|id| self.accounts[id].scopes().any(|scope| full.contains(&scope)));
-        // Frames that have not begun may find their gates closed.
+        // Count only frames that have begun; the others may turn out to be blocked anyway.
         let begun =
             self.queue.iter().map(|(_, id)| &self.accounts[id]).filter(|account| account.borrowed.incomplete > 0);
         let rests: usize = begun.filter_map(|account| Some(account.frame?.length - account.credit)).sum();
         covering(holders.map(|id| (self.accounts[&id].borrowed.complete, id)), rests + self.budget / 32).collect()
     }
 
-    /// The connections to close, because they are overdue and a frame cannot go on without their memory. `is_parked`: its
-    /// complete requests wait for as long as its client likes.
+    /// The overdue connections to close because a frame needs their memory. `is_parked`: whether a connection's client
+    /// controls how long its requests wait.
     pub(super) fn overdue(&self, now: Monotonic, is_parked: impl Fn(ConnectionId) -> bool) -> BTreeSet<ConnectionId> {
         #[derive(Default)]
         struct Overdue {
@@ -374,7 +375,8 @@ impl Admission {
             let frame = account.frame.expect("it is in a queue");
             for scope in account.scopes().filter(|_| frame.began + STARVED_AFTER <= now) {
                 let Some(Overdue { sum, needed, .. }) = by_scope.get_mut(&scope) else { continue };
-                // Nobody is closed in vain. But everybody would crawl through a small rest of the budget.
+                // Close connections only if that unblocks the frame, or if they hold over half of the limit and slow
+                // all others.
                 let shortage =
                     Some(self.shortage(scope, account, frame, sum.complete)).filter(|bytes| *bytes <= sum.total());
                 *needed = shortage.unwrap_or(0).max(sum.total().saturating_sub(self.limit(scope) / 2)).max(*needed);
@@ -389,7 +391,7 @@ impl Admission {
         timers.chain((self.waiting_frames() > 0).then_some(self.review_at)).min()
     }
 
-    /// Frames that are not read for want of memory.
+    /// The number of frames that wait for memory.
     pub(super) fn waiting_frames(&self) -> usize {
         self.queue.len() + self.deferred.len()
     }

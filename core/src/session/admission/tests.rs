@@ -14,7 +14,7 @@ struct Sender {
     frames: usize,
     bytes_per_step: usize,
     stops_at: usize,
-    /// Its requests get no responses.
+    /// The sender's requests get no responses.
     is_parked: bool,
     credit: usize,
     received: usize,
@@ -110,7 +110,7 @@ impl Node {
 }
 
 #[test]
-fn frames_of_any_sizes_complete_and_leave_nothing_behind() {
+fn frames_of_any_size_complete_and_release_their_memory() {
     for seed in 0..10 {
         let mut random = Stream::new(seed, NodeId(1), "senders", 1);
         let mut node = Node::new((0..16).map(|_| Sender {
@@ -152,7 +152,7 @@ fn long_polls_cannot_keep_the_budget() {
 }
 
 #[test]
-fn a_user_and_strangers_leave_room_for_another_user() {
+fn one_user_and_unauthenticated_clients_leave_room_for_another_user() {
     let hoarder = |scope| vec![Sender { scope: Some(scope), is_parked: true, ..sender(MIB) }; 140];
     let mut node = Node::new([hoarder(Scope::User(UserId(1))), hoarder(Scope::Strangers)].concat());
     node.run(2);

@@ -1,6 +1,6 @@
-//! What a node tells operators about its health: [`readiness`] for rollouts, and [`reports`] for `kauri doctor`.
+//! A node's health, for operators: [`readiness`] for rollouts, and [`reports`] for `kauri doctor`.
 //!
-//! Invariant: both are computed when they are requested, and the broker decides nothing by them.
+//! Invariant: both are computed on demand and never affect the broker's decisions.
 
 pub(super) mod readiness;
 pub(super) mod reports;
@@ -43,8 +43,8 @@ impl Assignment {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// Whether a voter is gone with its data directory. Replica ids and assignments come from one counter, so a higher id
-    /// only shows that the image is old.
+    /// Whether a voter was lost with its data directory. Replica ids and assignments come from one counter, so a higher
+    /// id only shows that the image is old.
     fn is_lost(&self, voter: ReplicaId) -> bool {
         voter.0 < self.number.0 && self.replica(voter).is_none()
     }

@@ -1,7 +1,8 @@
 //! Decides whether a rollout may go on from this node to the next one.
 //!
-//! Invariant: a node becomes ready only when each group that needs its vote can count on it. So while all nodes are ready,
-//! any one of them can stop or lose its disk. No node waits for the readiness of another, so a cold start cannot deadlock.
+//! Invariant: a node becomes ready only when each group that needs its vote can count on it. So while all nodes are
+//! ready, any one of them can stop or lose its disk. No node waits for the readiness of another, so a cold start cannot
+//! deadlock.
 
 use std::cell::Cell;
 
@@ -34,38 +35,38 @@ pub enum NotReady {
 }
 
 impl NotReady {
-    /// Whether clients can use the node all the same.
+    /// Whether clients can use the node although it is not ready.
     pub fn serves_clients(&self) -> bool {
         !matches!(self, Self::Starting | Self::Stopping | Self::NoController)
     }
 }
 
-/// What one group means for this node's readiness.
+/// One group's contribution to this node's readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Standing {
-    /// Its leader counts the replica as an in-sync voter, or does not need it.
+    /// The leader counts the replica as an in-sync voter, or does not need it.
     Confirmed,
-    /// It has no majority because other nodes are down. Those are the ones that are not ready.
+    /// The group has no majority because other nodes are down, which does not make this node unready.
     Stopped,
     /// An election, a creation or a membership change is under way.
     Unconfirmed,
     Behind,
 }
 
-/// See the module head.
+/// The state that readiness checks keep between calls.
 #[derive(Debug, Default)]
 pub(crate) struct Readiness {
-    /// All groups were confirmed at one check, and no later check has failed. The node then stays ready while a group is
-    /// unconfirmed: otherwise each election and each new topic would make all nodes unready.
+    /// All groups were confirmed at one check, and no later check has failed. The node then stays ready while a group
+    /// is unconfirmed: otherwise each election and each new topic would make all nodes unready.
     is_confirmed: Cell<bool>,
 }
 
 impl Readiness {
-    /// Visits every partition of the cluster.
+    /// Checks whether the node is ready. Visits every partition of the cluster.
     pub(crate) fn check(&self, broker: &Broker) -> Result<(), NotReady> {
         let (was_confirmed, image) = (self.is_confirmed.take(), broker.cluster.image());
         check_node(broker)?;
-        // This directory may stand in for a lost disk or machine whose replicas move to other nodes.
+        // This directory may replace a lost disk or machine whose replicas move to other nodes.
         let may_be_successor =
             !was_confirmed && broker.cluster.joining().admission(&broker.config) != Admission::Formation;
         let mut leaving = image.nodes().filter(|node| may_be_successor && node.intent == NodeIntent::Leaving);
@@ -161,8 +162,8 @@ fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) ->
     }
 }
 
-/// Whether so many voters are down that the group cannot elect a leader. A node that has just started may not be connected
-/// yet, so the controller has to agree.
+/// Whether so many voters are down that the group cannot elect a leader. A node that has just started may not be
+/// connected yet, so the controller has to agree.
 fn lacks_nodes(broker: &Broker, replica: &Replica) -> bool {
     let may_run = |node| broker.cluster.image().is_live(node) || broker.network.is_up(node);
     !is_quorum(replica.group.membership(), |voter| replica.node_of(voter).is_none_or(may_run))

@@ -17,7 +17,7 @@ use crate::{
     time::Now,
 };
 
-/// `only`: the name of a topic.
+/// Describes this node's replicas. `only` restricts the report to one topic and the metadata group.
 pub(crate) fn describe_replicas(broker: &Broker, now: Now, only: Option<&str>) -> DescribeReplicasResponse {
     let mut replicas =
         Vec::from_iter(report(broker, now, (METADATA_TOPIC, 0), &Assignment::of_metadata(broker.cluster.image())));

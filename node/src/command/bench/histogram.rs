@@ -16,7 +16,7 @@ impl Histogram {
         }
     }
 
-    /// Counts a latency `times` over.
+    /// Records `times` samples of a latency.
     pub(crate) fn record(&mut self, latency: Duration, times: u64) {
         self.micros.saturating_record_n(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX), times);
         self.max = self.max.max(latency);
@@ -26,7 +26,7 @@ impl Histogram {
         self.max
     }
 
-    /// The latency that `per_mille` of 1000 do not exceed; zero if there are none.
+    /// The latency at the quantile `per_mille` / 1000, or zero without samples.
     pub(crate) fn percentile(&self, per_mille: u64) -> Duration {
         // Half a count below the rank, so that rounding errors cannot select the next one.
         let count = self.micros.len().max(1);
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_counted() {
+    fn an_empty_histogram_reports_zero() {
         assert_eq!(Histogram::new().percentile(500), Duration::ZERO);
     }
 

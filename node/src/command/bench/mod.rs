@@ -69,7 +69,7 @@ impl Run {
                 loop {
                     interval.tick().await;
                     let line = lock(&meter).progress(start.elapsed());
-                    // A benchmark goes on though nobody watches.
+                    // A closed standard error does not stop the benchmark.
                     drop(std::io::stderr().write_all(line.as_bytes()));
                 }
             }
@@ -95,6 +95,6 @@ impl Run {
 }
 
 fn lock(meter: &Mutex<Meter>) -> MutexGuard<'_, Meter> {
-    // Counts are plain numbers: none is half changed by a panic.
+    // A panic cannot leave these plain counters inconsistent.
     meter.lock().unwrap_or_else(PoisonError::into_inner)
 }

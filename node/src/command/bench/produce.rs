@@ -1,4 +1,4 @@
-//! `kauri bench produce`: writes records as fast as they are taken, or at a given rate.
+//! `kauri bench produce`: writes records as fast as the cluster accepts them, or at a given rate.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use tokio::{
 use super::{Run, lock, report::Meter};
 use crate::command::{cluster::Cluster, failure::Failure, produce::Sending};
 
-/// Where values are cut from, so that no two in a row are equal and compression has a hard time.
+/// The size of the random buffer that values are sliced from, so that they differ and compress poorly.
 const RANDOM_BYTES: usize = 1 << 20;
 
 /// Measures how fast records are written
@@ -97,7 +97,7 @@ impl Produce {
         run.finish(self.json)
     }
 
-    /// How many partitions the topic has in the end.
+    /// Creates the topic unless it exists, and returns its number of partitions.
     async fn create_topic(&self) -> Result<usize, Failure> {
         let failure = |error| Failure::Topic { action: "created", topic: self.topic.clone(), error };
         let topic = NewTopic {
@@ -112,7 +112,7 @@ impl Produce {
     }
 }
 
-/// Waits for the records of one partition, whose results come in their order.
+/// Awaits the deliveries of one partition, which complete in order.
 struct Collector {
     sent: mpsc::UnboundedSender<(Instant, Delivery)>,
     task: tokio::task::JoinHandle<()>,
@@ -135,9 +135,9 @@ impl Collector {
         Self { sent, task }
     }
 
-    /// The producer's memory bounds how many can wait here.
+    /// The producer's buffer bounds the length of this queue.
     fn collect(&self, sent: Instant, delivery: Delivery) {
-        // The task ends after the last sender only.
+        // This cannot fail: the task runs until the sender is dropped.
         drop(self.sent.send((sent, delivery)));
     }
 
@@ -147,7 +147,7 @@ impl Collector {
     }
 }
 
-/// The same at each run: xorshift needs no source of randomness.
+/// Pseudo-random bytes from xorshift, equal in every run.
 fn random_bytes() -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let next = || {

@@ -1,4 +1,4 @@
-//! What a benchmark measured: a line per second while it runs, and the result.
+//! The output of a benchmark: one progress line per second, and the result.
 //!
 //! Rates are per second of the benchmark's own time; MB are 10^6 bytes of keys and values, without any framing.
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::histogram::Histogram;
 
-/// Counts what has been done, in total and since the last line of progress.
+/// Counts records, bytes and latencies, in total and since the last progress line.
 pub(crate) struct Meter {
     total: Count,
     interval: Count,
@@ -33,7 +33,7 @@ impl Meter {
         Self { total: Count::new(), interval: Count::new(), interval_start: Duration::ZERO }
     }
 
-    /// `records` of `bytes` altogether were done; the latency counts once for each of them.
+    /// Counts `records` completed records with `bytes` in total, each with this latency.
     pub(crate) fn done(&mut self, records: u64, bytes: u64, latency: Duration) {
         for count in [&mut self.total, &mut self.interval] {
             count.records += records;
@@ -55,7 +55,7 @@ impl Meter {
         self.total.failures
     }
 
-    /// What happened since the last call. `elapsed` counts from the start of the benchmark.
+    /// A progress line for the time since the last call. `elapsed` counts from the start of the benchmark.
     pub(crate) fn progress(&mut self, elapsed: Duration) -> String {
         let interval = std::mem::replace(&mut self.interval, Count::new());
         let seconds = elapsed.saturating_sub(self.interval_start);
@@ -74,7 +74,7 @@ impl Meter {
         )
     }
 
-    /// The result, for people.
+    /// The result as text.
     pub(crate) fn summary(&self, elapsed: Duration) -> String {
         let Count { records, bytes, failures, latencies } = &self.total;
         let failures = match failures {
@@ -96,7 +96,7 @@ impl Meter {
         )
     }
 
-    /// The result, for machines. Times are in milliseconds.
+    /// The result as JSON, with latencies in milliseconds.
     pub(crate) fn json(&self, elapsed: Duration) -> String {
         let Count { records, bytes, failures, latencies } = &self.total;
         let millis = |latency: Duration| latency.as_secs_f64() * 1e3;
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_counts_what_came_since_the_one_before() {
+    fn a_progress_line_covers_only_its_interval() {
         let mut meter = Meter::new();
         meter.done(1000, 1_000_000, Duration::from_millis(2));
         let line = meter.progress(Duration::from_secs(1));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_result_for_people_and_for_machines() {
+    fn the_result_as_text_and_as_json() {
         let mut meter = Meter::new();
         meter.done(99, 99_000, Duration::from_millis(1));
         meter.done(1, 1_000, Duration::from_millis(100));

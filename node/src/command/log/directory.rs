@@ -1,4 +1,4 @@
-//! The data directories that a command shall read, locked while it does.
+//! Locks and reads data directories for offline commands.
 
 use std::{
     fs::{self, File},
@@ -26,7 +26,7 @@ pub(super) struct NodeDirectory {
 }
 
 impl NodeDirectory {
-    /// See [`node_paths`].
+    /// Opens every directory that [`node_paths`] finds.
     pub(super) fn open_all(path: &Path) -> Result<Vec<Self>, Failure> {
         node_paths(path)?.iter().map(|node| Self::open(node)).collect()
     }
@@ -45,7 +45,7 @@ impl NodeDirectory {
         self.locked.path()
     }
 
-    /// Files of a directory, sorted by name, that the log knows.
+    /// Kauri's files in a directory, sorted by name.
     pub(super) fn list(&self, directory: Directory) -> Result<Vec<FileName>, Failure> {
         let path = self.path().join(directory.path());
         let mut files: Vec<FileName> =
@@ -58,7 +58,7 @@ impl NodeDirectory {
         self.path().join(file.path()).exists()
     }
 
-    /// A file to be read piece by piece, and its length.
+    /// Opens a file, and returns it with its length.
     pub(super) fn open_file(&self, file: FileName) -> Result<(File, u64), Failure> {
         let path = self.path().join(file.path());
         let open = || {
@@ -78,7 +78,7 @@ impl NodeDirectory {
         }
     }
 
-    /// As [`NodeDirectory::read_next`], from a place on.
+    /// Like [`NodeDirectory::read_next`], starting at byte `at`.
     pub(super) fn read_at(&self, name: FileName, file: &mut File, at: u64, bytes: usize) -> Result<Vec<u8>, Failure> {
         match file.seek(SeekFrom::Start(at)) {
             Ok(_) => self.read_next(name, file, bytes),
@@ -91,7 +91,7 @@ impl NodeDirectory {
     }
 }
 
-/// The directory itself, or those of all nodes of a `kauri dev` that keeps them below it.
+/// The data directories at `path`: the path itself, or the node directories of a `kauri dev` below it.
 pub(in crate::command) fn node_paths(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     let unusable = |error| DataDirectoryError::Unusable { path: path.to_owned(), error };
     if path.join("identity").exists() {

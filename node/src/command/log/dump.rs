@@ -22,7 +22,7 @@ pub(super) struct Dump {
     /// The data directory of a node that is not running, or of a `kauri dev`
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Only what belongs to this group
+    /// Only the records of this Raft group
     #[arg(long, value_name = "NUMBER")]
     group: Option<u64>,
     /// Print a JSON object per line

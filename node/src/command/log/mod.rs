@@ -1,6 +1,6 @@
 //! `kauri log`: reads the files of a node that is not running, to show or to check them.
 //!
-//! Changes nothing. What the files mean is known to [`kauri_core::log::offline`]; here they are found, read and printed.
+//! Changes nothing. This module finds, reads and prints the files, and [`kauri_core::log::offline`] interprets them.
 
 mod directory;
 mod dump;

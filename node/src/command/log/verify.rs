@@ -40,7 +40,7 @@ pub(super) struct Verify {
     json: bool,
 }
 
-/// What was looked at.
+/// The totals and findings of a verification.
 #[derive(Debug, Default)]
 struct Checked {
     files: u64,
@@ -67,7 +67,7 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
     let key = node.identity.wal_key;
     let mut wal = Vec::new();
     let mut done: BTreeMap<CheckpointNumber, CheckpointDone> = BTreeMap::new();
-    // What a checkpoint names may have been let go since.
+    // Segments that a checkpoint lists may have been trimmed since.
     let mut trimmed: BTreeMap<GroupId, (Offset, u64)> = BTreeMap::new();
     for name in node.list(Directory::Wal)? {
         let FileName::Wal(sequence) = name else { continue };
@@ -81,7 +81,7 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
             WalItemKind::Trim { group, before, position, .. } => {
                 trimmed.insert(group, (before, position));
             }
-            // Another replica begins where its peers do.
+            // The trims of the previous replica do not apply to a new one.
             WalItemKind::Create { group, .. } => {
                 trimmed.remove(&group);
             }
@@ -90,7 +90,7 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
     }
     let mut checkpoints = Vec::new();
     for name in node.list(Directory::Checkpoints)? {
-        // One that no record names was interrupted, and nothing relies on it.
+        // A checkpoint without a WAL record was interrupted, and nothing relies on it.
         if let FileName::Checkpoint(number) = name
             && let Some(record) = done.get(&number)
         {
@@ -140,12 +140,12 @@ fn check_group(
             FileName::Segment { base, .. } => {
                 bases.insert(base);
             }
-            // The newest one counts.
+            // Only the newest compacted file is in use.
             FileName::Compacted { .. } => compacted = compacted.max(Some(name)),
             _ => {}
         }
     }
-    // What a crash left of files that were let go is removed by the next start.
+    // Trimmed segments may survive a crash. The next start removes them.
     let begin = named.map(LogImage::begin);
     bases.retain(|base| begin.is_none_or(|begin| *base >= begin));
     let mut findings =
@@ -159,7 +159,7 @@ fn check_group(
         let mut check = SegmentCheck::new(group, base, side.as_deref(), length, named);
         progress.show(checked.files, log);
         while let Some((_, bytes)) = check.wanted() {
-            // Chunks come one after the other, from the first on.
+            // The check requests chunks sequentially from the start.
             let (file, _) = opened.as_mut().expect("chunks of a file that is missing are not wanted");
             check.chunk(&node.read_next(log, file, bytes)?);
             checked.bytes += bytes as u64;
@@ -223,7 +223,7 @@ fn json_of(checked: &Checked) -> String {
     format!("{:#}\n", json!({ "files": checked.files, "bytes": checked.bytes, "damage": findings }))
 }
 
-/// A line on standard error that is overwritten, if a person looks at it.
+/// A progress line on standard error, shown only on a terminal.
 struct Progress {
     terminal: bool,
 }
@@ -235,7 +235,6 @@ impl Progress {
 
     fn show(&self, files: u64, name: FileName) {
         if self.terminal {
-            // Without standard error there is nobody to tell.
             drop(write!(io::stderr(), "\r{files} files checked; {}\x1b[K", name.path()));
         }
     }

@@ -1,7 +1,7 @@
-//! `kauri recover`: goes on with what is left when a majority of the disks of a partition is gone for good.
+//! `kauri recover`: continues from the remaining replicas after a majority of disks is permanently lost.
 //!
-//! Says what is kept and what is lost, and does it only when told so. What is to be done is decided by
-//! [`kauri_core::recover`]; here directories are found, locked and read, and sentences made.
+//! Reports which data is kept and lost, and changes nothing without `--yes`. [`kauri_core::recover`] makes the plan.
+//! This module finds, locks and reads the directories, and prints the report.
 
 mod new_id;
 mod report;
@@ -26,7 +26,7 @@ use crate::{
     identity_file,
 };
 
-/// Goes on with what is left after a majority of disks was lost for good, or restored from snapshots
+/// Continues from the remaining replicas after a majority of disks was lost or restored from snapshots
 #[derive(Debug, Args)]
 #[command(after_help = "Give every data directory that is left, of all nodes; none of them may run.\n\
                         Without --yes nothing is changed.\n\n\
@@ -40,7 +40,7 @@ use crate::{
                         with 1 if it failed; with 3 if there is something to do and --yes was not\n\
                         given, or if a node runs on a directory.")]
 pub(super) struct Recover {
-    /// A data directory that is left; once for each
+    /// A remaining data directory; repeat it for each
     #[arg(long, value_name = "DIR", required = true)]
     data_dir: Vec<PathBuf>,
     /// Apply the plan; data that it reports as lost is lost permanently
@@ -60,7 +60,7 @@ pub(super) struct Recover {
     take_back: bool,
 }
 
-/// A directory that nobody else has, and its files.
+/// A locked data directory.
 struct Opened {
     path: PathBuf,
     disk: Disk,
@@ -120,7 +120,7 @@ impl Opened {
         let mut opened: Vec<Self> = Vec::new();
         for path in paths {
             for path in node_paths(path)? {
-                // Its lock would say that it is in use, which is true and no help.
+                // Otherwise the second open would fail with a misleading "in use" error.
                 let is_same = |other: &&Self| fs::canonicalize(&other.path).ok() == fs::canonicalize(&path).ok();
                 if let Some(other) = opened.iter().find(is_same) {
                     return Err(Failure::SameDirectory { first: other.path.clone(), second: path });

@@ -1,4 +1,4 @@
-//! What `kauri recover` prints: the plan, and what came of it.
+//! The output of `kauri recover`: the plan and its outcome.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::command::failure::Failure;
 
 pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>;
 
-/// Names of groups in a sentence.
+/// How many groups or ranges one sentence lists.
 const NAMES_MAX: usize = 10;
 
 pub(super) fn unfit(unfit: &Unfit, paths: &[&Path]) -> Failure {
@@ -32,15 +32,14 @@ pub(super) fn unfit(unfit: &Unfit, paths: &[&Path]) -> Failure {
     }
 }
 
-/// What was found, and what would be done about it.
+/// The findings and the plan, as text.
 pub(super) fn text(plan: &Plan, paths: &[&Path]) -> String {
     let mut out = String::new();
-    // Writing to a string does not fail.
     write_text(plan, paths, &mut out).expect("a string takes everything");
     out
 }
 
-/// What the operator does when it is done.
+/// The operator's next steps after the recovery.
 pub(super) fn next(plan: &Plan, paths: &[&Path]) -> String {
     let mut out = String::new();
     write_next(plan, paths, &mut out).expect("a string takes everything");
@@ -113,7 +112,7 @@ fn write_held(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
 
 fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Result {
     let hosts: BTreeSet<usize> = plan.alone().map(|(_, alone)| alone.directory).collect();
-    // After a restore, the nodes replace such copies of partitions by themselves.
+    // After a restore, the nodes replace given-up copies of partitions by themselves.
     let by_hand = plan.alone().filter(|(group, _)| !plan.is_restore() || *group == GroupId::METADATA);
     let given_up: BTreeSet<usize> = by_hand.flat_map(|(_, alone)| alone.given_up.iter().copied()).collect();
     let list = |numbers: &BTreeSet<usize>| {
@@ -122,7 +121,7 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             .map(|number| format!("node {} with {}", plan.directories[*number].node, paths[*number].display()));
         all.collect::<Vec<_>>().join(", ")
     };
-    // Also those of which nothing was recovered: groups that have a majority have it in these.
+    // Includes directories that needed no recovery, because they hold the majorities of other groups.
     let usable = plan.directories.iter().enumerate();
     let usable = usable.filter(|(number, directory)| {
         let starts = directory.cut.is_none() || hosts.contains(number);
@@ -136,7 +135,7 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         "  2. Start the other nodes with empty data directories; they are refilled under new replica ids. Never start a node \
          with a directory that is not named here: its replicas are shut out for good."
     )?;
-    // The others start empty at once.
+    // Nodes with unusable directories start empty in step 2.
     let given_up = &given_up & &usable;
     let idle: BTreeSet<usize> = given_up.difference(&hosts).copied().collect();
     if !idle.is_empty() {
@@ -407,7 +406,7 @@ fn capital(text: &str) -> String {
     letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
 }
 
-/// Ascending indexes, as few words as it takes.
+/// Formats ascending indexes as ranges.
 fn ranges(indexes: &[LogIndex]) -> String {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for LogIndex(index) in indexes.iter().copied() {
@@ -433,7 +432,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indexes_are_told_in_ranges() {
+    fn indexes_are_printed_as_ranges() {
         let indexes = |numbers: &[u64]| ranges(&numbers.iter().map(|number| LogIndex(*number)).collect::<Vec<_>>());
         assert_eq!(indexes(&[7]), "entry 7");
         assert_eq!(indexes(&[2, 3, 4, 9]), "entries 2 to 4, 9");

@@ -1,8 +1,7 @@
-//! What a replica acknowledges it holds intact: an entry that its disk lost may not be counted by anyone until it is
-//! whole again.
+//! A replica acknowledges only entries that it holds intact: a damaged entry must not count until it is repaired.
 //!
-//! Read off the frames that leave a node, and only while a replica of it knows of a loss. A loss counts if it was there
-//! at the look before and still is: one that was found or repaired in between says nothing about what was sent when.
+//! The check inspects a node's outgoing frames while one of its replicas knows of a damaged entry. Damage counts only
+//! if it was known at the previous inspection and is still there; otherwise its order relative to the frame is unknown.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use kauri_core::ids::{GroupId, LogIndex, ReplicaId};
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// What a replica says to hold: its log up to and including this entry.
+/// A replica's acknowledgement of its log up to and including `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Acknowledged {
     pub group: GroupId,
@@ -20,7 +19,7 @@ pub struct Acknowledged {
 
 #[derive(Debug)]
 pub struct AcknowledgedIsIntact {
-    /// For each node the replicas that lost entries, and the first of these, as of the last look.
+    /// Per node, each damaged replica and its first damaged index, as of the last inspection.
     faulty: Vec<BTreeMap<GroupId, (ReplicaId, LogIndex)>>,
 }
 
@@ -39,12 +38,12 @@ impl AcknowledgedIsIntact {
         self.faulty[node].extend(faulty);
     }
 
-    /// Whether what this node sends is to be shown to [`AcknowledgedIsIntact::check`].
+    /// Whether this node's outgoing frames must be passed to [`AcknowledgedIsIntact::check`].
     pub fn is_watched(&self, node: usize) -> bool {
         !self.faulty[node].is_empty()
     }
 
-    /// `now` is the node at the end of the turn in which it sent this.
+    /// `now` is the node's state at the end of the turn in which it sent `acknowledged`.
     pub fn check(&self, node: usize, acknowledged: &[Acknowledged], now: &NodeView) -> Result<(), Failure> {
         for Acknowledged { group, replica, index } in acknowledged {
             let Some((lost_by, lost)) = self.faulty[node].get(group) else { continue };
@@ -73,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_entry_that_is_acknowledged_caught_by() {
+    fn acknowledging_a_damaged_entry_is_caught() {
         let lost = node(GroupView { faulty: Some(LogIndex(11)), ..group() });
         let mut check = AcknowledgedIsIntact::new(1);
         check.look(0, &lost);
@@ -86,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_repaired_or_just_found_or_is_another_replicas_passes() {
+    fn damage_that_is_repaired_newly_found_or_in_another_replica_passes() {
         let lost = node(GroupView { faulty: Some(LogIndex(11)), ..group() });
         let whole = node(group());
         let mut check = AcknowledgedIsIntact::new(1);

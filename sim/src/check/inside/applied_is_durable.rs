@@ -1,25 +1,25 @@
-//! What a replica applied lies on its own platter: entries, or a state that stands for them.
+//! Every entry that a replica has applied is durable on its own disk, in the log or in a snapshot.
 //!
-//! A replica that acts on what a power failure would take from it forgets what it was counted for. Looked at whenever a
-//! replica has switched to a transferred state, which replaces a whole log at once, and now and then besides.
+//! Otherwise a power loss would erase entries for which the replica was counted. The check runs periodically, and
+//! whenever a replica has installed a snapshot, which replaces its whole log.
 
 use kauri_core::ids::{GroupId, LogIndex};
 
 use crate::failure::Failure;
 
-/// One replica and its disk.
+/// The applied and durable index of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     pub node: usize,
     pub group: GroupId,
     pub applied: LogIndex,
-    /// Up to where its disk would still have everything after a power failure. None if it does not know the group.
+    /// The last index that would survive a power loss. `None` if the disk has nothing of the group.
     pub durable: Option<LogIndex>,
 }
 
 pub fn check(found: impl IntoIterator<Item = Found>) -> Result<(), Failure> {
     for Found { node, group, applied, durable } in found {
-        // A replica that was just made has nothing, on its disk neither.
+        // A new replica has no entries, in memory or on disk.
         let is_behind = applied > LogIndex::TRUNCATED_AT_CREATION && durable.is_none_or(|durable| durable < applied);
         if is_behind {
             let durable = durable.map_or("nothing of it".into(), |durable| format!("what it did up to {durable}"));
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_behind_its_replica_caught_by() {
+    fn a_disk_behind_its_replica_is_caught() {
         let found = |applied, durable: Option<u64>| Found {
             node: 2,
             group: GroupId(4),

@@ -1,10 +1,10 @@
-//! What a node keeps in buffers and caches stays below the sum of the limits that it was built with.
+//! A node's buffers and caches stay within the sum of their limits.
 
 use kauri_core::{limits, resources::Resources};
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// Every account of a node at its limit at once.
+/// The sum of a node's memory budgets.
 const BUFFERED_BYTES_MAX: usize = Resources::REFERENCE.entry_cache_bytes
     + limits::SHARD_PROPOSED_BYTES_MAX
     + Resources::REFERENCE.tail_bytes
@@ -30,7 +30,7 @@ mod tests {
     use super::{super::story::*, *};
 
     #[test]
-    fn a_node_beyond_its_limits_caught_by() {
+    fn a_node_beyond_its_limits_is_caught() {
         let mut view = node(group());
         view.buffered_bytes = BUFFERED_BYTES_MAX;
         assert_eq!(BoundedMemory.look(0, &view), Ok(()));

@@ -1,13 +1,13 @@
-//! A committed entry lies on the platters of a majority of its group's voters.
+//! A committed entry is durable on a majority of its group's voters.
 //!
-//! Looked at now and then, on disks that nobody damaged: it shows what a commit counted that was not synced, long before a
-//! crash makes it a loss.
+//! The check runs periodically on undamaged disks. It finds a commit that counted an unsynced copy long before a crash
+//! would lose the entry.
 
 use kauri_core::ids::{GroupId, LogIndex};
 
 use crate::failure::Failure;
 
-/// One entry and where it is.
+/// A committed entry and the number of its durable copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found {
     pub group: GroupId,
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_is_no_majority() {
+    fn half_is_not_a_majority() {
         let found = |copies, voters| Found { group: GroupId(4), index: LogIndex(9), copies, voters };
         assert_eq!(check([found(2, 3), found(3, 5), found(1, 1)]), Ok(()));
         for (copies, voters) in [(1, 3), (2, 4), (2, 5), (0, 1)] {

@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_of_an_old_term_that_does_not_know_passes() {
+    fn a_stale_leader_of_an_old_term_passes() {
         let mut check = ElectionSafety::default();
         let old = GroupView { is_leader: true, ..group() };
         let new = GroupView { is_leader: true, replica: ReplicaId(2), term: Term(3), ..group() };

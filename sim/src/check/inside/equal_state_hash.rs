@@ -1,6 +1,6 @@
 //! Replicas that applied the same entries are in the same state (Raft section 5.3, state machine safety).
 //!
-//! Two replicas that committed different entries at one index differ in it, so this is agreement on commits as well.
+//! Different entries at one index lead to different states, so this also checks agreement on committed entries.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use kauri_core::ids::{GroupId, LogIndex};
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// States of one group that are remembered: replicas further apart meet again later.
+/// State hashes kept per group. Replicas that are further apart are compared once they have caught up.
 const REMEMBERED: usize = 256;
 
 #[derive(Debug, Default)]
@@ -43,7 +43,7 @@ mod tests {
     use crate::world::core::GroupView;
 
     #[test]
-    fn other_states_at_one_index_are_caught() {
+    fn different_states_at_one_index_are_caught() {
         let mut check = EqualStateHash::default();
         assert_eq!(check.look(0, &node(GroupView { state_hash: Some(5), ..group() })), Ok(()));
         let failure = check.look(1, &node(GroupView { state_hash: Some(6), ..group() })).unwrap_err();

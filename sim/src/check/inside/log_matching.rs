@@ -1,7 +1,7 @@
-//! Entries with the same index and term are the same, in whichever log they lie (Raft, Log Matching).
+//! Entries with the same index and term are identical in all logs (Raft's Log Matching property).
 //!
-//! Looked at now and then on the platters, where the checksum of each entry stands beside it: also of entries that were
-//! never committed, whose payload is damaged, or that were written a second time because it was.
+//! The check periodically compares the entry checksums on disk, including those of uncommitted, damaged and repaired
+//! entries.
 
 use std::collections::BTreeMap;
 
@@ -9,14 +9,14 @@ use kauri_core::ids::{GroupId, LogIndex, Term};
 
 use crate::failure::Failure;
 
-/// An entry as the log of a node names it.
+/// The identity and checksum of an entry in a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Named {
     pub node: usize,
     pub group: GroupId,
     pub index: LogIndex,
     pub term: Term,
-    /// Over everything that the entry says.
+    /// Covers the entry's whole content.
     pub crc: u32,
 }
 
@@ -45,12 +45,12 @@ mod tests {
     }
 
     #[test]
-    fn logs_that_went_on_in_different_terms_pass() {
+    fn logs_that_diverge_in_different_terms_pass() {
         assert_eq!(check([named(0, 7, 2, 1), named(0, 8, 2, 2), named(1, 7, 2, 1), named(1, 8, 3, 9)]), Ok(()));
     }
 
     #[test]
-    fn another_entry_of_the_same_term_caught_by() {
+    fn different_entries_with_the_same_index_and_term_are_caught() {
         for node in [0, 1] {
             let failure = check([named(0, 7, 2, 1), named(node, 7, 2, 9)]).unwrap_err();
             let expected = format!("entry 7 of term 2 of group 4 is 00000001 on node 0 and 00000009 on node {node}");

@@ -1,7 +1,8 @@
 //! A decided transaction does not hold back the last stable offset of a partition that can write, even on a full disk.
 //!
-//! Faults may delay a marker for any time. So this judges only markers that need no network and wait for no write: one node
-//! leads the coordinator and the partition, and the partition has applied its whole log. Time without turns does not count.
+//! Faults may delay a marker indefinitely. So this checks only markers that need no network and wait for no write: one
+//! node leads the coordinator and the partition, and the partition has applied its whole log. Time without turns does
+//! not count.
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,12 @@ use crate::{
 
 /// A coordinator repeats a marker every half second.
 const WAIT_MAX: Span = Span::seconds(5);
-/// Of the time between two looks. A node that runs ticks more often.
+/// The most time that counts between two inspections. A running node ticks more often.
 const COUNTED_MAX: Span = Span::milliseconds(200);
 
 #[derive(Debug)]
 pub struct MarkersAreWritten {
-    /// For each node its last look, and how long each marker had been awaited then.
+    /// Per node, the time of the last inspection and how long each marker had been pending.
     nodes: Vec<(Instant, BTreeMap<AwaitedMarker, Span>)>,
 }
 
@@ -52,7 +53,7 @@ mod tests {
 
     use super::*;
 
-    /// `term`: of the partition at each look.
+    /// `term` gives the partition's term at each inspection.
     fn looks(count: u64, every: Span, term: fn(u64) -> u64) -> Result<(), Failure> {
         let mut check = MarkersAreWritten::new(1);
         (0..count).try_for_each(|look| {
@@ -64,13 +65,13 @@ mod tests {
     }
 
     #[test]
-    fn a_marker_that_stays_away_is_caught() {
+    fn a_marker_that_is_never_written_is_caught() {
         assert_eq!(looks(50, Span::milliseconds(100), |_| 1), Ok(()));
         assert_eq!(looks(60, Span::milliseconds(100), |_| 1).unwrap_err().checker, "markers_are_written");
     }
 
     #[test]
-    fn pauses_do_not_count_and_a_new_term_starts_again() {
+    fn pauses_do_not_count_and_a_new_term_resets_the_wait() {
         assert_eq!(looks(5, Span::seconds(20), |_| 1), Ok(()));
         assert_eq!(looks(200, Span::milliseconds(100), |look| look / 40), Ok(()));
     }

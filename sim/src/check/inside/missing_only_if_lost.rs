@@ -1,9 +1,9 @@
-//! A node that starts finds the files of every segment that its records name, unless its disk lost them: what is deleted goes
-//! only when it is durable that nobody looks for it.
+//! A starting node finds every segment that its durable state refers to, unless its disk is damaged. A file may be
+//! deleted only after the last reference to it is durably gone.
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// `is_damaged`: the disk of the node may have lost something since it was empty.
+/// `is_damaged`: the node's disk may have lost data since it was last empty.
 pub fn look(node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
     if is_damaged || view.missing_segments == 0 {
         return Ok(());
@@ -17,7 +17,7 @@ mod tests {
     use super::{super::story::*, *};
 
     #[test]
-    fn a_segment_that_was_removed_too_early_caught_by() {
+    fn a_segment_that_was_removed_too_early_is_caught() {
         let mut view = node(group());
         assert_eq!(look(0, &view, false), Ok(()));
         view.missing_segments = 1;

@@ -1,6 +1,6 @@
-//! Properties of the nodes from the inside, looked at while they run.
+//! Invariants of the nodes' internal state, checked while they run.
 //!
-//! Invariant: looking is read-only, and what a check remembers is bounded by groups, not by time.
+//! Invariant: checks are read-only, and their memory grows with the number of groups, not with time.
 
 pub mod acknowledged_is_intact;
 pub mod applied_is_durable;
@@ -25,7 +25,7 @@ use self::{
 };
 use crate::{failure::Failure, world::core::NodeView};
 
-/// All checks of this kind.
+/// All checks of the nodes' internal state.
 #[derive(Debug)]
 pub struct Inside {
     election_safety: ElectionSafety,
@@ -57,22 +57,22 @@ impl Inside {
         }
     }
 
-    /// The process of a node starts: it may be behind what its predecessor had applied.
+    /// Notes a process start. The new process may be behind the applied index of the previous one.
     pub fn node_started(&mut self, node: usize) {
         self.last_started = Some(node);
         self.positions_monotonic.node_started(node);
         self.acknowledged_is_intact.node_started(node);
     }
 
-    /// Groups go on from what a disaster left: entries behind that are others than before, and who votes was decided from
-    /// outside. No term comes again.
+    /// Resets the checks that recovery from quorum loss invalidates: it reuses indexes and overrides the voters. It
+    /// never reuses a term.
     pub fn disaster(&mut self) {
         self.equal_state_hash = EqualStateHash::default();
         self.promoted_has_caught_up = PromotedHasCaughtUp::default();
         self.serving_has_applied = ServingHasApplied::default();
     }
 
-    /// `is_damaged`: the disk of the node may have lost or hidden something since it was empty.
+    /// `is_damaged`: the node's disk may have lost or hidden data since it was last empty.
     pub fn look(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
         self.acknowledged_is_intact.look(node, view);
         self.election_safety.look(node, view)?;

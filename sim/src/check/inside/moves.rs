@@ -1,10 +1,11 @@
-//! What must hold at each step of a move, and of each plan of the balancer.
+//! Invariants of replica moves and of the balancer's plans.
 //!
 //! Follows the newest image and the newest memberships that any node has applied. The properties:
 //!
-//! - `keeps_voters`: a group never has fewer voters than the smaller one of its old and its new number.
+//! - `keeps_voters`: a group never has fewer voters than the smaller of its old and new replication factors.
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
-//! - `safe_stop_keeps_majority`: if CheckStop's rule allows the stop of one or two nodes, the real voters keep a majority.
+//! - `safe_stop_keeps_majority`: if CheckStop's rule allows the stop of one or two nodes, the real voters keep a
+//!   majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
 //! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
 //! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
@@ -25,27 +26,27 @@ use kauri_core::{
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// See the module head.
+/// Checks replica moves against the newest metadata image and memberships.
 #[derive(Debug, Default)]
 pub struct Moves {
     image: MetadataImage,
-    /// With the index that the replica had applied.
+    /// Each group's newest membership, with the applied index of the replica that reported it.
     memberships: BTreeMap<GroupId, (LogIndex, Membership)>,
     /// The number of voters of each target that a group may still follow.
     factors: BTreeMap<GroupId, BTreeMap<AssignmentNumber, usize>>,
     /// The reports from which each balancer planned last, and the version of its image then.
     plans: BTreeMap<NodeId, (ImageVersion, Vec<LoadInspection>)>,
-    /// The replicas of each node's process at the last look.
+    /// Each node's replicas at the last inspection of its current process.
     replicas: BTreeMap<usize, Vec<(GroupId, ReplicaId)>>,
 }
 
 impl Moves {
-    /// The newest one that any node has applied.
+    /// The newest image that any node has applied.
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// The newest one of a group, and an index at which it is in force.
+    /// A group's newest membership, and an index at which it is in effect.
     pub fn membership(&self, group: GroupId) -> Option<&(LogIndex, Membership)> {
         self.memberships.get(&group)
     }
@@ -59,7 +60,7 @@ impl Moves {
         self.plans.insert(inspection.node, (version, inspection.loads));
     }
 
-    /// Takes an image that is newer than [`Moves::image`], and returns the one before.
+    /// Checks and adopts an image newer than [`Moves::image`]. Returns the previous image.
     pub fn follow_image(&mut self, new: &MetadataImage) -> Result<MetadataImage, Failure> {
         let old = std::mem::replace(&mut self.image, new.clone());
         let voters = new.nodes().filter(|node| node.voter).count();
@@ -81,7 +82,7 @@ impl Moves {
         Ok(old)
     }
 
-    /// Takes the memberships of a node's replicas.
+    /// Checks and records the memberships of a node's replicas.
     pub fn follow_memberships(&mut self, inspection: &Inspection) -> Result<(), Failure> {
         for replica in &inspection.groups {
             let Some(new) = replica.membership.as_ref().filter(|new| !new.voters.is_empty()) else { continue };

@@ -1,5 +1,5 @@
-//! Within one process, term, commit, applied index and offsets of a replica never go back, and nothing is applied that
-//! is not committed.
+//! Within one process, a replica's term, commit index, applied index and offsets never decrease, and it applies only
+//! committed entries.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ mod tests {
     use crate::world::core::PartitionView;
 
     #[test]
-    fn each_step_back_caught_by() {
+    fn each_decrease_is_caught() {
         let back = [
             GroupView { term: Term(1), ..group() },
             GroupView { commit: LogIndex(9), applied: LogIndex(9), ..group() },

@@ -1,7 +1,7 @@
-//! A replica that becomes a voter holds what its group had applied before the change was proposed.
+//! A replica that becomes a voter holds all entries that its group had applied before the change was proposed.
 //!
-//! Nothing would be lost at once if it did not: an empty voter counts for nothing. But the group calls itself whole, gives
-//! up the replica whose place was taken, and has one copy less than it says.
+//! An early promotion loses no data at once. But the group then removes the replaced replica, and has one copy fewer
+//! than it reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use kauri_core::ids::{GroupId, LogIndex, ReplicaId, Term};
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// What the newest leader of a group had when no change of members was under way.
+/// The state of a group's newest leader when no membership change was in progress.
 #[derive(Debug)]
 struct Settled {
     term: Term,
@@ -20,13 +20,12 @@ struct Settled {
 #[derive(Debug, Default)]
 pub struct PromotedHasCaughtUp {
     settled: BTreeMap<GroupId, Settled>,
-    /// Replicas that were seen to have become voters, and what each must hold, until it was looked at.
+    /// Promoted replicas that are not checked yet, and the index that each must have reached.
     promoted: BTreeMap<(GroupId, ReplicaId), LogIndex>,
 }
 
 impl PromotedHasCaughtUp {
-    /// `is_damaged`: the disk of the node lost or hid something since it was empty, so that a replica there may have less
-    /// than it said.
+    /// `is_damaged`: the node's disk has lost or hidden data, so its replicas may hold less than they acknowledged.
     pub fn look(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
         for group in &view.groups {
             let Some(needed) = self.promoted.remove(&(group.group, group.replica)) else { continue };
@@ -46,7 +45,7 @@ impl PromotedHasCaughtUp {
                 continue;
             }
             if let Some(settled) = settled {
-                // One that was told to vote before is one that this leader, or another, has looked at.
+                // Earlier voters were already checked, under this leader or a previous one.
                 for replica in led.voters.difference(&settled.voters) {
                     self.promoted.insert((led.group, *replica), settled.applied);
                 }
@@ -79,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_voter_caught_by() {
+    fn an_empty_voter_is_caught() {
         let mut check = PromotedHasCaughtUp::default();
         assert_eq!(check.look(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
         assert_eq!(check.look(0, &leader(&[1, 2, 3], 12, true), false), Ok(()));
@@ -92,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_has_what_was_applied_or_lost_its_disk_since_passes() {
+    fn a_voter_that_caught_up_or_has_a_damaged_disk_passes() {
         for (last, is_damaged) in [(10, false), (5, true)] {
             let mut check = PromotedHasCaughtUp::default();
             assert_eq!(check.look(0, &leader(&[1, 2, 3], 10, false), false), Ok(()));
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn those_that_voted_from_the_beginning_may_be_behind() {
+    fn initial_voters_may_be_behind() {
         let mut check = PromotedHasCaughtUp::default();
         assert_eq!(check.look(0, &leader(&[1, 2, 9], 10, false), false), Ok(()));
         assert_eq!(check.look(2, &promoted(0), false), Ok(()));

@@ -1,14 +1,13 @@
-//! A node that has nothing to do waits: it does not ask for turn after turn in which nothing happens.
+//! An idle node does not busy-loop.
 //!
-//! Such a node works and serves; it only takes a whole processor for it.
+//! A spinning node still serves correctly, but wastes a whole CPU.
 
 use crate::{
     failure::Failure,
     time::{Instant, Span},
 };
 
-/// Turns without any input and without any effect that a node may have within [`PERIOD`]. What it looks at now and then
-/// takes some dozens; one that spins has as many as fit.
+/// The limit of turns without inputs or effects per [`PERIOD`]. Periodic tasks need only a few dozen.
 const VAIN_TURNS_MAX: u32 = 2_000;
 const PERIOD: Span = Span::seconds(1);
 
@@ -28,7 +27,7 @@ impl RestsWhenIdle {
         Self { nodes: vec![Period::default(); nodes] }
     }
 
-    /// A node had a turn; `is_vain` if nothing came in and nothing came out.
+    /// Counts a turn. `is_vain`: it had no inputs and no effects.
     pub fn turn(&mut self, node: usize, now: Instant, is_vain: bool) -> Result<(), Failure> {
         let period = &mut self.nodes[node];
         if now.since(period.since) >= PERIOD {
@@ -53,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_looks_now_and_then_rests_and_one_that_spins_does_not() {
+    fn periodic_wakeups_pass_and_spinning_is_caught() {
         assert!(turns(10_000, Span::milliseconds(1), true).is_ok());
         assert!(turns(10_000, Span::microseconds(10), false).is_ok(), "it is busy");
         assert_eq!(turns(10_000, Span::microseconds(10), true).unwrap_err().checker, "rests_when_idle");

@@ -1,6 +1,6 @@
-//! A leader that answers clients has applied whatever was committed before its term (Raft section 8, Raft thesis 6.4).
+//! A leader that serves clients has applied all entries committed before its term (Raft section 8, Raft thesis 6.4).
 //!
-//! One that does not would tell them of a log that ends earlier than it did.
+//! Otherwise clients would see the log's end move backwards.
 
 use std::collections::BTreeMap;
 
@@ -8,13 +8,13 @@ use kauri_core::ids::{GroupId, LogIndex, Term};
 
 use crate::{failure::Failure, world::core::NodeView};
 
-/// What anybody knows to be committed.
+/// The highest commit indexes of a group seen on any node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Known {
-    /// The newest term that was seen, and how much is committed in it.
+    /// The newest term seen. `committed` is the highest commit index in it.
     term: Term,
     committed: LogIndex,
-    /// How much was committed in earlier terms.
+    /// The highest commit index in earlier terms.
     before: LogIndex,
 }
 
@@ -52,7 +52,7 @@ mod tests {
     use super::{super::story::*, *};
     use crate::world::core::GroupView;
 
-    /// A leader of term 3 with so much applied, after others had committed ten entries in term 2.
+    /// Checks a leader of term 3 at index `applied`, after ten entries were committed in term 2.
     fn leader(applied: u64, serves: bool) -> Result<(), Failure> {
         let mut check = ServingHasApplied::default();
         assert_eq!(check.look(0, &node(group())), Ok(()));
@@ -67,13 +67,13 @@ mod tests {
     }
 
     #[test]
-    fn who_waits_or_has_everything_passes() {
+    fn a_leader_that_waits_or_has_applied_everything_passes() {
         assert_eq!(leader(9, false), Ok(()));
         assert_eq!(leader(10, true), Ok(()));
     }
 
     #[test]
-    fn a_deposed_leader_that_does_not_know_passes() {
+    fn a_stale_leader_passes() {
         let mut check = ServingHasApplied::default();
         let newer = GroupView { term: Term(3), commit: LogIndex(12), applied: LogIndex(12), ..group() };
         assert_eq!(check.look(0, &node(newer)), Ok(()));

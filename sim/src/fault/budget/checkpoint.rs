@@ -1,7 +1,7 @@
-//! Reads checkpoints off a platter, as `docs/reference/checkpoint-format.md` describes them.
+//! Reads checkpoints from a disk's durable bytes, as `docs/reference/checkpoint-format.md` describes them.
 //!
-//! Invariant: a section is told only if the log says that its checkpoint was finished and every checksum of the file
-//! holds. What a section says is decoded by the core: it is data that the core compares on all replicas anyway.
+//! Invariant: a section is returned only if the WAL marks its checkpoint as finished and all checksums of the file
+//! match. Sections are decoded with the core's code, since the core compares their content across replicas anyway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,10 +22,10 @@ const FRAME_HEADER_BYTES: usize = 9;
 const GROUP: u8 = 1;
 const CLOSING: u8 = 2;
 
-/// What was read last of each checkpoint.
+/// A cache of each checkpoint's parsed sections.
 pub(super) type Known = BTreeMap<CheckpointNumber, (Imprint, Vec<Rc<GroupSection>>)>;
 
-/// The sections of all finished checkpoints, by the number of the first write of the log that they may not reflect.
+/// The sections of all finished checkpoints, keyed by the first WAL write that they may not reflect.
 pub(super) fn sections(
     disk: &Disk,
     finished: &BTreeSet<u64>,
@@ -55,7 +55,7 @@ pub(super) fn sections(
     sections
 }
 
-/// An entry that is not applied may lie in an older checkpoint, which is kept after the record of its end has left the log.
+/// Fills in the payloads of unapplied entries from older checkpoints, which outlive their end records in the WAL.
 fn with_older_payloads<'a>(
     section: &Rc<GroupSection>,
     older: impl Iterator<Item = &'a Rc<GroupSection>>,
@@ -75,7 +75,7 @@ fn with_older_payloads<'a>(
     section
 }
 
-/// `None` if anything about the file is not as it should be.
+/// Parses a checkpoint. `None` if it is damaged or incomplete.
 fn read(bytes: &Bytes) -> Option<Vec<GroupSection>> {
     let mut sections = Vec::new();
     let mut at = HEADER_BYTES;

@@ -1,8 +1,8 @@
-//! Reads compacted files off a platter, as `docs/reference/segment-format.md` describes them, to know which replicas have the beginning
-//! of a partition.
+//! Reads compacted files from a disk's durable bytes, as `docs/reference/segment-format.md` describes them, to know
+//! which replicas have the beginning of a partition.
 //!
-//! Written from the page and not with the core's own code, as [`super::wal`]. Invariant: a file counts only if every byte of it
-//! is readable and has its checksum.
+//! The parser follows the format reference and shares no code with the core. Invariant: a file counts only if it is
+//! fully readable and all its checksums match.
 
 use bytes::Bytes;
 use kauri_core::{
@@ -16,7 +16,7 @@ const TRAILER_BYTES: usize = 72;
 const ENTRY_BYTES: usize = 24;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The newest whole file of a group on a disk, and the offset before which it holds everything that is left.
+/// A group's newest intact compacted file, and the offset up to which it covers the log.
 pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> {
     let files = disk.durable_files(Place::Compacted).into_iter();
     let of_group = files.filter(|(file, _)| matches!(file, FileName::Compacted { group: of, .. } if *of == group));
@@ -27,7 +27,7 @@ pub(super) fn newest(disk: &Disk, group: GroupId) -> Option<(FileName, Offset)> 
     whole.max()
 }
 
-/// What a whole file says.
+/// The offset up to which a compacted file covers the log. `None` if the file is damaged.
 fn until(bytes: &Bytes) -> Option<Offset> {
     let trailer: &[u8; TRAILER_BYTES] = bytes.last_chunk()?;
     let u32_at = |at: usize| u32::from_le_bytes(trailer[at..at + 4].try_into().expect("four bytes"));

@@ -1,7 +1,7 @@
-//! Reads what was added to the log on a platter since the last look.
+//! Tails the durable part of a WAL.
 //!
-//! Invariant: each entry is told once, when it is durable. After a start the log goes on in another file; what a start
-//! writes once more is told once more.
+//! Invariant: each entry is reported once, when it is durable. After a restart the WAL continues in a new file, and
+//! entries that recovery rewrites are reported again.
 
 use kauri_core::{ids::FileSequence, io::FileName};
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{plan::Place, report::trace::Durable, world::disk::Disk};
 
-/// Up to where a log was read.
+/// A read position in a WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Follower(Option<(FileSequence, u64)>);
 
@@ -23,7 +23,7 @@ impl Follower {
             .filter_map(|(file, _)| if let FileName::Wal(sequence) = file { Some(sequence) } else { None })
             .collect();
         files.sort_unstable();
-        // An empty disk counts anew, and so does an older one.
+        // Start over if the disk was wiped or rolled back.
         self.0.take_if(|(known, _)| files.last().is_none_or(|last| *last < *known));
         let mut entries = Vec::new();
         for file in files {
@@ -32,7 +32,7 @@ impl Follower {
                 Some((known, at)) if file == known => at,
                 Some(_) | None => 0,
             };
-            // Damage, and what a crash left, may lie between two writes.
+            // Skip damage and torn data between writes.
             while let Some(data) = disk.seek_data(FileName::Wal(file), at) {
                 at = data / BLOCK_BYTES * BLOCK_BYTES;
                 let Some(write) = read_write(disk, file, at) else {

@@ -1,18 +1,19 @@
-//! The fault budget: which damage leaves an intact copy of everything, and which partitions may stop because one did not.
+//! The damage budget: decides which damage leaves an intact copy of all data, and which groups may stop otherwise.
 //!
-//! A cluster must serve everything after the chaos as long as (1) of every entry and every batch of a segment that
-//! damage hit, another node holds an intact durable copy, unless it is an entry that can never be committed, and (2) no
-//! more than `disks` nodes of the plan had damage that leaves unknown how far they got: hard states, identities, wiped,
-//! rolled back and lying disks. Such nodes are *spent*: they count for nothing from then on. What would break one of the
-//! two rules is held back in ordinary runs, and so is damage that leaves no trace: of the last write, which looks as if a
-//! crash had torn it. In runs over budget it is dealt all the same, and the groups that it breaks are *forfeited*, with
-//! the reason: these and no others may stop, and none may answer wrongly.
+//! A cluster must serve all data after the chaos if two rules hold. (1) Every damaged entry or segment batch has an
+//! intact durable copy on another node, except entries that can never commit. (2) At most the plan's `disks` nodes may
+//! have lost votes or acknowledgements: through damage to hard state or identity, a wipe, a rollback or a faked sync.
+//! Such nodes are *spent*, and their copies no longer count.
 //!
-//! While replicas move, only the copies of voters that the target names count for rule (1). A move verifies segments before it
-//! drops a voter, but not the WAL. So each damaged entry of a learner counts against one intact copy.
+//! Ordinary runs skip damage that would break a rule, and damage to the last WAL write, which looks like a torn write.
+//! Runs over budget inject it anyway, and record the affected groups as *forfeited*, with the reason. Only these groups
+//! may stop, and none may return wrong data.
 //!
-//! Invariant: what is intact is read off the platters whenever it is asked for, never remembered, so that repair counts
-//! as soon as it is durable. Does not damage anything.
+//! While replicas move, only the copies of voters that the target names count for rule (1). A move verifies segments
+//! before it drops a voter, but not the WAL. So each damaged entry of a learner counts against one intact copy.
+//!
+//! Invariant: every query examines the disks' current durable bytes, so a repair counts as soon as it is durable. This
+//! module injects no damage itself.
 
 mod checkpoint;
 mod compacted;
@@ -45,55 +46,55 @@ use crate::{
     world::disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
 };
 
-/// Of a write to the log, as the page of the format says.
+/// The header size of a WAL write, from the format reference.
 pub(crate) const HEADER_BYTES: u64 = 128;
-/// Of segments and their side files, as the page of that format says.
+/// Sizes in segments and their checksum files, from the format reference.
 const CHUNK_BYTES: u64 = 64 << 10;
 const SIDE_HEADER_BYTES: u64 = 32;
 const SIDE_ENTRY_BYTES: u64 = 32;
-/// So many of a log's newest payloads are new.
+/// How many of a WAL's last payloads count as recent.
 const NEW_PAYLOADS: usize = 12;
 
-/// Something that must stay readable on some node.
+/// Data that must stay readable on some node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Piece {
     Entry(Entry),
-    /// Bytes of a segment, as they were.
+    /// Bytes of a segment, with their content before the damage.
     Segment {
         group: GroupId,
         file: FileName,
         offset: u64,
         bytes: Bytes,
-        /// Whoever has compacted everything before this offset does not need it.
+        /// A replica that has compacted up to this offset does not need these bytes.
         next: Offset,
     },
-    /// Everything before an offset that compaction left.
+    /// The records before `until` that compaction kept.
     Compacted {
         group: GroupId,
         until: Offset,
     },
 }
 
-/// What becomes of a place.
+/// How a position on disk is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Harm {
     Flipped,
     Unreadable,
 }
 
-/// What damage to a place would mean.
+/// The consequence of damaging a position on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Hit {
-    /// Nothing that anyone needs lies there.
+    /// No needed data is there.
     Nothing,
     Pieces(Vec<Piece>),
-    /// Something that was safe would be gone without a trace.
+    /// Durable data would be lost without a trace.
     Traceless(&'static str),
-    /// How far this node got becomes unknown.
+    /// The node may lose votes or acknowledgements.
     Node(&'static str),
 }
 
-/// Damage that may not be dealt, and what it would break.
+/// Why some damage exceeds the budget, and the groups that it would break.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Excess {
     pub(crate) groups: BTreeSet<GroupId>,
@@ -107,32 +108,31 @@ impl fmt::Display for Excess {
     }
 }
 
-/// See the module head.
+/// Tracks injected damage and decides whether more fits the budget.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     budget: DiskBudget,
     spent: BTreeSet<usize>,
-    /// Nodes that damage was dealt to, of any kind.
+    /// Nodes with injected damage of any kind.
     hurt: BTreeSet<usize>,
-    /// What pinpoint damage hit, by node.
+    /// The data hit by localized damage, with its node.
     pieces: Vec<(usize, Piece)>,
     forfeited: BTreeMap<GroupId, String>,
     /// While replicas move: the nodes whose copies of a group count. Others may be deleted at any time.
     keepers: Option<BTreeSet<(GroupId, usize)>>,
 }
 
-/// All platters at one moment.
+/// The durable contents of all disks at one moment.
 pub(crate) struct DurableBytes<'a> {
     disks: Vec<&'a Disk>,
     logs: Vec<Rc<Log>>,
 }
 
-/// The log that was read off a disk last: one fault may ask for it many times, and from one time to the next few files
-/// change.
+/// Caches a disk's parsed WAL: one fault may query it many times, and few files change between queries.
 #[derive(Debug, Default)]
 pub(crate) struct KnownLog {
     files: RefCell<KnownFiles>,
-    /// With the number of changes that the disk had seen.
+    /// The last result, with the disk's change count at that time.
     newest: RefCell<Option<(u64, Rc<Log>)>>,
 }
 
@@ -148,12 +148,12 @@ impl KnownLog {
     }
 }
 
-/// The pages of a file that hold so many bytes: what cannot be read is lost by the page.
+/// Rounds a byte range out to pages, the unit in which data becomes unreadable.
 fn pages(offset: u64, length: usize) -> std::ops::Range<u64> {
     offset / UNREADABLE_BYTES * UNREADABLE_BYTES..(offset + length as u64).next_multiple_of(UNREADABLE_BYTES)
 }
 
-/// Whether one of the two copies in a file `identity` is intact: bytes 12 to 16 are the CRC of all others.
+/// Whether one of the two copies in the `identity` file is intact: bytes 12 to 16 are the CRC of all others.
 fn is_identity(copy: &[u8]) -> bool {
     let Some((head, rest)) = copy.split_first_chunk::<16>() else { return false };
     crc32c::crc32c_append(crc32c::crc32c(&head[..12]), rest).to_le_bytes() == head[12..]
@@ -165,13 +165,13 @@ impl<'a> DurableBytes<'a> {
         Self { disks, logs }
     }
 
-    /// Those of running nodes.
+    /// Reads the disks of a running simulation, using each node's cache.
     pub(crate) fn of(nodes: impl Iterator<Item = (&'a Queue, &'a KnownLog)>) -> Self {
         let (disks, logs) = nodes.map(|(queue, known)| (queue.disk(), known.read(queue))).unzip();
         Self { disks, logs }
     }
 
-    /// What lies at a byte of a file of a node.
+    /// The consequence of damaging byte `at` of a node's file.
     fn hit(&self, node: usize, file: FileName, at: u64) -> Hit {
         let sector = at / 512 * 512..(at / 512 + 1) * 512;
         match file {
@@ -192,7 +192,7 @@ impl<'a> DurableBytes<'a> {
                 Hit::Pieces(vec![Piece::Segment { group, file, offset: sector.start, bytes, next }])
             }
             FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
-                // They can be made again only from the bytes that they vouch for.
+                // Checksums can be rebuilt only from an intact segment.
                 let log = FileName::Segment { group, base, kind: SegmentFile::Log };
                 let bytes = self.disks[node].platter(log, 0, usize::MAX).unwrap_or_default();
                 let next = self.next_base(node, group, base);
@@ -200,10 +200,10 @@ impl<'a> DurableBytes<'a> {
             }
             FileName::Compacted { group, .. } => match compacted::newest(self.disks[node], group) {
                 Some((newest, until)) if newest == file => Hit::Pieces(vec![Piece::Compacted { group, until }]),
-                // It is on its way there, or on its way out.
+                // The file is still being written, or is awaiting deletion.
                 Some(_) | None => Hit::Nothing,
             },
-            // An older one may do instead, but what this budget knows of a node's entries comes from its WAL alone.
+            // The node might fall back to an older checkpoint, but the budget does not model that.
             FileName::Checkpoint(_) | FileName::Image { .. } => Hit::Node("a checkpoint is damaged"),
             FileName::Diverged(_) => Hit::Nothing,
             FileName::Identity | FileName::IdentityNew => {
@@ -219,7 +219,7 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Where the segment behind another one begins on a node.
+    /// The base offset of the segment after `base` on a node.
     fn next_base(&self, node: usize, group: GroupId, base: Offset) -> Offset {
         let files = self.disks[node].list(Directory::Group(group)).into_iter();
         let bases = files.filter_map(|(file, _)| match file {
@@ -229,7 +229,7 @@ impl<'a> DurableBytes<'a> {
         bases.min().unwrap_or(Offset(i64::MAX))
     }
 
-    /// Whether a node has everything before an offset that compaction left.
+    /// Whether a node has an intact compacted file that covers all offsets below `before`.
     fn has_compacted(&self, node: usize, group: GroupId, before: Offset) -> bool {
         compacted::newest(self.disks[node], group).is_some_and(|(_, until)| until >= before)
     }
@@ -262,8 +262,8 @@ impl<'a> DurableBytes<'a> {
                 }
             }
         }
-        // The head also holds the directory of the write before: if that one's head is gone, too, nothing names its
-        // records any more.
+        // A write's head repeats the directory of the previous write. If that write's head is lost too, its records
+        // cannot be identified.
         let before = place.checked_sub(1).map(|before| &log.writes[before]);
         if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
             return Hit::Node("both copies of a directory are damaged");
@@ -271,8 +271,8 @@ impl<'a> DurableBytes<'a> {
         if pieces.is_empty() { Hit::Nothing } else { Hit::Pieces(pieces) }
     }
 
-    /// A byte of the payload of some entry in the log of a node, in a whole unit of it, none in its last write. Most are
-    /// new: what is old is in some checkpoint.
+    /// Picks a byte in an entry's payload, within an aligned unit of `unit_bytes` and not in the last WAL write.
+    /// Prefers recent entries, because checkpoints cover old ones.
     pub(crate) fn pick_payload(&self, node: usize, unit_bytes: u64, rng: &mut Rng) -> Option<(FileName, u64)> {
         self.pick_payload_of(node, unit_bytes, rng, |_| true)
     }
@@ -285,7 +285,7 @@ impl<'a> DurableBytes<'a> {
         })
     }
 
-    /// Where the headers of two writes stand that follow each other in a file, neither of them the last.
+    /// Picks the header positions of two consecutive writes in one file, excluding the WAL's last write.
     pub(crate) fn pick_heads(&self, node: usize, rng: &mut Rng) -> Option<(FileName, [u64; 2])> {
         let writes = &self.logs[node].writes;
         let proven = &writes[..writes.len().saturating_sub(1)];
@@ -324,7 +324,7 @@ impl<'a> DurableBytes<'a> {
         Some((*file, payload.start + rng.below(payload.end - payload.start)))
     }
 
-    /// Whether the side file of a segment on this node has an entry for the chunk that holds the byte.
+    /// Whether the checksum file of a segment on this node has an entry for the chunk that holds the byte.
     pub(crate) fn names_chunk(&self, node: usize, file: FileName, at: u64) -> bool {
         let FileName::Segment { group, base, .. } = file else { return false };
         let side = FileName::Segment { group, base, kind: SegmentFile::Checksums };
@@ -332,7 +332,7 @@ impl<'a> DurableBytes<'a> {
         self.disks[node].platter(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
     }
 
-    /// With a sector all bytes of its page are lost.
+    /// Extends a piece to whole pages, because a bad sector makes its whole page unreadable.
     fn widen(&self, node: usize, piece: &mut Piece) {
         if let Piece::Segment { file, offset, bytes, .. } = piece {
             let pages = pages(*offset, bytes.len());
@@ -342,8 +342,8 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage hides
-    /// the batch boundaries, the piece extends to the chunk's edges.
+    /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage
+    /// hides the batch boundaries, the piece extends to the chunk's edges.
     fn widen_to_batches(&self, node: usize, piece: &mut Piece) {
         let Piece::Segment { file, offset, bytes, .. } = piece else { return };
         let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
@@ -363,12 +363,12 @@ impl<'a> DurableBytes<'a> {
         (*offset, *bytes) = (start, self.disks[node].platter(*file, start, length).unwrap_or_default());
     }
 
-    /// Whether a node has a copy of the group that it could go on from alone.
+    /// Whether the group could be recovered from this node's copy alone.
     pub(crate) fn has_whole_group(&self, node: usize, group: GroupId) -> bool {
         self.logs[node].is_whole(group)
     }
 
-    /// What is lost with a piece by now: a page that cannot be read goes on growing.
+    /// The current extent of a damaged piece. Bytes appended to an unreadable page are lost too.
     fn now(&self, node: usize, piece: &Piece) -> Piece {
         let mut piece = piece.clone();
         if let Piece::Segment { file, offset, bytes, .. } = &piece {
@@ -387,7 +387,7 @@ impl<'a> DurableBytes<'a> {
         !bytes.is_empty() && self.disks[node].readable(*file, *offset, bytes.len()).is_none()
     }
 
-    /// Up to where a node would still have everything of a group if its power failed now.
+    /// The last index of a group that would survive a power loss on this node.
     pub(crate) fn end(&self, node: usize, group: GroupId) -> Option<LogIndex> {
         self.logs[node].end(group)
     }
@@ -401,7 +401,7 @@ impl<'a> DurableBytes<'a> {
         is_known && self.holds(node, piece)
     }
 
-    /// Whether an intact copy lies on a node's disk.
+    /// Whether a node's disk holds an intact copy.
     fn holds(&self, node: usize, piece: &Piece) -> bool {
         match piece {
             Piece::Entry(entry) => {
@@ -419,15 +419,15 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Whether a replica can do without the state of another one. If not, its segments may hold what is being fetched and
-    /// what its next start does not know of.
+    /// Whether a replica can catch up without a snapshot. If not, its segments may hold a partial transfer that a
+    /// restart would ignore.
     fn keeps_up(&self, node: usize, group: GroupId) -> bool {
         let newest = self.logs.iter().map(|log| log.covered(group)).max();
         self.logs[node].end(group) >= newest
     }
 
-    /// Whether an entry of this node can never be committed: no other has it, and as all others' logs end in later terms,
-    /// none of them votes for this node.
+    /// Whether this node's entry can never commit: no other node has it, and all other logs end in later terms, so this
+    /// node cannot win an election.
     fn is_outvoted(&self, node: usize, piece: &Piece) -> bool {
         let Piece::Entry(Entry { group, .. }) = piece else { return false };
         let own = self.logs[node].last_term(*group);
@@ -436,7 +436,7 @@ impl<'a> DurableBytes<'a> {
             && others.all(|other| !self.has(other, piece) && self.logs[other].last_term(*group) > own)
     }
 
-    /// The entries that all logs name.
+    /// The identity and checksum of every entry in every WAL.
     pub(crate) fn named(&self) -> impl Iterator<Item = Named> + '_ {
         self.logs.iter().enumerate().flat_map(|(node, log)| {
             log.entries().map(move |Entry { group, index, term, crc, .. }| Named {
@@ -449,7 +449,7 @@ impl<'a> DurableBytes<'a> {
         })
     }
 
-    /// How many nodes hold the entry that most of them hold at this index.
+    /// The number of nodes that hold the most common entry at this index.
     pub(crate) fn copies(&self, group: GroupId, index: LogIndex) -> usize {
         self.copies_among(group, index, |_| true)
     }
@@ -468,7 +468,7 @@ impl<'a> DurableBytes<'a> {
         behind + held.into_values().max().unwrap_or_default()
     }
 
-    /// Nodes with a replica of a group, as far as their platters tell.
+    /// Nodes whose disks hold a replica of the group.
     fn holders(&self, group: GroupId) -> impl Iterator<Item = usize> + '_ {
         (0..self.disks.len()).filter(move |node| {
             self.logs[*node].holds_group(group) || !self.disks[*node].list(Directory::Group(group)).is_empty()
@@ -506,7 +506,7 @@ impl Copies {
         Self { budget, ..Self::default() }
     }
 
-    /// Asks whether one byte of a file may be damaged; if so, or if the run is over budget, it counts as done.
+    /// Records damage to one byte of a file. Fails if that exceeds the budget, unless the run is meant to.
     pub(crate) fn deal_place(
         &mut self,
         durable_bytes: &DurableBytes<'_>,
@@ -525,7 +525,7 @@ impl Copies {
         }
         let is_settled = matches!(hit, Hit::Node(_) | Hit::Traceless(_));
         if harm == Harm::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
-            // Files of the log are used again: one day the sector may lie behind its end, where another write could stand.
+            // WAL files are recycled, so the sector may later be past the log's end, where it could hide a write.
             self.deal_node(durable_bytes, node, "a sector of its log cannot be read")?;
         }
         match hit {
@@ -544,14 +544,14 @@ impl Copies {
         }
     }
 
-    /// Asks whether a node may become unknown to itself; as [`Copies::deal_place`].
+    /// Like [`Copies::deal_place`], for damage that may cost a node its hard state or identity.
     pub(crate) fn deal_node(
         &mut self,
         durable_bytes: &DurableBytes<'_>,
         node: usize,
         reason: &str,
     ) -> Result<(), Excess> {
-        // One that counts for nothing may have been refilled since, and hold what others lost.
+        // A node that lost its state earlier may have been refilled, and now hold the last copy of some data.
         let is_spent = self.spent.contains(&node);
         let excess = if is_spent {
             self.last_copies(durable_bytes, node, reason)
@@ -564,7 +564,7 @@ impl Copies {
         Ok(())
     }
 
-    /// A disk that was dealt to is empty now: what was damaged on it is gone, too, and what will be there is intact.
+    /// Forgets the damage on a disk that was wiped.
     pub(crate) fn wiped(&mut self, node: usize) {
         assert!(self.spent.contains(&node), "a node that loses its disk counts for nothing any more");
         self.forget(node);
@@ -584,8 +584,8 @@ impl Copies {
         self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
     }
 
-    /// The intact copies that stay, without that of `lost`. A move may replace an intact voter by a learner whose entry was
-    /// damaged after it had arrived, so each such copy costs one.
+    /// Counts the intact copies that will remain, excluding node `lost`. A move may replace an intact voter by a
+    /// learner whose entry was damaged after it had arrived, so each such copy costs one.
     fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &Piece) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
@@ -649,13 +649,14 @@ impl Copies {
         (!groups.is_empty()).then_some(Excess { groups, reason: why })
     }
 
-    /// What was damaged elsewhere needs a copy that does not lie here.
+    /// Finds the groups for which this node holds the last intact copy of data damaged elsewhere.
     fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<Excess> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &durable_bytes.now(*hurt, piece);
-            // An unreadable page may have grown beyond this node's segment. The node then has a part of it, and the rest in its WAL.
+            // An unreadable page may have grown beyond this node's segment. The node then has a part of it, and the
+            // rest in its WAL.
             let may_hold = durable_bytes.holds(node, piece)
                 || durable_bytes.is_unreadable(*hurt, piece)
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);
@@ -667,7 +668,7 @@ impl Copies {
         (!groups.is_empty()).then_some(Excess { groups, reason: why })
     }
 
-    /// Whether this node may have become unknown to itself.
+    /// Whether this node may have lost its hard state or identity.
     pub(crate) fn is_spent(&self, node: usize) -> bool {
         self.spent.contains(&node)
     }
@@ -677,7 +678,7 @@ impl Copies {
         self.hurt.contains(&node)
     }
 
-    /// Whether damage was dealt to a node that is more than damage of segments, or more than may be.
+    /// Whether a node has damage outside its segments, or the run is over budget.
     pub(crate) fn is_hurt_beyond_segments(&self, node: usize) -> bool {
         let is_entry = |(hurt, piece): &(usize, Piece)| *hurt == node && matches!(piece, Piece::Entry(_));
         self.budget.over || self.spent.contains(&node) || self.pieces.iter().any(is_entry)

@@ -1,7 +1,7 @@
-//! Which records that were committed lie durably on a disk, wherever they may: in the log, in a checkpoint, or in segments.
+//! Finds the committed records that are durable on a disk: in the WAL, a checkpoint or segments.
 //!
-//! An entry counts if it is the one that was committed at its index. The same record may lie in another one, which a leader
-//! that was cut off wrote before its client asked the next leader: that one was never acknowledged.
+//! Only the entry that was committed at an index counts. An isolated leader may hold the same record in an
+//! unacknowledged entry, written before the client retried with the next leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,7 +23,7 @@ use crate::{
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 impl DurableBytes<'_> {
-    /// `views`: all nodes as they last were.
+    /// `views`: the last known state of every node.
     pub(crate) fn committed_records(&self, node: usize, views: &[&NodeView]) -> BTreeSet<Value> {
         let committed = self.committed_terms(views);
         let (disk, log) = (self.disks[node], &self.logs[node]);
@@ -44,7 +44,7 @@ impl DurableBytes<'_> {
                 let side = disk.platter(FileName::Segment { group, base, kind: SegmentFile::Checksums }, 0, usize::MAX);
                 let (_, first) = first_batch(group, base, &side.unwrap_or_default());
                 let batches = whole(disk.readable(file, first as u64, size.saturating_sub(first)).unwrap_or_default());
-                // Batches of a state transfer lie ahead of the state that they belong to, and without it are nothing.
+                // A snapshot's batches arrive before its state, and do not count until that is installed.
                 let applied = batches.take_while(|batch| batch.header().base_offset < end.0);
                 records.extend(applied.flat_map(|batch| values_of(&batch)));
             }
@@ -65,7 +65,7 @@ impl DurableBytes<'_> {
     }
 }
 
-/// Batches back to back, up to the first that is none.
+/// Iterates over consecutive batches, up to the first invalid one.
 fn whole(bytes: Bytes) -> impl Iterator<Item = BatchView> {
     Batches::new(bytes).map_while(Result::ok).take_while(|batch| batch.validate_crc().is_ok())
 }

@@ -1,4 +1,4 @@
-//! The budget on the disks of a real cluster.
+//! Tests the damage budget on disks written by a simulated cluster.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -21,7 +21,7 @@ use crate::{
     world::World,
 };
 
-/// The disks of three nodes with a few seconds of records, and nothing wrong with them.
+/// The undamaged disks of three nodes, with a few seconds of records.
 fn disks() -> Vec<Disk> {
     static DISKS: LazyLock<Vec<Disk>> = LazyLock::new(|| disks_after(Vec::new()));
     DISKS.iter().map(Disk::durable_state).collect()
@@ -37,7 +37,7 @@ fn disks_of(change: impl FnOnce(&mut Plan)) -> Vec<Disk> {
     plan.faults.clear();
     plan.workload.topics.iter_mut().for_each(|topic| topic.replicas = 3);
     plan.configuration.wal_file_bytes = 256 << 10;
-    // What the stories damage is in the logs alone: no checkpoint is due, neither after a time nor for want of room.
+    // Prevent checkpoints, so that the entries that these tests damage exist only in the WALs.
     plan.configuration.checkpoint_interval = Span::seconds(60);
     plan.configuration.wal_budget_bytes = 64 << 20;
     change(&mut plan);
@@ -51,13 +51,13 @@ fn durable_bytes(disks: &[Disk]) -> DurableBytes<'_> {
     DurableBytes::read(disks.iter().collect())
 }
 
-/// An entry that all nodes have and that lies apart from records of other kinds, and where it lies on node 0.
+/// An entry on all nodes that shares its sector with no other kind of record, and its position on node 0.
 fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
     let durable_bytes = durable_bytes(disks);
     let is_apart = |entry: &&Entry| {
         (0..3).all(|node| {
             let place = find_place(&durable_bytes.logs[node], entry);
-            // A checkpoint that carries it, or what came of it, is a copy of its own.
+            // A checkpoint that holds or covers the entry would be another copy.
             let log = &durable_bytes.logs[node];
             let is_alone = log.copies(entry) == 1 && !log.begins_behind(entry.group, entry.index);
             is_alone && place.is_some_and(|(file, at)| matches!(durable_bytes.hit(node, file, at), Hit::Pieces(_)))
@@ -80,7 +80,7 @@ fn flip(disk: &mut Disk, file: FileName, at: u64) {
     disk.overwrite(file, at, &[!byte]);
 }
 
-/// Where the same entry lies in another log.
+/// The position of the same entry in another WAL.
 fn find_place(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
     log.writes.iter().flat_map(|write| &write.items).find_map(|item| match item {
         Item::Entry(entry) if (entry.group, entry.index, entry.crc) == (wanted.group, wanted.index, wanted.crc) => {
@@ -129,7 +129,7 @@ fn the_last_intact_copy_of_an_entry_is_not_damaged() {
     let excess = copies.deal_place(&durable_bytes(&disks), 2, (file, at), Harm::Flipped).unwrap_err();
     assert!(excess.groups.contains(&entry.group));
     assert!(excess.reason.contains(&format!("entry {} of group {}", entry.index, entry.group)), "{excess}");
-    // Nor may the node that holds it forget everything, until one of the others is repaired.
+    // The node with the last copy must not be wiped either, until another copy is repaired.
     let excess = copies.deal_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
     assert!(excess.reason.contains("last intact copy"), "{excess}");
     let (file, at) = place_of(&disks, 1, &entry);
@@ -158,7 +158,7 @@ fn a_damaged_learner_counts_against_an_intact_voter() {
 
 #[test]
 fn the_last_intact_copy_of_a_batch_is_not_damaged() {
-    // Records come to lie in segments when a checkpoint is due and shall not carry them.
+    // A checkpoint with a small tail limit forces records into segments.
     let mut disks = disks_of(|plan| {
         plan.configuration.checkpoint_interval = Span::seconds(1);
         plan.configuration.checkpoint_tail_bytes = 16 << 10;
@@ -193,7 +193,8 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
 
 #[test]
 fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter() {
-    // A copy counts only beside a Raft log. This group has one on every node, and no segment of its own.
+    // A segment copy counts only if the node also has the group's Raft log. This group has one on every node, and no
+    // real segments.
     let group = GroupId::METADATA;
     let file = FileName::Segment { group, base: Offset(0), kind: SegmentFile::Log };
     let write = |disk: &mut Disk, offset, bytes| {
@@ -218,13 +219,13 @@ fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter()
 fn an_entry_that_can_never_be_committed_needs_no_copy() {
     let ways = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
     let cut = Fault::Cut { ways, lasting: Span::seconds(10) };
-    // Whether it is written to between the cut and its end as a leader is up to the clients.
+    // Try several cut times: the isolated leader must receive a write before it steps down.
     let (disks, (file, at)) = (0..10)
         .find_map(|moment| {
             let at = Span::seconds(6) + Span::milliseconds(200 * moment);
             let disks = disks_after(vec![TimedFault { at, fault: cut.clone() }]);
             let durable_bytes = durable_bytes(&disks);
-            // A sector that the entry shares with a hard state costs the node.
+            // Skip sectors that also hold hard state: damage there counts as losing the node.
             let mut forks = (0..20).filter_map(|draw| durable_bytes.pick_fork(0, 1, &mut Rng::new(draw, "test", 0, 0)));
             let place = forks.find(|(file, at)| matches!(durable_bytes.hit(0, *file, *at), Hit::Pieces(_)));
             place.map(|place| (disks, place))
@@ -236,13 +237,13 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
     let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
     assert_eq!(copies.deal_place(&durable_bytes, 0, (file, at), Harm::Flipped), Ok(()));
 
-    // What it had appended is still wanted while nobody else went on.
+    // The entry can still commit while no other log has a later term.
     let alone = DurableBytes::read(vec![&disks[0], &disks[0]]);
     assert!(pieces.iter().all(|piece| !alone.is_outvoted(0, piece)));
 }
 
 #[test]
-fn both_copies_of_a_directory_cost_the_node() {
+fn damage_to_both_copies_of_a_directory_counts_as_losing_the_node() {
     let mut disks = disks();
     let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
     let log = Log::read(&disks[0], &mut KnownFiles::default());
@@ -258,7 +259,7 @@ fn both_copies_of_a_directory_cost_the_node() {
 }
 
 #[test]
-fn one_of_three_nodes_may_forget_everything_and_over_budget_groups_are_forfeited() {
+fn one_of_three_disks_may_be_wiped_and_a_second_forfeits_groups() {
     let disks = disks();
     let mut within = Copies::new(DiskBudget { disks: 1, over: false });
     assert_eq!(within.deal_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
@@ -273,9 +274,9 @@ fn one_of_three_nodes_may_forget_everything_and_over_budget_groups_are_forfeited
     assert!(over.forfeited().contains_key(&GroupId::METADATA) && over.forfeited().len() >= 12);
 }
 
-/// Among crashes, power losses, damage and files that are used again.
+/// The plan includes crashes, power losses, damage and recycled files.
 #[test]
-fn a_log_is_the_same_whether_it_is_read_at_once_or_bit_by_bit() {
+fn incremental_and_full_reads_of_a_wal_agree() {
     let plan = (0..).map(Plan::draw).find(|plan| plan.nodes.len() == 3 && plan.faults.len() > 100).unwrap();
     let clients = workload::clients(&plan);
     let mut world = World::<Shard>::new(plan, clients, Logger::root(slog::Discard, o!()), Trace::default());

@@ -1,8 +1,7 @@
-//! Reads a write-ahead log off a platter, as `docs/reference/wal-format.md` describes it, to know what lies where.
+//! Parses a WAL from a disk's durable bytes, as `docs/reference/wal-format.md` describes it, to locate each record.
 //!
-//! Written from the page and not with the core's own code: what judges the core must not share its mistakes. Invariant:
-//! an entry is called intact only if its payload is readable and has its checksum. Lenient everywhere else: what cannot
-//! be read is not there.
+//! The parser shares no code with the core, so that it cannot share its bugs. Invariant: an entry is intact only if its
+//! payload is readable and matches its checksum. All other unreadable data is treated as absent.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +28,7 @@ use crate::{
 const HEADER_BYTES: usize = 128;
 pub(super) const BLOCK_BYTES: u64 = 4_096;
 
-/// An entry as a directory names it.
+/// An entry as listed in the directory of a WAL write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) group: GroupId,
@@ -39,17 +38,17 @@ pub(super) struct Entry {
     context_length: u32,
     file: FileSequence,
     payload: Range<u64>,
-    /// What its client sent, if it lies in a checkpoint whose checksums hold, and not in the log.
+    /// The entry's data, if this copy is in an intact checkpoint rather than in the WAL.
     in_checkpoint: Option<Bytes>,
 }
 
-/// What an item of a directory is about.
+/// A record listed in the directory of a WAL write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Item {
     Entry(Entry),
-    /// The same bytes once more; replaces nothing.
+    /// A repaired copy of an existing entry. It does not truncate the log.
     Fill(Entry),
-    /// Of no group in particular if there is none.
+    /// Any other record. `group` is `None` if it belongs to no group.
     Other {
         group: Option<GroupId>,
         what: Other,
@@ -58,7 +57,7 @@ pub(super) enum Item {
     },
 }
 
-/// Records that are no entries.
+/// The kinds of WAL records other than entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Other {
     HardState,
@@ -75,18 +74,18 @@ pub(super) enum Other {
 pub(super) struct Write {
     pub(super) file: FileSequence,
     pub(super) offset: u64,
-    /// Exact, blocks included.
+    /// The end of the write, including the padding to a whole block.
     pub(super) end: u64,
     pub(super) number: u64,
     pub(super) items: Vec<Item>,
-    /// Header and both directories.
+    /// The end of the header and both directories.
     pub(super) head_end: u64,
     previous: (FileSequence, u64),
-    /// Of the life that wrote it.
+    /// Identifies the incarnation that wrote it.
     key: u64,
 }
 
-/// What was read last of the files of a node: what has not changed since is not read again.
+/// A cache of a node's parsed files, so that unchanged parts are not parsed again.
 #[derive(Debug, Default)]
 pub(super) struct KnownFiles {
     writes: BTreeMap<FileSequence, (Imprint, Vec<Rc<Write>>)>,
@@ -96,13 +95,13 @@ pub(super) struct KnownFiles {
 /// The log of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Log {
-    /// In order.
+    /// In write order.
     pub(super) writes: Vec<Rc<Write>>,
-    /// For each group the entries that nothing later replaced, and copies of them.
+    /// Per group and index, all copies of the entries that were not overwritten.
     groups: BTreeMap<GroupId, BTreeMap<LogIndex, Vec<Entry>>>,
-    /// Up to where the state of a group that a checkpoint or a switch names holds everything.
+    /// Per group, the last index covered by a checkpoint or an installed snapshot.
     states: BTreeMap<GroupId, LogIndex>,
-    /// The images of segmented logs that checkpoints and switches hold, each in slices and in order.
+    /// The segmented-log images from checkpoints and installed snapshots, oldest first.
     images: Vec<(GroupId, Vec<Bytes>)>,
 }
 
@@ -117,7 +116,7 @@ impl Log {
             read_file(disk, sequence, size, imprint, known);
             for write in known.iter().cloned() {
                 if write.offset == 0 {
-                    // What lies behind the end that it names does not belong to the log, nor do files in between.
+                    // A file's first write records where the log ended before. Drop all writes after that position.
                     let end = write.previous;
                     writes.retain(|before| before.file < end.0 || (before.file == end.0 && before.offset < end.1));
                 }
@@ -127,7 +126,7 @@ impl Log {
         // Blocks of a previous incarnation may show up in a new file.
         let key = writes.last().map(|write| write.key);
         writes.retain(|write| Some(write.key) == key);
-        // Nothing proves the last write: it counts only if all of it is there. A disk that was full may have taken a part.
+        // No later write confirms the last one, so it counts only if complete. A full disk may have cut it short.
         writes.pop_if(|write| !write.is_whole(disk));
         let mut log = Self { writes, ..Self::default() };
         let mut sections = checkpoint::sections(disk, &log.finished(disk), &mut known.checkpoints);
@@ -182,10 +181,10 @@ impl Log {
                             return;
                         };
                         self.images.extend(section.log.clone().map(|image| (*group, image)));
-                        // What lies behind the state stays if the log holds the very entry at which it stands.
+                        // Entries after the snapshot are kept if the log holds the snapshot's last entry.
                         let is_same =
                             |copies: &Vec<Entry>| copies.iter().any(|copy| copy.term == section.truncated_term);
-                        // A log that begins anew is recorded with the state that the replica has.
+                        // When a segmented log restarts at a later offset, the record holds the replica's own state.
                         let log = section.log.as_ref().and_then(|log| LogImage::decode(log.concat().into()).ok());
                         let is_own = log.is_some_and(|log| log.begins_ahead());
                         let goes_on = is_own || entries.get(&section.applied).is_some_and(is_same);
@@ -221,30 +220,30 @@ impl Log {
         }
     }
 
-    /// Batches that checkpoints and switches hold, back to back in each.
+    /// The concatenated batches in each checkpoint section and installed snapshot.
     pub(super) fn carried(&self) -> impl Iterator<Item = Bytes> + '_ {
         self.images.iter().filter_map(|(_, image)| tail(image))
     }
 
-    /// Whether the group can go on from what is here: `kauri recover` cannot use a copy that was being filled.
+    /// Whether the group can be recovered from this disk. `kauri recover` cannot use a partly transferred copy.
     pub(super) fn is_whole(&self, group: GroupId) -> bool {
         let newest = self.images.iter().rfind(|(of, _)| *of == group);
         let image = newest.and_then(|(_, image)| LogImage::decode(image.concat().into()).ok());
         self.holds_group(group) && !image.is_some_and(|image| image.is_ahead())
     }
 
-    /// Up to where a state on the disk holds everything of a group.
+    /// The last index of a group that a checkpoint or snapshot on the disk covers.
     pub(super) fn covered(&self, group: GroupId) -> LogIndex {
         self.states.get(&group).copied().unwrap_or_default()
     }
 
-    /// Up to where everything of a group is here, in a state or as entries.
+    /// The last index of a group on the disk, in a checkpoint, a snapshot or an entry.
     pub(super) fn end(&self, group: GroupId) -> Option<LogIndex> {
         let last = self.groups.get(&group).and_then(|entries| Some(*entries.last_key_value()?.0));
         last.max(self.states.get(&group).copied())
     }
 
-    /// Whatever entries the log names, also those that were replaced.
+    /// All entries in the log, including overwritten ones.
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         let written = self.writes.iter().flat_map(|write| &write.items).filter_map(|item| match item {
             Item::Entry(entry) | Item::Fill(entry) => Some(entry),
@@ -253,22 +252,22 @@ impl Log {
         written.chain(self.groups.values().flat_map(BTreeMap::values).flatten())
     }
 
-    /// Of the entry that the log holds there.
+    /// The term of the entry at `index`.
     pub(super) fn term(&self, group: GroupId, index: LogIndex) -> Option<Term> {
         self.groups.get(&group)?.get(&index)?.first().map(|entry| entry.term)
     }
 
-    /// Of the last entry of a group.
+    /// The term of a group's last entry.
     pub(super) fn last_term(&self, group: GroupId) -> Option<Term> {
         let (_, copies) = self.groups.get(&group)?.last_key_value()?;
         copies.first().map(|entry| entry.term)
     }
 
-    /// The entries of a group that no state on the disk holds, and copies of them.
+    /// All copies of a group's entries that no checkpoint or snapshot covers.
     pub(super) fn uncovered_entries(&self, group: GroupId) -> impl Iterator<Item = &Entry> {
         let covered = self.states.get(&group).copied().unwrap_or_default();
         let entries = self.groups.get(&group).into_iter().flatten().filter(move |(index, _)| **index > covered);
-        // An older checkpoint may name one that was replaced since.
+        // An older checkpoint may hold an entry that has since been overwritten.
         let newest = |copies: &Vec<Entry>| copies.last().map(|copy| copy.term);
         entries.flat_map(move |(_, copies)| copies.iter().filter(move |copy| Some(copy.term) == newest(copies)))
     }
@@ -281,7 +280,7 @@ impl Log {
         self.groups.contains_key(&group)
     }
 
-    /// Whether something later has replaced the entry.
+    /// Whether the entry is still in the log, and was not overwritten.
     pub(super) fn is_live(&self, entry: &Entry) -> bool {
         self.groups
             .get(&entry.group)
@@ -289,14 +288,14 @@ impl Log {
             .is_some_and(|copies| copies.iter().any(|copy| copy.term == entry.term && copy.crc == entry.crc))
     }
 
-    /// How often the same entry is here.
+    /// The number of copies of the entry on this disk.
     #[cfg(test)]
     pub(super) fn copies(&self, entry: &Entry) -> usize {
         let copies = self.groups.get(&entry.group).and_then(|entries| entries.get(&entry.index));
         copies.map_or(0, |copies| copies.iter().filter(|copy| copy.term == entry.term && copy.crc == entry.crc).count())
     }
 
-    /// Whether the same entry is here, whole.
+    /// Whether this disk holds an intact copy of the entry.
     pub(super) fn has_intact(&self, disk: &Disk, entry: &Entry) -> bool {
         let copies = self.groups.get(&entry.group).and_then(|entries| entries.get(&entry.index));
         copies
@@ -311,7 +310,7 @@ impl Log {
         copies.into_iter().flatten().filter(|copy| copy.is_intact(disk)).map(|copy| (copy.term, copy.crc))
     }
 
-    /// Whether a state that is on the disk holds what the group did up to an index.
+    /// Whether a checkpoint or snapshot on the disk covers `index`.
     pub(super) fn begins_behind(&self, group: GroupId, index: LogIndex) -> bool {
         self.states.get(&group).is_some_and(|covered| *covered >= index)
     }
@@ -342,7 +341,7 @@ impl Entry {
         payload.len() == length && crc32c::crc32c_append(crc, &payload) == self.crc
     }
 
-    /// What its client sent, if it is whole.
+    /// The entry's data, if it is intact.
     pub(super) fn data(&self, disk: &Disk) -> Option<Bytes> {
         if !self.is_intact(disk) {
             return None;
@@ -361,7 +360,7 @@ impl Entry {
     }
 }
 
-/// The batches in the image of a log: so many bytes at its end as it says.
+/// The batches at the end of a log image, whose header gives their length.
 fn tail(image: &[Bytes]) -> Option<Bytes> {
     const LENGTH_AT: usize = 40;
     let image = Bytes::from(image.concat());
@@ -375,7 +374,7 @@ fn read(disk: &Disk, file: FileSequence, range: &Range<u64>) -> Option<Bytes> {
     disk.readable(FileName::Wal(file), range.start, length).filter(|payload| payload.len() == length)
 }
 
-/// The writes of one life of a file, as far as they are not known.
+/// Updates `writes` from the part of a WAL file that has changed since `imprint`.
 fn read_file(disk: &Disk, file: FileSequence, size: u64, imprint: &mut Imprint, writes: &mut Vec<Rc<Write>>) {
     let same = disk.same_until(FileName::Wal(file), imprint);
     if same == u64::MAX {
@@ -392,7 +391,7 @@ fn read_file(disk: &Disk, file: FileSequence, size: u64, imprint: &mut Imprint, 
                 at = write.end.max(at + BLOCK_BYTES);
                 writes.push(Rc::new(write));
             }
-            // A header that is damaged hides one write, not those behind it.
+            // A damaged header hides only its own write, so keep scanning.
             None => match disk.seek_data(FileName::Wal(file), at + BLOCK_BYTES) {
                 Some(data) => at = data / BLOCK_BYTES * BLOCK_BYTES,
                 None => break,
@@ -425,7 +424,7 @@ pub(super) fn read_write(disk: &Disk, file: FileSequence, offset: u64) -> Option
     Some(Write { file, offset, end, number: u64_at(40), items, head_end, previous, key: u64_at(16) })
 }
 
-/// As many items as make sense.
+/// Parses items up to the first malformed one.
 fn read_directory(mut bytes: &[u8], file: FileSequence, payloads_at: u64) -> Vec<Item> {
     let mut items = Vec::new();
     while let Some(item) = read_item(&mut bytes, file, payloads_at) {

@@ -30,7 +30,7 @@ use crate::{rng::Rng, workload::plain::wire, world::security};
 pub(super) const QUOTA_BYTES: u32 = 1_000;
 /// Passwords are numbered, and all users share them.
 pub(super) const PASSWORDS: u64 = 3;
-/// Above so many, users and ACLs are removed rather than added.
+/// The target numbers of users and ACLs. Above them, changes remove rather than add.
 const USERS: usize = 2;
 const RULES: usize = 14;
 const SALT: &[u8] = b"salt";
@@ -49,7 +49,7 @@ pub(super) fn users(model: &Model) -> usize {
     model.facts().filter(|fact| matches!(fact, Fact::Password { password: 0, .. })).count()
 }
 
-/// One of the newest users, which may be removed. There must be one.
+/// One of the newest users, possibly a removed one. At least one user must have been created.
 pub(super) fn recent_user(model: &Model, rng: &mut Rng) -> String {
     let users = users(model);
     user(users - 1 - rng.index(users.min(USERS + 1)))
@@ -126,7 +126,7 @@ fn draw_rule(model: &Model, rng: &mut Rng) -> Rule {
 }
 
 impl Change {
-    /// The fact that its request names, and whether the request adds it.
+    /// The password, ACL or quota in this change's request, and whether the request adds it.
     fn subject(&self) -> (&Fact, bool) {
         (self.adds.as_ref().or(self.removes.as_ref()).expect("a change does something"), self.adds.is_some())
     }
@@ -183,7 +183,7 @@ impl Change {
         }
     }
 
-    /// The error code and the message of its response.
+    /// Decodes the error code and message of this change's response.
     pub(super) fn read(&self, body: &mut Reader, version: i16) -> Result<(ErrorCode, Option<Str>), String> {
         let result = match self.subject() {
             (Fact::Acl(_), true) => wire::read::<CreateAclsResponse>(body, version)?

@@ -1,6 +1,6 @@
-//! One connection of the auditor: its login, its session, and the judgement of its responses.
+//! One connection of the auditor: its login, its session, and the checks of its responses.
 //!
-//! Invariant: it has one request under way at most, and never dials again: a session ends with its socket.
+//! Invariant: it has at most one request in flight and never reconnects, because a session ends with its socket.
 
 use bytes::Bytes;
 use kauri_core::security::{ADMIN, admin_password};
@@ -26,26 +26,26 @@ use crate::{
     world::security::{self, SESSION_LIFETIME},
 };
 
-/// Longer than a node waits for the others, and than a quota holds one probe.
+/// The request timeout. It exceeds a node's wait for its peers and the throttling of one probe.
 const PATIENCE: Span = Span::seconds(8);
-/// A client may use so much of its quota at once.
+/// How much of its quota a client may use in one burst.
 const BURST: Span = Span::seconds(10);
 
-/// What a connection logs in with.
+/// A connection's credentials.
 #[derive(Clone, Debug)]
 pub(super) struct Login {
     pub(super) user: String,
     pub(super) mechanism: Mechanism,
-    /// For the administrator, 0 is the right one.
+    /// The number of the password. For the administrator, 0 is correct.
     pub(super) password: u64,
 }
 
-/// The request that is under way.
+/// The request in flight.
 #[derive(Debug)]
 pub(super) enum Step {
     Handshake,
     First(scram::Client),
-    /// With what a server that knows the password responds.
+    /// The final SASL message, with the expected server signature.
     Proof(Secret),
     Probe(Probe),
     Change(Change),
@@ -64,20 +64,20 @@ pub(super) struct Connection {
     pub(super) node: usize,
     pub(super) login: Login,
     pub(super) wire: Wire<()>,
-    /// When it sends its next probe. The administrator's connection sends none.
+    /// When the next probe is due. The administrator's connection sends none.
     pub(super) probe_at: Option<Instant>,
     pub(super) step: Option<Step>,
     sent_at: Instant,
-    /// The session began before this.
+    /// When the login response arrived, which is after the session began.
     logged_in_at: Option<Instant>,
-    /// Since when Produce requests are counted against a quota, and their bytes.
+    /// The start of the quota measurement, and the bytes produced since.
     produced: Option<(Instant, u64)>,
-    /// By how much the node's monotonic clock is fast.
+    /// How much faster than true time the node's monotonic clock runs.
     rate_ppm: i64,
     rng: Rng,
 }
 
-/// Sends one request, in a version that it draws.
+/// Sends one request in a random API version.
 pub(super) struct Sender<'a>(&'a mut Connection);
 
 impl Sender<'_> {
@@ -130,7 +130,7 @@ impl Connection {
         connection
     }
 
-    /// For the first time, or again (KIP-368).
+    /// Authenticates, or re-authenticates (KIP-368).
     pub(super) fn log_in(&mut self, now: Instant) {
         let mechanism = Str::from_static(self.login.mechanism.name());
         self.begin(now, Step::Handshake).send(&SaslHandshakeRequest { mechanism });
@@ -144,12 +144,12 @@ impl Connection {
         change.send(self.begin(now, Step::Change(change.clone())));
     }
 
-    /// Whether its last requests were Produce requests that a quota counts.
+    /// Whether the connection's Produce requests are being measured against a quota.
     pub(super) fn is_metered(&self) -> bool {
         self.produced.is_some()
     }
 
-    /// Takes the response to the request that is under way. An error says how it contradicts the model.
+    /// Handles the response to the request in flight. Fails if it contradicts the model.
     pub(super) fn judge(
         &mut self,
         now: Instant,
@@ -185,7 +185,7 @@ impl Connection {
                 let (message, expected) =
                     proof.ok_or_else(|| format!("SCRAM got no challenge, but {}", response.error_code))?;
                 self.authenticate(now, Step::Proof(expected), message.into());
-                // The salt was chosen for the first message, so the login is judged from then on.
+                // The node chose the credential at the first message, so check the login as of that time.
                 self.sent_at = asked.at;
                 Ok(Outcome::Continues)
             }
@@ -224,7 +224,7 @@ impl Connection {
         }
     }
 
-    /// Whether the node was allowed to respond at all.
+    /// Checks that the session was still valid: its user exists and it has not expired.
     fn judge_session(&self, model: &Model, asked: Asked, step: &Step) -> Result<(), String> {
         let Some(logged_in_at) = self.logged_in_at else { return Ok(()) };
         let exists = model.any(asked, |fact| matches!(fact, Fact::Password { user, .. } if *user == self.login.user));
@@ -238,7 +238,7 @@ impl Connection {
         Ok(())
     }
 
-    /// A Produce request starts only if the quota covers all before it.
+    /// Checks that a Produce request was served only once the quota covered all earlier ones.
     fn judge_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
         let (since, bytes) = self.produced.take().unwrap_or((self.sent_at, 0));
         let asked = Asked { node: self.node, at: since };

@@ -1,7 +1,7 @@
-//! The auditor: an administrator who changes users, ACLs and quotas, and users who log in and try what they may do.
+//! The auditor: an administrator who changes users, ACLs and quotas, and users who log in and probe their permissions.
 //!
-//! Invariant: one change is under way at a time, and every response is judged by the [`model`]. A connection that ends
-//! proves nothing, because faults end connections too; after the chaos a change and a user's request must succeed.
+//! Invariant: one change is in flight at a time, and every response is checked against the [`model`]. A connection that
+//! ends proves nothing, because faults end connections too; after the chaos a change and a user's request must succeed.
 
 mod changes;
 mod connection;
@@ -35,15 +35,15 @@ use crate::{
     world::node::node_id,
 };
 
-/// Connections that send probes.
+/// The maximum number of connections that send probes.
 const USERS_MAX: usize = 6;
 const MECHANISMS: [Mechanism; 3] = [Mechanism::Scram(Hash::Sha256), Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
-/// Between two steps at most, on average, once the chaos is over.
+/// The cap on the mean pause between steps after the chaos.
 const HEAL_PAUSE: Span = Span::milliseconds(500);
 
 plan_line! {
     pub struct AuditorPlan {
-        /// Between two changes, and between two requests of one connection, on average.
+        /// The mean pause between changes, and between requests on one connection.
         pub pause: Span [PAUSES],
     }
 }
@@ -53,7 +53,7 @@ impl ClientPlan for AuditorPlan {
         WorkloadKind::named("auditor")
     }
 
-    /// A quarter of all seeds have security on, and an auditor. It comes behind the hostile clients.
+    /// A quarter of all seeds have security on, and an auditor. Its site comes after the hostile clients.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan security", 0, 0);
         (rng.below(7) < 2).then(|| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).into_iter().collect()
@@ -85,10 +85,10 @@ impl ClientPlan for AuditorPlan {
 
 struct Auditor {
     seed: u64,
-    /// Of the monotonic clock of each node.
+    /// The rate error of each node's monotonic clock.
     rates_ppm: Vec<i64>,
-    /// When the operator first asks to remove each node. A response does not name a node that is no member any more, and that
-    /// node does not know it while it is cut off.
+    /// When the operator first asks to remove each node. Responses do not list a removed node as unreachable, although
+    /// it may still serve while it is cut off.
     leaves_at: Vec<Option<Instant>>,
     rng: Rng,
     pause: Span,
@@ -149,7 +149,7 @@ impl Auditor {
         }
     }
 
-    /// Most logins are right, unless the user was removed.
+    /// Draws credentials. Most are valid, unless the user was removed.
     fn draw_login(&mut self) -> Login {
         let (users, mechanism) = (changes::users(&self.model), *self.rng.pick(&MECHANISMS));
         let password = self.rng.below(changes::PASSWORDS);
@@ -228,7 +228,7 @@ impl Auditor {
             }
         }
         self.changed_since_heal |= self.healing && message.is_none();
-        // A node that is behind shows it only for a moment.
+        // Probe at once, because a lagging node catches up quickly.
         for connection in self.connections.values_mut().filter(|it| it.step.is_none() && it.probe_at.is_some()) {
             connection.probe(now, Probe::Metadata);
         }

@@ -1,7 +1,8 @@
-//! The reference model: which passwords, ACLs and quotas a node may enforce, and what Kafka's StandardAuthorizer decides.
+//! The reference model: which passwords, ACLs and quotas a node may enforce, and what Kafka's StandardAuthorizer
+//! decides.
 //!
-//! Invariant: a fact is added once and removed at most once, so a request that arrives late cannot undo a later one. It shares
-//! no code with the core's evaluation of ACLs.
+//! Invariant: a fact is added once and removed at most once, so a request that arrives late cannot undo a later one. It
+//! shares no code with the core's evaluation of ACLs.
 
 use kauri_core::security::ADMIN;
 use kauri_protocol::{
@@ -11,7 +12,7 @@ use kauri_protocol::{
 
 use crate::time::Instant;
 
-/// Hosts of ACLs, and whether each contains the auditor's address.
+/// The host patterns of ACLs, and whether each matches the auditor's address.
 pub(super) const HOSTS: [(&str, bool); 5] =
     [("*", true), ("10.1.2.3", true), ("10.1.0.0/16", true), ("10.1.2.4", false), ("10.2.0.0/15", false)];
 
@@ -66,10 +67,10 @@ pub(super) struct Asked {
 
 struct Entry {
     fact: Fact,
-    /// Numbers of changes.
+    /// The numbers of the changes that added and removed the fact.
     added: usize,
     removed: Option<usize>,
-    /// A request that adds it got no result, and may still arrive. Nobody removes it.
+    /// A request that adds the fact got no result and may still arrive, so the fact is never removed.
     is_permanent: bool,
 }
 
@@ -120,7 +121,7 @@ impl Model {
         Self { entries: Vec::new(), changes: 0, enforced: vec![Vec::new(); nodes] }
     }
 
-    /// From now on any node may enforce it. All earlier changes are committed.
+    /// Starts a change, which any node may enforce from now on. All earlier changes must be committed.
     pub(super) fn begin(&mut self, change: &Change) {
         if let Some(entry) = self.entries.iter_mut().find(|entry| Some(&entry.fact) == change.removes.as_ref()) {
             entry.removed = Some(self.changes);

@@ -23,25 +23,25 @@ use kauri_protocol::{
 use super::connection::Sender;
 use crate::{rng::Rng, workload::plain::wire};
 
-/// The first two exist in the plans of seeds, and the others never do.
+/// The first two exist in generated plans; the others never do.
 pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "topaz", "missing"];
 pub(super) const GROUPS: [&str; 3] = ["audit-a", "audit-ab", "absent"];
-/// What a Produce request carries. These bytes are no record batch.
+/// The payload of a Produce probe. It is deliberately not a valid record batch.
 pub(super) const PRODUCED: &[u8] = &[0; 5_000];
-/// An id with a tag that fits none of the users.
+/// A producer id whose owner tag matches none of the users.
 const FOREIGN_PRODUCER: i64 = 1 << 43;
 /// Later versions name topics by id.
 const LAST_BY_NAME: i16 = 12;
-/// Since this version Metadata tells what the client may do to a topic.
+/// The first Metadata version that returns a topic's authorized operations.
 const AUTHORIZED_OPERATIONS: i16 = 8;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Probe {
-    /// For all of [`TOPICS`].
+    /// A Metadata request for all of [`TOPICS`].
     Metadata,
     AllTopics,
     Produce(&'static str),
-    /// A valid batch with the producer id of somebody else.
+    /// A valid batch with another user's producer id.
     Impersonate(&'static str),
     Fetch(&'static str),
     ListOffsets(&'static str),
@@ -51,7 +51,7 @@ pub(super) enum Probe {
     DescribeUsers,
 }
 
-/// What a node has decided.
+/// An authorization decision, inferred from a response.
 #[derive(Debug)]
 pub(super) struct Decision {
     pub(super) operation: Operation,
@@ -167,7 +167,7 @@ impl Probe {
             Resource::Group => ErrorCode::GroupAuthorizationFailed,
             _ => ErrorCode::ClusterAuthorizationFailed,
         };
-        // Every other error tells something about the resource.
+        // Any other error reveals information about the resource, so it counts as allowed.
         let is_allowed = code.ok_or_else(|| format!("the response to {self:?} has no result"))? != refusal;
         Ok(vec![Decision { operation, resource, name: Str::from_static(name), is_allowed }])
     }
@@ -186,7 +186,7 @@ impl Probe {
                 is_allowed,
             };
             let is_shown = topic.error_code != ErrorCode::TopicAuthorizationFailed;
-            // A list of all topics must not even name the others.
+            // A list of all topics must omit unauthorized ones entirely.
             decisions.push(decision(Operation::Describe, is_shown || matches!(self, Self::AllTopics)));
             if is_shown {
                 let has = |operation: Operation| topic.topic_authorized_operations & 1 << operation as u8 != 0;

@@ -12,11 +12,11 @@ use crate::{
 };
 
 plan_line! {
-    /// Reads all partitions from the beginning and goes on.
+    /// A consumer that reads all partitions continuously from the beginning.
     pub struct ConsumerPlan {
         pub client: ClientKind,
         pub fetch_bytes_max: u32 [1..=64 << 20],
-        /// A plain one stays in the rack that the node with this number has, or would have.
+        /// Pins a plain consumer to the rack that this node has, or would have.
         pub beside: Option<usize>,
     }
 }

@@ -1,6 +1,7 @@
-//! A consumer by assignment: reads all partitions from the beginning, and goes on reading.
+//! A consumer with manual assignment that reads all partitions continuously from the beginning.
 //!
-//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then unless its plan names one.
+//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then unless its plan
+//! names one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,29 +36,29 @@ use crate::{
 
 const RETRY: Span = Span::milliseconds(100);
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Nodes are asked for at least so much of each partition, unless the plan says less.
+/// The minimum fetch size per partition, unless the plan sets a smaller one.
 const BYTES_MIN: u32 = 16 << 10;
 /// The last version of Fetch that names topics by their names.
 pub(crate) const BY_NAME_MAX: i16 = 12;
 
-/// The partitions that one request asked for.
+/// The context of a Fetch request in flight.
 #[derive(Debug)]
 struct Asked {
     node: usize,
     /// The leader epochs that the request named.
     epochs: BTreeMap<Partition, i32>,
     rack: Option<String>,
-    /// The partitions that it was asked for as a follower.
+    /// The partitions fetched from this node as a follower.
     followed: BTreeSet<Partition>,
 }
 
 pub(crate) struct Reader {
     kafka: Kafka<Asked>,
     number: u32,
-    /// Whether another one takes its place when the chaos is over, and reads everything again.
+    /// Whether this consumer restarts after the chaos and re-reads all partitions.
     reads_again: bool,
     bytes_max: u32,
-    /// How much of that each node is asked for: less after each answer that did not come in time.
+    /// The current fetch size per node. It halves after each lost response.
     bytes: BTreeMap<usize, u32>,
     version: i16,
     checks_epochs: bool,
@@ -68,9 +69,9 @@ pub(crate) struct Reader {
     /// The preferred read replicas that leaders have named.
     followers: BTreeMap<Partition, usize>,
     next: Vec<Offset>,
-    /// For each partition the last high watermark, and who told it.
+    /// Each partition's last high watermark, and its source.
     high_watermarks: Vec<Option<(Source, Offset)>>,
-    /// Nodes with a fetch under way, or with when the next may go.
+    /// Per node, the earliest time of the next fetch, or `None` while one is in flight.
     nodes: BTreeMap<usize, Option<Instant>>,
     last_error: Option<(Partition, ErrorCode)>,
 }
@@ -133,10 +134,10 @@ impl Reader {
             };
             by_node.entry(node).or_default().entry(topic.clone()).or_default().push(asked);
         }
-        // A node that leads nothing any more is not waited for.
+        // Drop expired backoffs, so that a node without partitions sets no deadline.
         self.nodes.retain(|_, next| next.is_none_or(|at| now < at));
         for (node, topics) in by_node {
-            // Where the version of Metadata tells no ids, Fetch names topics.
+            // Without topic ids from Metadata, use a Fetch version with topic names.
             let ids: Option<Vec<Uuid>> = topics.keys().map(|topic| self.kafka.id(topic)).collect();
             let version = if ids.is_some() { self.version } else { self.version.min(BY_NAME_MAX) };
             let ids = ids.unwrap_or_default().into_iter().chain(std::iter::repeat(Uuid::ZERO));
@@ -246,7 +247,7 @@ impl Reader {
                 }
             };
             for record in decoded {
-                // A batch is given out whole, also if the position lies in its middle.
+                // A fetch returns whole batches, so skip records before the requested offset.
                 if record.offset < next.0 {
                     continue;
                 }
@@ -260,7 +261,7 @@ impl Reader {
         }
         let high_watermark = Offset(told.high_watermark);
         let before = self.high_watermarks[partition.0 as usize].replace((source, high_watermark));
-        // Most answers say nothing new of most partitions.
+        // Record only changes: most partitions in a response have none.
         if !records.is_empty() || before != Some((source, high_watermark)) {
             let high_watermark = Some(high_watermark);
             history.read(Read { consumer: self.number, partition, at: now, records, high_watermark, source });
@@ -292,7 +293,7 @@ impl Client for Reader {
             match told {
                 Heard::Answer { what: asked, version, mut body } => {
                     let node = asked.node;
-                    // An answer without records and before its time is no reason to ask as fast as the network allows.
+                    // Pause briefly, so that early empty responses do not cause a busy loop.
                     self.nodes.insert(node, Some(now + Span::milliseconds(1)));
                     self.bytes.insert(node, self.bytes_of(node).saturating_mul(2).min(self.bytes_max));
                     match wire::read::<FetchResponse>(&mut body, version) {
@@ -308,7 +309,7 @@ impl Client for Reader {
                 }
                 Heard::Lost { what: Asked { node, .. } } => {
                     self.followers.retain(|_, follower| *follower != node);
-                    // The path may be too slow for so much in the time that this client waits.
+                    // The path may be too slow to deliver this size within the timeout.
                     self.bytes.insert(node, (self.bytes_of(node) / 2).max(BYTES_MIN.min(self.bytes_max)));
                     self.nodes.insert(node, Some(now + RETRY));
                 }

@@ -1,4 +1,4 @@
-//! The SDK's consumer by assignment: reads all partitions from the beginning, and goes on reading.
+//! The SDK's consumer with manual assignment. It reads all partitions continuously from the beginning.
 
 use std::collections::BTreeMap;
 
@@ -29,19 +29,19 @@ pub(crate) struct Reader {
     partitions: Partitions,
     sockets: Sockets,
     consumer: Consumer,
-    /// Takes its place when the chaos is over, and reads everything again.
+    /// The consumer that takes over after the chaos and re-reads all partitions.
     again: Option<Consumer>,
     heals: bool,
-    /// Now and then it wants no records for a while, so that nothing is under way when a node goes down and comes back.
+    /// Whether fetching is paused. Pauses test node restarts while no request is in flight.
     rests: bool,
-    /// When it begins to rest, or goes on.
+    /// When the consumer next pauses or resumes.
     turns_at: Instant,
     rng: Rng,
     next: Vec<Offset>,
     last_error: Option<String>,
 }
 
-/// On average.
+/// The mean time between pauses.
 const BETWEEN_RESTS: Span = Span::seconds(10);
 const REST: Span = Span::seconds(2);
 
@@ -60,7 +60,7 @@ impl Reader {
         let name = format!("consumer-{number}");
         let bytes = usize::try_from(consumer.fetch_bytes_max).expect("small");
         let config = ConsumerConfig {
-            // With shorter ones nearly all events of a run would be empty answers: 10 ms took as much time as all the rest.
+            // With shorter waits, empty responses would dominate a run: 10 ms doubled its cost.
             wait_max: duration(*rng.pick(&[Span::milliseconds(500), Span::milliseconds(1_500)])),
             fetch_bytes: bytes * 4,
             partition_bytes: bytes,
@@ -129,7 +129,7 @@ impl Reader {
             let is_final = error.error.is_final();
             let error = format!("{}: {error:?}", self.name);
             self.last_error = Some(error.clone());
-            // What passes is no wrong: topics are created while the consumer already waits for them.
+            // Transient errors are expected, because the consumer starts before its topics exist.
             if is_final {
                 history.refuse(error);
             }
@@ -164,7 +164,7 @@ impl Client for Reader {
         let consumer = &mut self.consumer;
         self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));
         self.take(at, history);
-        // What was taken makes room for the next fetch.
+        // Taking records frees buffer space for the next fetch.
         if self.consumer.wants_poll() {
             let consumer = &mut self.consumer;
             self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));

@@ -20,7 +20,7 @@ use crate::{
 plan_line! {
     pub struct MemberPlan {
         pub client: ClientKind,
-        /// Between two requests on average, or how long it works on some of the records.
+        /// The mean pause between requests, or the processing time of some records.
         pub pause: Span [PAUSES],
     }
 }
@@ -30,7 +30,7 @@ impl ClientPlan for MemberPlan {
         WorkloadKind::named("member")
     }
 
-    /// Half of all seeds have a group.
+    /// Half of all seeds have a consumer group.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan members", 0, 0);
         let pauses = [Span::milliseconds(100), Span::milliseconds(500), Span::seconds(1)];
@@ -41,7 +41,7 @@ impl ClientPlan for MemberPlan {
     }
 
     fn tune(plan: &mut Plan, _: Tuning) {
-        // What was committed is old then, and rightly forgotten.
+        // Committed offsets may legitimately expire then, so drop the clients that rely on them.
         if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
             plan.workload.members.clear();
         }

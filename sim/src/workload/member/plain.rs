@@ -1,8 +1,8 @@
-//! A member of a group: it shares the partitions of the workload with others, and commits up to where it would have read.
+//! A consumer group member that takes partition assignments and commits offsets, without fetching records.
 //!
-//! What it commits are numbers that it counts up, from the one that it finds when it is assigned a partition. One that does
-//! not know what became of a commit goes on in another generation, as itself or as somebody else: then that commit cannot
-//! come late and count. Whatever the cluster does to the group, the numbers only grow.
+//! It counts up from the committed offset that it finds on assignment. After a commit with an unknown outcome it forces
+//! a new generation, under the same or a new member id, which fences that commit. So committed offsets must never
+//! decrease.
 
 use std::collections::BTreeMap;
 
@@ -39,20 +39,20 @@ const GROUP: &str = "members";
 /// How long members have to join the next generation.
 const REBALANCE_MS: i32 = 10_000;
 const REBALANCE: Span = Span::milliseconds(REBALANCE_MS as u64);
-/// From this version of JoinGroup on a lost answer leaves no member behind (KIP-394).
+/// From this JoinGroup version on, a lost response leaves no orphaned member (KIP-394).
 const NEEDS_ID_SINCE: i16 = 4;
 const PROTOCOL: Str = Str::from_static("by-turns");
 const RETRY: Span = Span::milliseconds(100);
 
-/// What is asked for.
+/// The next request, or the one in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Find,
     Join,
     Sync,
-    /// What the group has committed for the partitions that it was assigned.
+    /// Fetches the committed offsets of the assigned partitions.
     Fetch,
-    /// A commit of the generation before, as if it had been on its way since.
+    /// Commits with the previous generation, like a delayed request.
     CommitLate,
     Commit,
     Beat,
@@ -80,16 +80,16 @@ pub(crate) struct Member {
     asked: bool,
     act_at: Instant,
     coordinator: usize,
-    /// Empty before the cluster gave it one.
+    /// The member id; empty until the coordinator assigns one.
     id: Str,
-    /// What the others are told of it. If it joins with something new, another generation begins.
+    /// The JoinGroup metadata. Changing it forces a new generation.
     metadata: u32,
     generation: i32,
-    /// The one before, if it was this member then.
+    /// The previous generation, if the member had the same id in it.
     generation_before: Option<i32>,
-    /// Of the leader: everybody who joined.
+    /// All member ids, if this member is the group leader.
     members: Vec<Str>,
-    /// What it works on, and up to where it has come.
+    /// The assigned partitions and their positions.
     owned: BTreeMap<Partition, i64>,
     invoked: Instant,
     commits: Vec<CommitNumber>,
@@ -114,7 +114,7 @@ impl Member {
         let session_ms = *rng.pick(&[6_000, 10_000]);
         let mut kafka = Kafka::new(format!("member-{number}"), plan, rng);
         if versions.join < NEEDS_ID_SINCE {
-            // Whoever gives up before the group is complete and asks again is another member, whom the group waits for.
+            // In these versions, a retry after a timeout creates a second member that the group waits for.
             kafka = kafka.with_patience(REBALANCE + Span::seconds(5));
         }
         Self {
@@ -244,7 +244,7 @@ impl Member {
         }
     }
 
-    /// What it owns, by topic.
+    /// The assigned partitions and their positions, by topic.
     fn topics(&self) -> impl Iterator<Item = (Str, Vec<(i32, i64)>)> {
         let mut topics: BTreeMap<Str, Vec<(i32, i64)>> = BTreeMap::new();
         for (partition, position) in &self.owned {
@@ -254,7 +254,7 @@ impl Member {
         topics.into_iter()
     }
 
-    /// Each member gets every so-manieth partition. Nobody else has to understand the bytes.
+    /// Assigns the partitions round-robin, in a private encoding.
     fn assign(&self) -> Vec<SyncGroupRequestAssignment> {
         let assign = |(place, member_id): (usize, &Str)| {
             let partitions = self.kafka.partitions.all().skip(place).step_by(self.members.len());
@@ -264,7 +264,7 @@ impl Member {
         self.members.iter().enumerate().map(assign).collect()
     }
 
-    /// An answer, and what it makes the member do next.
+    /// Handles a response and chooses the next step.
     fn answered(&mut self, now: Instant, version: i16, body: &mut Reader, history: &mut History) -> Result<(), String> {
         match self.step {
             Step::Find => {
@@ -321,7 +321,7 @@ impl Member {
             },
             Step::Commit => {
                 if let Some(error) = commit_error(&wire::read(body, version)?) {
-                    // Which of them were taken is of no matter: the next generation looks.
+                    // Some commits may have been accepted; the next generation fetches the offsets anyway.
                     self.commits.clear();
                     self.refused(now, error)?;
                 } else {
@@ -338,7 +338,7 @@ impl Member {
                     ErrorCode::None => {
                         self.step = if self.owned.is_empty() { Step::Beat } else { Step::Commit };
                         self.act_at = now + self.kafka.rng.exponential(self.pause);
-                        // Somebody else does the work.
+                        // A member without partitions has nothing to commit, so a heartbeat suffices.
                         self.healed |= self.owned.is_empty() && self.healing.is_some_and(|since| self.invoked >= since);
                     }
                     error => self.refused(now, error)?,
@@ -381,7 +381,7 @@ impl Member {
         Ok(())
     }
 
-    /// What a member does about an error.
+    /// Chooses the next step after an error.
     fn refused(&mut self, now: Instant, error: ErrorCode) -> Result<(), String> {
         self.last_error = Some(error);
         self.act_at = now + RETRY;
@@ -394,7 +394,7 @@ impl Member {
                 self.id = Str::default();
                 self.step = Step::Join;
             }
-            // The node has not heard of the topic yet.
+            // The coordinator does not know the topic yet.
             ErrorCode::UnknownTopicOrPartition if matches!(self.step, Step::Commit | Step::CommitLate) => {
                 self.step = Step::Beat;
             }
@@ -403,7 +403,7 @@ impl Member {
         Ok(())
     }
 
-    /// Somebody else comes in its place.
+    /// Restarts as a new member.
     fn end_life(&mut self, now: Instant) {
         self.id = Str::default();
         self.commits.clear();
@@ -413,7 +413,7 @@ impl Member {
     }
 }
 
-/// The first of those that the partitions got.
+/// The first partition error in a response.
 fn commit_error(answer: &OffsetCommitResponse) -> Option<ErrorCode> {
     let errors = answer.topics.iter().flat_map(|topic| &topic.partitions);
     errors.map(|partition| partition.error_code).find(|error| *error != ErrorCode::None)

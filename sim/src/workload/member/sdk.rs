@@ -1,7 +1,7 @@
-//! The SDK's consumer in a group: works on one record after the other, and now and then its process ends in the middle.
+//! The SDK's consumer in a consumer group. It processes records one at a time, and occasionally crashes during one.
 //!
-//! A record counts as processed when the work on it is over, which is before the SDK is asked for the next one. Invariant:
-//! the group never goes on behind a record that nobody has processed.
+//! A record counts as processed when its work finishes, before the next one is requested from the SDK. Invariant: the
+//! group never skips an unprocessed record.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,9 +26,9 @@ use crate::{
 };
 
 const GROUP: &str = "readers";
-/// Requests without an answer are given up before.
+/// An upper bound of the request timeout.
 const RESPONSE_MAX: Span = Span::seconds(40);
-/// Longer than any commit needs when nothing is wrong.
+/// The commit timeout, ample for a healthy cluster.
 const COMMIT_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct Processor {
@@ -41,14 +41,14 @@ pub(crate) struct Processor {
     consumer: GroupConsumer,
     pause: Span,
     crash: Chance,
-    /// What it works on, and until when.
+    /// The record being processed, until `busy_until`.
     work: Option<(Partition, Offset, Value)>,
     busy_until: Instant,
     heals: bool,
-    /// The generation and the number of partitions that the history has heard of.
+    /// The generation and partition count last recorded in the history.
     told: (i32, usize),
     last_error: Option<String>,
-    /// Why there is no progress with the group, as the history was told.
+    /// The last group error written to the trace.
     last_failure: Option<String>,
 }
 
@@ -56,7 +56,7 @@ impl Processor {
     pub(crate) fn new(plan: &Plan, number: usize, member: &MemberPlan, suffix: &str) -> Self {
         let partitions = Partitions::of(&plan.workload);
         let topics: Vec<Str> = partitions.topics().cloned().collect();
-        // What all members of the group have in common.
+        // All members draw from the same stream here, so they get the same assignors.
         let mut rng = Rng::new(plan.seed, "sdk group", 0, 0);
         let assignors: [&[Assignor]; 6] = [
             &[Assignor::CooperativeSticky],
@@ -103,7 +103,7 @@ impl Processor {
         }
     }
 
-    /// Works until there is nothing more to do now.
+    /// Processes records until none is available or one takes time.
     fn work(&mut self, at: Instant, effects: &mut ClientEffects, history: &mut History) {
         while at >= self.busy_until {
             if let Some((partition, offset, value)) = self.work.take() {
@@ -134,14 +134,14 @@ impl Processor {
                 Some(value) => self.work = Some((partition, Offset(record.offset), value)),
                 None => history.refuse(format!("{}: a record of {partition} holds no value", self.name)),
             }
-            // Most work is done at once, and some takes its time.
+            // Most records are processed instantly; a few take time.
             if !self.heals && self.rng.below(20) == 0 {
                 self.busy_until = at + self.rng.exponential(self.pause);
             }
         }
     }
 
-    /// Up to where the partitions of this member are committed, for those that get them later.
+    /// Records the committed offsets of this member's partitions, to check later owners against them.
     fn know_committed(&self, at: Instant, history: &mut History) {
         let Some((_, generation)) = self.consumer.membership() else { return };
         for (topic, index) in self.consumer.assignment() {
@@ -153,12 +153,12 @@ impl Processor {
         }
     }
 
-    /// What the group has committed was processed by somebody, and is never lost.
+    /// Checks a new assignment: no committed offset was lost, and all records before it were processed.
     fn begin(&mut self, at: Instant, places: &BTreeSet<(Str, i32)>, history: &mut History) {
-        // No answer comes later.
+        // The earliest time at which the OffsetFetch request can have been sent.
         let asked = Instant(at.0.saturating_sub(RESPONSE_MAX.0));
         let generation = self.consumer.membership().map(|(_, generation)| generation);
-        // A busy application may hear of an assignment when it is revoked already. The member then has no position to judge.
+        // A busy application may see an assignment that is already revoked. There is then no position to check.
         let is_read = |(topic, index): &&(Str, i32)| self.consumer.assignment().any(|read| read == (topic, *index));
         for (topic, index) in places.iter().filter(is_read) {
             let partition = self.partitions.find(topic, *index).expect("the group reads these topics");
@@ -180,7 +180,7 @@ impl Processor {
         }
     }
 
-    /// The process ends and another one takes its place. What was worked on is not done.
+    /// Simulates a restart of the consumer. The current record stays unprocessed.
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
@@ -207,7 +207,7 @@ impl Processor {
             let is_final = error.error.is_final();
             let error = format!("{}: {error:?}", self.name);
             self.last_error = Some(error.clone());
-            // What passes is no wrong: topics are created while the group already waits for them.
+            // Transient errors are expected, because the group starts before its topics exist.
             if is_final {
                 history.refuse(error);
             }
@@ -251,7 +251,7 @@ impl Client for Processor {
             self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));
             self.tell(at, history);
             self.work(at, effects, history);
-            // What was taken makes room for more, and what was given back is waited for.
+            // Poll again if taking records freed buffer space or revoked partitions were released.
             if !self.consumer.wants_poll() {
                 break;
             }

@@ -1,9 +1,8 @@
-//! What happens to the topics of a pipelined producer while it writes: they are created, get more partitions and other
-//! configurations, are deleted and created again, or give way to new ones.
+//! Changes a pipelined producer's topics while it writes: creates, grows, reconfigures, recreates and replaces them.
 //!
-//! It has connections of its own, as an application's admin client has: its requests wait long. Invariant: one request
-//! at a time, and what became of it does not matter. Whoever repeats it comes to the same end; and a topic is deleted
-//! by its id, so that a request that arrives late does not hit the next topic of its name.
+//! Like an application's admin client, it has its own connections, because its requests block for long. Invariant: it
+//! sends one request at a time, and each is safe to retry. Topics are deleted by id, so a late request cannot hit a
+//! newer topic of the same name.
 
 use std::collections::VecDeque;
 
@@ -36,28 +35,28 @@ use crate::{
 };
 
 const RETRY: Span = Span::milliseconds(200);
-/// Longer than brokers may take for a request.
+/// The client's timeout, longer than the one that its requests give to brokers.
 const PATIENCE: Span = Span::seconds(8);
 const TIMEOUT_MS: i32 = 5_000;
-/// At the same time.
+/// The number of topics that exist at a time.
 const TOPICS: u32 = 2;
-/// Of one topic.
+/// The maximum partitions per topic.
 const PARTITIONS_MAX: usize = 3;
-/// For so long a change is looked for eagerly.
+/// How long Metadata is polled rapidly after a change.
 const EAGER: Span = Span::seconds(1);
 
 /// A kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Another value for a configuration that changes nothing here.
+    /// Changes a setting that does not affect this producer.
     Alter,
     Grow,
     Recreate,
-    /// The topic goes for good, and one with another name comes.
+    /// Deletes the topic and creates one with a new name.
     Replace,
 }
 
-/// What is made of the topics when the chaos is over, each when everything before it was written.
+/// The changes made after the chaos. Each waits until all earlier records are delivered.
 const LAST: [Kind; 4] = [Kind::Replace, Kind::Grow, Kind::Recreate, Kind::Alter];
 
 #[derive(Clone, Debug)]
@@ -77,20 +76,20 @@ enum Step {
         id: Uuid,
         is_replaced: bool,
     },
-    /// What does the node say of the topic that it has just created?
+    /// Requests a new topic's metadata from the node that created it.
     Look {
         name: Str,
     },
 }
 
-/// What the producer has to know.
+/// A topic change that the producer must react to.
 #[derive(Debug)]
 pub(super) enum Change {
     /// The configuration of a topic is being changed.
     Altering { name: Str },
-    /// A topic is gone for good.
+    /// A topic was deleted and will not be recreated.
     Removed { name: Str },
-    /// A topic was created in peace, and this is what its node says of it at once.
+    /// A topic was created after the chaos. `metadata` is the same node's response right afterwards.
     Created { name: Str, metadata: MetadataResponse },
 }
 
@@ -105,7 +104,7 @@ struct Owned {
 struct Expected {
     name: Str,
     count: usize,
-    /// The id that the topic has no more.
+    /// The topic's id before it was recreated.
     former: Option<Uuid>,
     eager_until: Instant,
 }
@@ -117,30 +116,30 @@ pub(super) struct Changes {
     heard: Vec<Heard<(Step, usize)>>,
     rng: Rng,
     nodes: usize,
-    /// A node that does not respond may never come back.
+    /// Whether nodes may be removed, so that retries must go to other nodes.
     may_lose_nodes: bool,
     replicas: i16,
     pause: Span,
     create_version: i16,
     alter_version: i16,
     topics: Vec<Owned>,
-    /// Of the next topic.
+    /// The number in the next topic's name.
     number: u32,
     /// How often a configuration was changed.
     alterations: u32,
     steps: VecDeque<(usize, Step)>,
     asked: bool,
-    /// The last request left when the chaos was over.
+    /// Whether the last request was sent after the chaos.
     asked_in_peace: bool,
     act_at: Instant,
     expected: Option<Expected>,
-    /// Since the chaos is over: how many of [`LAST`] were begun.
+    /// After the chaos, how many of [`LAST`] have started.
     last: Option<usize>,
     last_error: Option<ErrorCode>,
 }
 
 impl Changes {
-    /// `sockets`: the first number of its connections.
+    /// `sockets` is the first socket number to use.
     pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut rng: Rng, sockets: ClientSocket) -> Self {
         let topic = |number| Owned { name: Str::from(format!("{name}-{number}")), exists: false };
         Self {
@@ -172,7 +171,7 @@ impl Changes {
         self.topics.iter().map(|topic| topic.name.clone())
     }
 
-    /// The chaos is over: what was begun comes to an end, and nothing new begins.
+    /// Ends the random changes and switches to the final sequence.
     pub(super) fn heal(&mut self, now: Instant) {
         self.last = Some(0);
         self.act_at = self.act_at.min(now);
@@ -182,7 +181,7 @@ impl Changes {
         self.last.is_some_and(|last| last >= LAST.len())
     }
 
-    /// Whether everything that was begun is done, and Metadata shows it.
+    /// Whether all started changes are complete and visible in Metadata.
     pub(super) fn is_settled(&self, topics: &Topics) -> bool {
         let is_there = |owned: &Owned| owned.exists && topics.count(&owned.name) > 0;
         self.steps.is_empty() && self.topics.iter().all(is_there) && self.shows(topics)
@@ -196,7 +195,7 @@ impl Changes {
         self.expected.as_ref().is_none_or(is_seen)
     }
 
-    /// Whether a change may show any moment.
+    /// Whether a recent change is not visible in Metadata yet.
     pub(super) fn is_awaited(&self, now: Instant, topics: &Topics) -> bool {
         self.expected.as_ref().is_some_and(|expected| now < expected.eager_until) && !self.shows(topics)
     }
@@ -205,7 +204,7 @@ impl Changes {
         self.wire.handle(input, &mut self.heard)
     }
 
-    /// Does what is due. `is_quiet`: the producer has written everything that it had to.
+    /// Handles responses and sends the next request. `is_quiet`: the producer has no undelivered records.
     pub(super) fn poll(&mut self, now: Instant, topics: &Topics, is_quiet: bool) -> Result<Vec<Change>, String> {
         let mut changes = Vec::new();
         self.wire.give_up(now, &mut self.heard);
@@ -232,7 +231,7 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Chooses what is to be done next.
+    /// Chooses the next change.
     fn begin(&mut self, now: Instant, topics: &Topics, is_quiet: bool) {
         if let Some(missing) = self.topics.iter().find(|topic| !topic.exists) {
             let step = Step::Create { name: missing.name.clone() };
@@ -251,7 +250,7 @@ impl Changes {
             }
             None | Some(_) => return,
         };
-        // What is done last is done to the newest topic.
+        // The final changes all target the newest topic.
         let place = if self.last.is_some() { self.topics.len() - 1 } else { self.rng.index(self.topics.len()) };
         let name = self.topics[place].name.clone();
         let count = topics.count(&name);
@@ -259,7 +258,7 @@ impl Changes {
             Kind::Grow if count < PARTITIONS_MAX => self.push(Step::Grow { name, count: count + 1 }),
             Kind::Alter | Kind::Grow => self.push(Step::Alter { name }),
             Kind::Recreate | Kind::Replace => {
-                // Nobody may have seen it yet.
+                // Metadata may not have shown the topic's id yet.
                 let Some(id) = topics.id(&name) else {
                     self.act_at = now + RETRY;
                     return;
@@ -284,7 +283,7 @@ impl Changes {
                 let topic = CreatableTopic {
                     name,
                     num_partitions: i32::try_from(self.rng.range(1, 2)).expect("few"),
-                    // A topic with fewer may be gone with a disk.
+                    // With fewer replicas, one lost disk could lose the topic.
                     replication_factor: self.replicas,
                     configs: vec![keep_forever()],
                     ..Default::default()
@@ -366,7 +365,7 @@ impl Changes {
         };
         let is_done = match (&step, error) {
             (_, ErrorCode::None)
-            // An earlier attempt did it, or another topic has the name now.
+            // An earlier attempt succeeded, or the name now belongs to another topic.
             | (Step::Create { .. }, ErrorCode::TopicAlreadyExists)
             | (Step::Grow { .. }, ErrorCode::InvalidPartitions)
             | (Step::Delete { .. }, ErrorCode::UnknownTopicId | ErrorCode::UnknownTopicOrPartition) => true,
@@ -377,7 +376,7 @@ impl Changes {
         };
         if !is_done {
             self.last_error = Some(error);
-            // Perhaps another node can do it.
+            // Retry on a random node.
             self.steps[0].0 = self.rng.index(self.nodes);
             return Ok(());
         }

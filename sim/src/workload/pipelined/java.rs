@@ -1,12 +1,11 @@
-//! What the Java client concludes from responses (`TransactionManager`, `Sender`, `RecordAccumulator`).
+//! Models how the Java producer handles responses (`TransactionManager`, `Sender`, `RecordAccumulator`).
 //!
-//! - Every batch has its own response. One that has to be sent again goes alone, and those behind it wait for it.
-//! - OUT_OF_ORDER_SEQUENCE_NUMBER is retried until the delivery timeout, because a batch before it may be on its way.
-//!   Only for the next batch it means a gap, and a new epoch.
-//! - Where a batch expired after it had been sent, nothing new is sent until all others are answered. If its sequence
-//!   number is missing then, the partition begins a new epoch, with sequence numbers from 0 on; other partitions follow
-//!   when nothing of theirs is in flight.
-//! - It sends the next batch to a new leader while the former one still has the first.
+//! - Every batch has its own response. A retried batch is sent alone, and later batches wait for it.
+//! - OUT_OF_ORDER_SEQUENCE_NUMBER is retried until the delivery timeout, because an earlier batch may be in flight.
+//!   Only for the next expected batch does it mean a gap and start a new epoch.
+//! - After a sent batch expires, no new batch is sent until all others have responses. If its sequence number is still
+//!   missing, the partition starts a new epoch at sequence 0. Other partitions follow once they have nothing in flight.
+//! - The next batch may go to a new leader while an earlier one is in flight to the old leader.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,19 +29,19 @@ pub(super) struct Java {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Those that have a sequence number, in its order: in flight, or to be sent again.
+    /// Batches in flight or awaiting a retry, in sequence order.
     sent: Vec<Batch>,
     fresh: VecDeque<Batch>,
     epoch: i16,
     next_sequence: i32,
     /// The first sequence number that is not known to be stored.
     next_stored: i32,
-    /// The sequence number behind a batch that expired after it had been sent.
+    /// The sequence number after a batch that expired after it had been sent.
     unresolved: Option<i32>,
     wants_epoch: bool,
     /// The sequence numbers of `sent` were changed.
     is_renumbered: bool,
-    /// Since a batch expired, something was in flight at all times.
+    /// Whether a batch has expired and `sent` has not been empty since.
     has_expired: bool,
 }
 
@@ -96,7 +95,7 @@ impl Library for Java {
     fn next(&mut self, now: Instant, partition: Partition, leader: usize) -> Option<&Batch> {
         let queue = self.queues.get_mut(&partition)?;
         if let Some(place) = queue.sent.iter().position(|batch| !batch.is_in_flight()) {
-            // The oldest goes first, and alone.
+            // Retry only the oldest batch.
             let batch = queue.sent.get_mut(place).filter(|batch| place == 0 && batch.is_due(now))?;
             batch.send(now, leader);
             return Some(batch);
@@ -123,7 +122,7 @@ impl Library for Java {
         let Some(queue) = self.queues.get_mut(&attempt.partition) else { return Vec::new() };
         let is_stored = matches!(response, Response::Stored(_) | Response::Refused(ErrorCode::DuplicateSequenceNumber));
         let Some(place) = queue.sent.iter().position(|batch| batch.number == attempt.batch) else {
-            // It expired meanwhile.
+            // The batch has expired in the meantime.
             if is_stored && attempt.epoch == queue.epoch {
                 queue.next_stored = queue.next_stored.max(attempt.sequences.1);
             }
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_sent_again_after_an_expired_batch_may_be_there_twice() {
+    fn batches_resent_after_an_expiry_may_be_duplicated() {
         let mut producer = Producer::new(Java::new(BACKOFF));
         producer.write::<1>(0);
         producer.wait(Span::seconds(1));
@@ -253,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_gets_the_next_batch_while_the_former_one_has_the_first() {
+    fn a_new_leader_gets_the_next_batch_while_one_is_in_flight_to_the_old() {
         let mut producer = Producer::new(Java::new(BACKOFF));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);

@@ -1,5 +1,4 @@
-//! What client libraries that keep several batches of a partition in flight have in common: batches, the responses to
-//! them, and what the application is told.
+//! The types shared by the models of pipelining client libraries: batches, responses and delivery reports.
 //!
 //! Invariant: a batch leaves its library once, with a [`Report`]. Libraries know neither connections nor topics:
 //! [`super::PipelinedProducer`] does.
@@ -13,10 +12,10 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// Records that are sent in one request, and again in the same batch.
+/// A record batch. It has its own request, and is retried with the same records.
 #[derive(Clone, Debug)]
 pub(super) struct Batch {
-    /// Names the batch among those of its producer.
+    /// Identifies the batch within its producer.
     pub(super) number: u64,
     pub(super) partition: Partition,
     pub(super) records: Vec<(Value, SendNumber)>,
@@ -24,7 +23,7 @@ pub(super) struct Batch {
     /// When it was sent last.
     pub(super) sent: Option<Instant>,
     pub(super) state: State,
-    /// Both mean nothing before it was sent.
+    /// `epoch` and `sequence` are valid only once the batch has been sent.
     pub(super) epoch: i16,
     pub(super) sequence: i32,
 }
@@ -41,62 +40,61 @@ pub(super) struct Attempt {
     pub(super) partition: Partition,
     pub(super) batch: u64,
     pub(super) epoch: i16,
-    /// Of the first record, and of the one behind the last.
+    /// The batch's sequence range, with an exclusive end.
     pub(super) sequences: (i32, i32),
     pub(super) node: usize,
 }
 
-/// What became of an attempt.
+/// The result of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Response {
-    /// At this offset.
+    /// Stored at this base offset.
     Stored(i64),
     Refused(ErrorCode),
-    /// The connection ended first.
+    /// The connection closed before the response arrived.
     Lost,
 }
 
-/// What the application learns.
+/// A delivery report to the application.
 #[derive(Debug)]
 pub(super) enum Report {
-    /// The batch is stored; a library that only concludes it from another response does not know where.
+    /// The batch is stored. `offset` is `None` if the library inferred this from another response.
     Delivered { batch: Batch, offset: Option<i64> },
-    /// The time for delivery is over. The batch may be stored or not.
+    /// The delivery timeout has expired. The batch may or may not be stored.
     Expired { batch: Batch },
-    /// These records are sent in another epoch, and may have been stored in the one before: the library takes that
-    /// risk, whatever the cluster does.
+    /// The library resends these records in a new epoch, so even a correct cluster may store them twice.
     MayRepeat { records: Vec<Value> },
-    /// No correct cluster lets it come to this.
+    /// A fatal error, which a correct cluster never causes.
     Failed { partition: Partition, why: String },
 }
 
-/// One client library, with all batches that are not delivered.
+/// A model of a client library, which owns all undelivered batches.
 pub(super) trait Library: fmt::Debug {
-    /// Takes a batch that was not sent yet.
+    /// Queues a new batch.
     fn add(&mut self, batch: Batch);
 
-    /// The next batch of a partition, if one goes to its leader now. It counts as sent.
+    /// Returns a partition's next batch if it can be sent now, and marks it as in flight.
     fn next(&mut self, now: Instant, partition: Partition, leader: usize) -> Option<&Batch>;
 
     fn take(&mut self, now: Instant, attempt: &Attempt, response: Response) -> Vec<Report>;
 
-    /// To be called before [`Library::next`], and when the deadline has come.
+    /// Handles timeouts. Call before [`Library::next`] and at the deadline.
     fn tick(&mut self, now: Instant) -> Vec<Report>;
 
-    /// When something follows from time alone.
+    /// The time of the next retry or expiry.
     fn next_deadline(&self, now: Instant) -> Option<Instant>;
 
-    /// The partition is gone for good, and its batches with it.
+    /// Drops a deleted partition and its batches.
     fn forget(&mut self, partition: Partition);
 
-    /// The batch that waits for its delivery longest.
+    /// The partition and creation time of the oldest undelivered batch.
     fn oldest(&self) -> Option<(Partition, Instant)>;
 
     fn count(&self, partition: Partition) -> usize;
 }
 
 impl Batch {
-    /// The sequence number behind that of its last record. Runs are too short for numbers to wrap.
+    /// The sequence number after the batch's last record. Runs are too short for numbers to wrap.
     pub(super) fn next_sequence(&self) -> i32 {
         self.sequence + self.len()
     }
@@ -109,7 +107,7 @@ impl Batch {
         matches!(self.state, State::InFlight { .. })
     }
 
-    /// Whether it is in flight to another node than this one.
+    /// Whether the batch is in flight to a node other than `leader`.
     pub(super) fn is_elsewhere(&self, leader: usize) -> bool {
         matches!(self.state, State::InFlight { node } if node != leader)
     }
@@ -135,7 +133,7 @@ impl Batch {
     }
 }
 
-/// Gives batches that follow each other their sequence numbers from 0 on, and returns the next one.
+/// Renumbers consecutive batches from sequence 0 in `epoch`. Returns the next sequence number.
 pub(super) fn renumber<'a>(batches: impl Iterator<Item = &'a mut Batch>, epoch: i16) -> i32 {
     let mut next = 0;
     for batch in batches {
@@ -145,7 +143,7 @@ pub(super) fn renumber<'a>(batches: impl Iterator<Item = &'a mut Batch>, epoch: 
     next
 }
 
-/// Libraries without a cluster, for their tests.
+/// A harness that tests the library models without a cluster.
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
@@ -187,7 +185,7 @@ pub(super) mod tests {
             })
         }
 
-        /// Sends whatever may go to a node.
+        /// Sends all of a partition's ready batches to `node`.
         pub(in super::super) fn send(&mut self, partition: u32, node: usize) -> Vec<Attempt> {
             let partition = Partition(partition);
             let mut attempts = Vec::new();
@@ -198,7 +196,7 @@ pub(super) mod tests {
             attempts
         }
 
-        /// Time passes, enough for a retry.
+        /// Advances the time and returns the resulting reports.
         pub(in super::super) fn wait(&mut self, span: Span) -> Vec<String> {
             self.now = self.now + span;
             self.library.tick(self.now).iter().map(told).collect()
@@ -209,7 +207,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Epoch and first sequence number of each.
+    /// The epoch and base sequence of each attempt.
     pub(in super::super) fn sequences(attempts: &[Attempt]) -> Vec<(i16, i32)> {
         attempts.iter().map(|attempt| (attempt.epoch, attempt.sequences.0)).collect()
     }

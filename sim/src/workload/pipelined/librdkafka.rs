@@ -1,13 +1,12 @@
-//! What librdkafka concludes from responses (`rdkafka_request.c`, `rdkafka_idempotence.c`).
+//! Models how librdkafka handles responses (`rdkafka_request.c`, `rdkafka_idempotence.c`).
 //!
-//! - A batch that was stored proves that all before it are: they are reported as delivered, too.
-//! - After an error that passes, a partition sends nothing until all of its batches in flight are answered, and then
-//!   everything again in order. It does the same when it has another leader.
-//! - OUT_OF_ORDER_SEQUENCE_NUMBER for a batch that is not the next one begins a new epoch for all partitions, once
-//!   nothing is in flight any more: whatever was not answered is sent again, with sequence numbers from 0 on. For the
-//!   next batch it is the end of the producer.
+//! - A stored batch implies that all earlier ones are stored, so they are reported as delivered too.
+//! - After a retriable error or a leader change, a partition waits for all its batches in flight, then resends in
+//!   order.
+//! - OUT_OF_ORDER_SEQUENCE_NUMBER for the next expected batch is fatal. For a later batch, it starts a new epoch for
+//!   all partitions once nothing is in flight, and undelivered batches are resent from sequence 0.
 //!
-//! Batches never expire here, as with `message.timeout.ms=0`: so no epoch begins but for what a broker said.
+//! Batches never expire, as with `message.timeout.ms=0`, so only a broker's response can start a new epoch.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,12 +29,12 @@ pub(super) struct Librdkafka {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Those in flight come first.
+    /// The undelivered batches, those in flight first.
     batches: VecDeque<Batch>,
     next_sequence: i32,
     /// The first sequence number that is not known to be stored.
     next_stored: i32,
-    /// Nothing is sent until nothing is in flight any more.
+    /// Whether sending is paused until all batches in flight have results.
     is_draining: bool,
 }
 
@@ -55,7 +54,7 @@ impl Librdkafka {
     }
 }
 
-/// Whether a batch with this error is sent again. Others are given up, and the application is told.
+/// Whether librdkafka retries this error. It reports all others to the application.
 fn is_retried(error: ErrorCode) -> bool {
     matches!(
         error,
@@ -195,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_to_a_new_leader_before_the_old_one_has_answered() {
+    fn nothing_goes_to_a_new_leader_before_the_old_one_has_responded() {
         let mut producer = Producer::new(Librdkafka::new(BACKOFF));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_no_retry_can_cure_is_the_end() {
+    fn a_non_retriable_error_is_fatal() {
         let mut producer = Producer::new(Librdkafka::new(BACKOFF));
         producer.write::<1>(0);
         let sent = producer.send(0, 1);

@@ -1,13 +1,12 @@
-//! An idempotent producer with several batches of each partition in flight, which concludes from responses what a real
-//! client library does.
+//! An idempotent producer with several batches in flight per partition, which handles responses like a real client
+//! library.
 //!
-//! The topics it writes to are its own: while it writes, their configurations change, they get partitions, are deleted
-//! and created again ([`changes`]), and it begins to write to whatever is new in the moment in which Metadata shows it.
-//! What the library reports to its application ([`librdkafka`], [`java`]) goes into the history. When the chaos is
-//! over, everything is changed once more; then nothing may be refused or wait for long, and all partitions are read to
-//! their ends.
+//! It writes to its own topics while they are reconfigured, grown and recreated ([`changes`]), and uses each new
+//! partition as soon as Metadata shows it. The library's delivery reports ([`librdkafka`], [`java`]) go into the
+//! history. After the chaos, each kind of change is made once more, without refusals or long delays, and all partitions
+//! are read to their ends.
 //!
-//! Invariant: a record is reported as delivered only if that is said of the topic that exists when the run ends, or it
+//! Invariant: a record counts as delivered only if it went to the topic that exists at the end of the run, or its topic
 //! is known to be deleted.
 
 mod changes;
@@ -57,41 +56,41 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// After this, a node that has joined has its replicas, and one that was removed has ended.
+/// The time that a joining node needs to create its replicas, and a removed one to exit.
 const NODES_SETTLE: Span = Span::seconds(1);
-/// `max.in.flight.requests.per.connection`: the most with which idempotence works.
+/// `max.in.flight.requests.per.connection`: the highest value that supports idempotence.
 const IN_FLIGHT_MAX: usize = 5;
-/// Beyond this nothing new is written to a partition until something is delivered.
+/// The maximum number of undelivered batches per partition.
 const QUEUED_MAX: usize = 20;
-/// The first connection of [`Changes`].
+/// The first socket number of [`Changes`].
 const CHANGES: ClientSocket = ClientSocket(1 << 32);
-/// Of the values and partitions in the history, beside those of other clients.
+/// The first producer and partition numbers in the history, outside the ranges of other clients.
 const FIRST_ID: u32 = 800_000_000;
 const FIRST_PARTITION: u32 = 1_000_000;
-/// Numbers that one producer may use for its processes, and for its partitions.
+/// The size of each producer's ranges of process and partition numbers.
 const NUMBERS: u32 = 10_000;
-/// While a change may show any moment, Metadata is asked for again after this.
+/// The Metadata polling interval while a change is expected.
 const EAGER: Span = Span::milliseconds(5);
 const REFRESH: Span = Span::seconds(20);
 const FETCH_BYTES: i32 = 1 << 20;
-/// When everything is well, a record is delivered within this.
+/// The time limit for delivering a record in a healthy cluster.
 const BOUND: Span = Span::seconds(15);
-/// Whoever lost a partition is no longer named as its leader after this.
+/// The time within which Metadata must stop naming a deposed leader.
 const GOSSIP: Span = Span::seconds(1);
 
 plan_line! {
     pub struct PipelinedPlan {
         pub library: ClientLibrary,
-        /// Between two bursts of batches on average.
+        /// The mean pause between bursts of batches.
         pub pause: Span [PAUSES],
-        /// Between two changes of its topics on average.
+        /// The mean pause between changes to the producer's topics.
         pub changes: Span [PAUSES],
         pub value_bytes: u64 [0..=BATCH_BYTES_MAX / 10],
     }
 }
 
 named_enum! {
-    /// A client library whose conclusions a client of the simulator draws.
+    /// A client library whose handling of responses the simulator models.
     pub enum ClientLibrary {
         Librdkafka = "librdkafka",
         Java = "java",
@@ -103,7 +102,7 @@ impl ClientPlan for PipelinedPlan {
         WorkloadKind { owns_topics: true, ..WorkloadKind::named("pipelined") }
     }
 
-    /// Two thirds of all seeds have one or two producers that draw the conclusions of real client libraries.
+    /// Two thirds of all seeds have one or two producers that interpret responses like real client libraries.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan pipelined producers", 0, 0);
         let producers = (0..rng.below(3)).map(|_| Self {
@@ -136,13 +135,13 @@ enum What {
     Read(Partition),
 }
 
-/// How far the client is since the chaos is over.
+/// The client's phase in the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Chaos,
-    /// What was written in the chaos is delivered, or expires.
+    /// Waiting for the records from the chaos to be delivered or to expire.
     Settling,
-    /// The last changes are made, and everything must work at once.
+    /// Making the final topic changes, which must all succeed promptly.
     Changing,
     Reading,
     Done,
@@ -159,7 +158,7 @@ struct PipelinedProducer {
     value_bytes: usize,
     backoff: Span,
     restarts: Chance,
-    /// Leaders hand over or count as down at any time in this run, also just after the creation of their partition.
+    /// Whether leaders may hand over or seem down at any time, even right after their partition was created.
     leaders_move: bool,
     produce_version: i16,
     metadata_version: i16,
@@ -177,17 +176,17 @@ struct PipelinedProducer {
     metadata_at: Instant,
     next_value: u32,
     next_batch: u64,
-    /// Batches that are written at these times.
+    /// The scheduled writes: time, batch number and partition.
     due: BTreeSet<(Instant, u64, Partition)>,
     write_at: Instant,
-    /// Requests with batches, by node.
+    /// The number of Produce requests in flight per node.
     in_flight: BTreeMap<usize, usize>,
-    /// Partitions whose last record has an offset that is known.
+    /// Partitions whose last record has a known offset.
     ended: BTreeSet<Partition>,
     phase: Phase,
-    /// Partitions that were seen with a leader when everything was well, and got nothing yet.
+    /// New partitions that Metadata showed with a leader after the chaos, until their first Produce result.
     announced: BTreeSet<Partition>,
-    /// Those of them whose leader refused the first batch, and since when.
+    /// New partitions whose announced leader refused the first batch, and when.
     refused: BTreeMap<Partition, (Instant, Leader, ErrorCode)>,
     to_read: Vec<Partition>,
     read_next: Offset,
@@ -202,7 +201,7 @@ fn has_leader(topics: &Topics, partition: Partition) -> bool {
     topics.leader(partition).is_some_and(|leader| leader.node.is_some())
 }
 
-/// Whether a leader says by this that it does not lead, or knows nothing of the partition.
+/// Whether the error means that the node does not lead or know the partition.
 fn is_denial(error: ErrorCode) -> bool {
     matches!(error, ErrorCode::NotLeaderOrFollower | ErrorCode::LeaderNotAvailable | ErrorCode::UnknownTopicOrPartition)
 }
@@ -270,7 +269,7 @@ impl PipelinedProducer {
         }
     }
 
-    /// The producer of the history that this process is.
+    /// This process's producer number in the history.
     fn id(&self) -> u32 {
         FIRST_ID + self.number * NUMBERS + self.process
     }
@@ -301,7 +300,7 @@ impl PipelinedProducer {
         self.library.add(batch);
     }
 
-    /// Sends what may go now.
+    /// Sends all batches that are ready.
     fn send(&mut self, now: Instant, history: &mut History) {
         let Some(identity) = self.identity else { return };
         for partition in self.topics.partitions() {
@@ -399,7 +398,7 @@ impl PipelinedProducer {
         Ok(())
     }
 
-    /// What is known of leaders turned out to be wrong.
+    /// Marks the leader metadata as stale and schedules a refresh.
     fn doubt(&mut self, now: Instant) {
         self.metadata_at = self.metadata_at.min(now + self.backoff);
     }
@@ -463,7 +462,7 @@ impl PipelinedProducer {
         if let Response::Refused(error) = response {
             self.last_error = Some((partition, error));
             let leader = self.topics.leader(partition).filter(|leader| leader.node == Some(attempt.node));
-            // Where a producer goes on counting, because its topic was created again, brokers may wait for earlier batches.
+            // Only sequence 0 must be accepted: after a topic is recreated, brokers may wait for earlier batches.
             let is_first = attempt.sequences.0 == 0 && self.announced.contains(&partition);
             if let Some(leader) = leader.filter(|_| is_first && is_denial(error)) {
                 self.refused.insert(partition, (now, leader, error));
@@ -477,13 +476,13 @@ impl PipelinedProducer {
         self.report(now, reports, history);
     }
 
-    /// Tells the history what the application is told.
+    /// Records the library's delivery reports in the history.
     fn report(&mut self, now: Instant, reports: Vec<Report>, history: &mut History) {
         for report in reports {
             match report {
                 Report::Delivered { batch, offset } => {
                     let partition = batch.partition;
-                    // What was sent before may have gone to the topic that was deleted.
+                    // A batch sent before that time may have gone to the deleted topic.
                     if batch.sent.is_none_or(|sent| sent < self.topics.since(partition)) {
                         self.ended.remove(&partition);
                         continue;
@@ -517,7 +516,7 @@ impl PipelinedProducer {
         }
     }
 
-    /// The process ends and another one takes its place. What was not delivered stays unknown.
+    /// Simulates a restart of the producer. Undelivered records keep an unknown outcome.
     fn restart(&mut self) {
         self.wire.close_all(&mut self.heard);
         self.heard.clear();
@@ -531,7 +530,7 @@ impl PipelinedProducer {
         self.refused.clear();
     }
 
-    /// Everything that was written is delivered.
+    /// Whether all written records are delivered.
     fn is_quiet(&self) -> bool {
         self.due.is_empty() && self.library.oldest().is_none() && self.refused.is_empty()
     }
@@ -566,8 +565,8 @@ impl PipelinedProducer {
         }
     }
 
-    /// A topic was created when everything was well, and the node that said so is asked who leads it. Clients that do
-    /// not retry rely on the answer.
+    /// Checks that a topic created after the chaos has leaders at once on the node that created it. Clients that do not
+    /// retry rely on this.
     fn announced(&mut self, now: Instant, name: &Str, metadata: &MetadataResponse, history: &mut History) {
         let told = metadata.topics.first();
         // A node that joins creates its replicas late, so elections may collide. One that is removed reaches no leader.
@@ -586,7 +585,7 @@ impl PipelinedProducer {
         self.learn(now, metadata, history);
     }
 
-    /// Goes on to what comes next after the chaos.
+    /// Advances through the phases after the chaos.
     fn advance(&mut self, now: Instant) {
         if self.blocked.is_some() || !self.is_quiet() {
             return;
@@ -653,7 +652,7 @@ impl PipelinedProducer {
                 batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>()
             });
             for record in batch.map_err(|error| format!("a batch of {partition} cannot be read: {error}"))? {
-                // A batch is given out whole, also if the position lies in its middle.
+                // A fetch returns whole batches, so skip records before the requested offset.
                 if record.offset >= self.read_next.0 {
                     let value = record.value.as_deref().and_then(Value::decode);
                     records.push((Offset(record.offset), value.ok_or("a record holds no value")?));
@@ -670,12 +669,12 @@ impl PipelinedProducer {
         Ok(())
     }
 
-    /// Asks for what is missing: who leads, and as whom to write.
+    /// Requests metadata and a producer id when they are needed.
     fn ask(&mut self, now: Instant) {
         if self.changes.is_awaited(now, &self.topics) {
             self.metadata_at = self.metadata_at.min(now + EAGER);
         } else if self.phase != Phase::Chaos && !self.changes.is_settled(&self.topics) {
-            // A few waits for the usual refresh would take all the time that there is to heal.
+            // Refresh sooner: a few normal intervals would use up the healing phase.
             self.metadata_at = self.metadata_at.min(now + GOSSIP);
         }
         if !self.metadata_asked && now >= self.metadata_at {
@@ -695,7 +694,7 @@ impl PipelinedProducer {
         self.wire.request(now, node, request, version, what);
     }
 
-    /// When something is to be done although nothing happens.
+    /// The next time at which the client must be polled without input.
     fn deadline_after(&self, now: Instant) -> Option<Instant> {
         let write = (self.phase == Phase::Chaos).then_some(self.write_at);
         let due = self.due.first().map(|(at, ..)| *at);
@@ -708,7 +707,7 @@ impl PipelinedProducer {
         [write, due, metadata, identity, read, bound, library, changes].into_iter().flatten().min()
     }
 
-    /// Whatever is written after the chaos has to be delivered in time.
+    /// Checks that records written after the chaos are delivered in time.
     fn judge_progress(&mut self, now: Instant) {
         let oldest = self.library.oldest().filter(|_| self.phase == Phase::Changing && self.blocked.is_none());
         if let Some((partition, _)) = oldest.filter(|(_, created)| now >= *created + BOUND) {
@@ -720,12 +719,12 @@ impl PipelinedProducer {
     }
 }
 
-/// A batch as it is sent, and where it goes.
+/// Builds a batch's Produce request. Also returns the partition's name for traces.
 fn request(place: &(Str, i32), batch: &Batch, identity: Identity, value_bytes: usize) -> (String, ProduceRequest) {
     let (topic, index) = place;
     let mut builder = BatchBuilder::new(Compression::None);
     let mut bytes = vec![0; value_bytes];
-    // Older than what any broker's clock shows, however wrong it is.
+    // Earlier than any broker's clock, however wrong that is.
     let timestamp = i64::try_from(batch.created.0 / 1_000_000).expect("runs are short");
     for (value, _) in &batch.records {
         bytes[..Value::BYTES].copy_from_slice(&value.encode());

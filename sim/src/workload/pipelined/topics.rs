@@ -1,8 +1,8 @@
-//! The topics of one producer as Metadata shows them: their ids, their partitions, and who leads these.
+//! One producer's metadata cache: topic ids, partitions and leaders.
 //!
-//! Invariant: a partition keeps its number in the history when its topic is deleted and created again, and what is
-//! known of a leader never goes back to an older epoch. For librdkafka that holds across topics of the same name, too
-//! (its issue 4898).
+//! Invariant: a partition keeps its number in the history when its topic is deleted and created again, and a cached
+//! leader never goes back to an older epoch. For librdkafka that holds across topics of the same name, too (its issue
+//! 4898).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +16,21 @@ use kauri_protocol::{
 
 use crate::{client::node_of, history::Partition, time::Instant};
 
-/// The end of what has not ended.
+/// The end time of a period that is still open.
 const STILL: Instant = Instant(u64::MAX);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leader {
-    /// None while there is none.
+    /// `None` while the partition has no leader.
     pub(super) node: Option<usize>,
     pub(super) epoch: i32,
 }
 
-/// What an answer of Metadata shows for the first time.
+/// A change that a Metadata response reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum News {
     Partition(Partition),
-    /// The topic was deleted and created again; these partitions were known of the former one.
+    /// The topic was deleted and recreated. Holds the known partitions of the old topic.
     Recreated(Vec<Partition>),
 }
 
@@ -41,8 +41,8 @@ struct Topic {
     /// When the id was seen first.
     since: Instant,
     leaders: BTreeMap<i32, Leader>,
-    /// Partitions that kept a leader of the former topic for its higher epoch, and until when. That node may be cut off from
-    /// the controller, and still serve the former topic.
+    /// Partitions that kept a leader of the former topic for its higher epoch, and until when. That node may be cut off
+    /// from the controller, and still serve the former topic.
     misled: BTreeMap<i32, Instant>,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Topics {
     /// Leaders are compared by their epochs alone, whatever the topic's id is.
     ignores_ids: bool,
     known: BTreeMap<Str, Topic>,
-    /// Topics that were deleted for good. Nodes that are behind still name them.
+    /// Permanently deleted topics, which lagging nodes may still report.
     gone: BTreeSet<Str>,
     first: u32,
     /// Topic and index of each partition from `first` on.
@@ -77,7 +77,7 @@ impl Topics {
         Partition(self.first + u32::try_from(place).expect("few partitions"))
     }
 
-    /// Of a topic, as far as it was seen.
+    /// The last seen id of a topic.
     pub(super) fn id(&self, name: &Str) -> Option<Uuid> {
         self.known.get(name).map(|topic| topic.id)
     }
@@ -100,7 +100,7 @@ impl Topics {
         self.known.get(name)?.leaders.get(index).copied()
     }
 
-    /// Since when batches for a partition go to the topic with the id that it has.
+    /// The time since which a partition's batches go to the topic with the current id.
     pub(super) fn since(&self, partition: Partition) -> Instant {
         let (name, index) = self.name(partition);
         let since = |topic: &Topic| topic.misled.get(index).map_or(topic.since, |until| topic.since.max(*until));
@@ -149,7 +149,7 @@ impl Topics {
             misled: BTreeMap::new(),
         });
         if topic.former.contains(&told.topic_id) {
-            // The node has not heard that the topic was deleted.
+            // The node has not applied the topic's deletion yet.
             return;
         }
         let is_recreated = topic.id != told.topic_id;
@@ -199,7 +199,7 @@ mod tests {
 
     const T: Str = Str::from_static("t");
 
-    /// Partitions with these leaders and epochs.
+    /// A Metadata response whose partitions have these leaders and epochs.
     fn answer(id: u8, leaders: &[(i32, i32)]) -> MetadataResponse {
         let partition = |(index, (leader, epoch)): (i32, &(i32, i32))| MetadataResponsePartition {
             partition_index: index,
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_that_is_gone_for_good_does_not_come_back_with_a_late_answer() {
+    fn a_late_response_does_not_bring_back_a_deleted_topic() {
         let mut topics = Topics::new(false, 70);
         topics.learn(Instant(1), &answer(1, &[(1, 5)]));
         topics.forget(&T);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn librdkafka_stays_with_a_leader_of_a_higher_epoch_even_if_the_topic_is_another_one() {
+    fn librdkafka_keeps_a_leader_with_a_higher_epoch_when_the_topic_is_recreated() {
         let mut topics = Topics::new(true, 70);
         topics.learn(Instant(1), &answer(1, &[(1, 5)]));
         topics.learn(Instant(2), &answer(2, &[(2, 1)]));

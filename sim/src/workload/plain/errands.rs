@@ -1,7 +1,7 @@
-//! The frame of clients that do one thing after the other: ask, wait for what becomes of it, pause, ask again.
+//! A driver for sequential clients: send a request, wait for its result, pause, repeat.
 //!
-//! Owns when something is asked, and that a client comes to an end when it has done everything since the chaos is over. What
-//! is asked, and what an answer may be, is the errand's to know.
+//! The driver times the requests, and stops once the client has finished its work after the chaos. The [`Errand`]
+//! builds the requests and checks the responses.
 
 use std::fmt;
 
@@ -14,29 +14,29 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// After the chaos whoever takes many steps has to come to an end in time.
+/// The cap on the mean pause after the chaos, so that clients with many steps finish in time.
 const HEAL_PAUSE: Span = Span::milliseconds(50);
 
-/// See the module head.
+/// A client that sends one request at a time.
 pub(crate) trait Errand {
     type Step: Copy + fmt::Debug;
-    /// Pause before a question whose answer did not help.
+    /// The backoff while the target node is unknown.
     const RETRY: Span;
 
     fn kafka(&self) -> &Kafka<Self::Step>;
 
     fn kafka_mut(&mut self) -> &mut Kafka<Self::Step>;
 
-    /// Asks for what is to be done next, and says what that is.
+    /// Sends the next request and returns its step.
     fn ask(&mut self, now: Instant) -> Self::Step;
 
-    /// Takes the answer to what was asked last. One that cannot be is an error.
+    /// Handles the response to the last request. Fails if a correct cluster could not have sent it.
     fn answered(&mut self, now: Instant, step: Self::Step, version: i16, body: &mut Reader) -> Result<(), String>;
 
-    /// Nobody knows what became of it.
+    /// Handles a request whose outcome is unknown.
     fn lost(&mut self, step: Self::Step);
 
-    /// Whether it is known whom to ask.
+    /// Whether the leader or coordinator for the next request is known.
     fn knows_whom(&self) -> bool;
 
     /// Whether the next request follows the last response without a pause.
@@ -44,12 +44,12 @@ pub(crate) trait Errand {
         false
     }
 
-    /// The chaos is over: from now on everything has to be done once more.
+    /// Called when the chaos ends: each kind of step must now succeed once more.
     fn heal(&mut self);
 
     fn has_done_everything(&self) -> bool;
 
-    /// What the last refusal said.
+    /// The last error code received.
     fn last_error(&self) -> Option<ErrorCode>;
 }
 
@@ -57,14 +57,14 @@ pub(crate) struct Errands<E: Errand> {
     errand: E,
     name: String,
     pause: Span,
-    /// What was asked last.
+    /// The step of the last request.
     step: Option<E::Step>,
     asked: bool,
     act_at: Instant,
 }
 
 impl<E: Errand> Errands<E> {
-    /// `pause`: between two questions on average.
+    /// `pause` is the mean time between requests.
     pub(crate) fn new(errand: E, pause: Span) -> Self {
         let name = errand.kafka().name.clone();
         Self { errand, name, pause, step: None, asked: false, act_at: Instant::default() + Span::seconds(3) }

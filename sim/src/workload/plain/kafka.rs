@@ -1,4 +1,4 @@
-//! A Kafka client as far as all clients of the workload are alike: connections, and who leads what.
+//! The common base of the plain clients: connections and leader metadata.
 
 use kauri_protocol::{
     Message as _, RequestMessage, Str, Uuid,
@@ -22,7 +22,7 @@ use crate::{
 /// The last version of Produce that has the names of topics.
 pub(crate) const PRODUCE_BY_NAME: i16 = 12;
 
-/// What a request was for.
+/// The purpose of a request in flight.
 #[derive(Debug)]
 enum What<T> {
     Metadata,
@@ -59,7 +59,7 @@ impl<T> Kafka<T> {
         }
     }
 
-    /// Waits for answers at least so long.
+    /// Raises the request timeout to at least `least`.
     pub(crate) fn with_patience(mut self, least: Span) -> Self {
         self.wire.patience = self.wire.patience.max(least);
         self
@@ -69,17 +69,17 @@ impl<T> Kafka<T> {
         self.routes.leader(partition)
     }
 
-    /// See [`Routes::id`].
+    /// The topic's id, if the client's Metadata version returns ids.
     pub(crate) fn id(&self, topic: &Str) -> Option<Uuid> {
         self.routes.id(topic)
     }
 
-    /// The name of a topic that an answer names by name or by id.
+    /// Resolves a topic that a response identifies by name or by id.
     pub(crate) fn topic<'a>(&'a self, name: &'a Str, id: Uuid) -> Option<&'a Str> {
         if id == Uuid::ZERO { Some(name) } else { self.routes.topic(id) }
     }
 
-    /// What is known of leaders turned out to be wrong.
+    /// Marks the leader metadata as stale and schedules a refresh.
     pub(crate) fn doubt(&mut self, now: Instant) {
         self.routes.doubt(now);
     }
@@ -112,7 +112,7 @@ impl<T> Kafka<T> {
         self.wire.close_all(&mut self.heard);
     }
 
-    /// The next thing that became of a request.
+    /// The next response or lost request, if any.
     pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<Heard<T>> {
         self.wire.give_up(now, &mut self.heard);
         while !self.heard.is_empty() {
@@ -143,7 +143,7 @@ impl<T> Kafka<T> {
         None
     }
 
-    /// To be called last in a poll.
+    /// Refreshes metadata if due and emits the effects. Call last in a poll.
     pub(crate) fn poll(&mut self, now: Instant, effects: &mut ClientEffects) {
         if self.routes.ask(now) {
             let node = self.any_node();
@@ -158,7 +158,7 @@ impl<T> Kafka<T> {
     }
 }
 
-/// A version of an API that a client may use.
+/// A random supported version of an API.
 pub(crate) fn version(rng: &mut Rng, api: &Api) -> i16 {
     let (low, high) = (api.supported.min.max(0), api.supported.max);
     let drawn = rng.range(u64::from(low.unsigned_abs()), u64::from(high.unsigned_abs()));

@@ -1,5 +1,5 @@
-//! Clients that speak Kafka's protocol directly, each in versions of its own choice: what the SDK never sends, because
-//! it always takes the newest version, other clients do send.
+//! Clients that speak Kafka's protocol directly, in random API versions. They cover the older versions, which the SDK
+//! never sends.
 
 pub(super) mod errands;
 pub(super) mod kafka;

@@ -1,6 +1,6 @@
 //! Which node leads which partition, as a client learned from Metadata.
 //!
-//! Invariant: what is known of a partition never goes back to an older leader epoch.
+//! Invariant: a partition's cached leader never goes back to an older leader epoch.
 
 use std::collections::BTreeMap;
 
@@ -19,9 +19,9 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// A leader is asked for again after this although nothing is wrong.
+/// The interval of periodic metadata refreshes.
 const REFRESH: Span = Span::seconds(20);
-/// After an error, not before this.
+/// The delay of a refresh after an error.
 const BACKOFF: Span = Span::milliseconds(100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub(crate) struct Leader {
 #[derive(Debug)]
 pub(crate) struct Routes {
     leaders: Vec<Option<Leader>>,
-    /// The newest epoch that was heard of, also while there was no leader.
+    /// The newest leader epoch seen for each partition, even without a leader.
     epochs: Vec<i32>,
     refresh_at: Instant,
     asked: Option<Instant>,
     /// Since when each topic is known to exist.
     existing: BTreeMap<Str, Instant>,
-    /// Of topics whose answers told one.
+    /// The topic ids that Metadata returned.
     ids: BTreeMap<Str, Uuid>,
 }
 
@@ -60,22 +60,22 @@ impl Routes {
         self.leaders[partition.0 as usize]
     }
 
-    /// The topic's id, if answers are of a version that tells it.
+    /// The topic's id, if the client's Metadata version returns ids.
     pub(crate) fn id(&self, topic: &Str) -> Option<Uuid> {
         self.ids.get(topic).copied()
     }
 
-    /// What an id that an answer names stands for.
+    /// The name of the topic with this id.
     pub(crate) fn topic(&self, id: Uuid) -> Option<&Str> {
         self.ids.iter().find(|(_, known)| **known == id).map(|(topic, _)| topic)
     }
 
-    /// What is known turned out to be wrong.
+    /// Marks the metadata as stale and schedules a refresh.
     pub(crate) fn doubt(&mut self, now: Instant) {
         self.refresh_at = self.refresh_at.min(now + BACKOFF);
     }
 
-    /// Whether to ask now; then the answer, or its loss, must be told.
+    /// Whether to send a Metadata request now. If so, the caller must report its response or loss.
     pub(crate) fn ask(&mut self, now: Instant) -> bool {
         let due = self.asked.is_none() && now >= self.refresh_at;
         if due {
@@ -99,7 +99,8 @@ impl Routes {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    /// Takes an answer. A topic that it denies although it exists is an error: clients give up what they have for it.
+    /// Applies a Metadata response. Fails if it denies an existing topic, because real clients would then drop their
+    /// records.
     pub(crate) fn learn(
         &mut self,
         now: Instant,
@@ -128,7 +129,7 @@ impl Routes {
             for told in told {
                 let Some(partition) = partitions.find(name, told.partition_index) else { continue };
                 let place = partition.0 as usize;
-                // Versions below 7 tell no epoch, and are believed.
+                // Versions below 7 have no leader epoch, so always accept them.
                 if told.leader_epoch >= 0 && told.leader_epoch < self.epochs[place] {
                     continue;
                 }

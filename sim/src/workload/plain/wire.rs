@@ -1,6 +1,6 @@
-//! The connections of one client, and the requests that wait on them for their answers.
+//! One client's connections and their requests in flight.
 //!
-//! Invariant: every request ends exactly once, with its answer or lost; a lost request may have been carried out.
+//! Invariant: every request ends exactly once, with a response or as lost. A lost request may have been executed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,12 +14,12 @@ use crate::{
 
 const LONE: usize = 1 << 20;
 
-/// What became of a request, which the client remembers as `what`.
+/// The result of a request. `what` is the context that the client attached to it.
 #[derive(Debug)]
 pub(crate) enum Heard<T> {
-    /// The body of the answer.
+    /// The response body.
     Answer { what: T, version: i16, body: Reader },
-    /// The connection ended first.
+    /// The connection closed before the response arrived.
     Lost { what: T },
 }
 
@@ -29,9 +29,9 @@ pub(crate) struct Wire<T> {
     pub(crate) patience: Span,
     next_socket: u64,
     next_correlation: i32,
-    /// By node. Lone connections have keys above all nodes.
+    /// The connections by node. Single-request connections have keys above all nodes.
     connections: BTreeMap<usize, Connection<T>>,
-    /// The correlation id of the next request, if that gets a lone connection.
+    /// If set, the next request gets its own connection and this correlation id.
     next_lone: Option<i32>,
     dials: Vec<(ClientSocket, String)>,
     sends: Vec<(ClientSocket, Vec<Bytes>)>,
@@ -70,7 +70,7 @@ impl<T> Wire<T> {
         }
     }
 
-    /// For a client with other connections beside these: the sockets are numbered from here on.
+    /// Numbers the sockets from `first`, for a client that has other connections too.
     pub(crate) fn with_sockets_from(mut self, first: ClientSocket) -> Self {
         self.next_socket = first.0;
         self
@@ -107,7 +107,7 @@ impl<T> Wire<T> {
         connection.pending.push_back(Pending { correlation, api: M::API.key, version, deadline, what });
     }
 
-    /// Takes an input; what it ends goes to `heard`. An answer that breaks the protocol is an error.
+    /// Handles an input and collects the requests that it completes. Fails on a protocol violation.
     pub(crate) fn handle(&mut self, input: ClientInput, heard: &mut Vec<Heard<T>>) -> Result<(), String> {
         match input {
             ClientInput::Connected { socket } => {
@@ -144,7 +144,7 @@ impl<T> Wire<T> {
         }
     }
 
-    /// Closes connections on which an answer is overdue.
+    /// Closes connections whose oldest request has timed out.
     pub(crate) fn give_up(&mut self, now: Instant, heard: &mut Vec<Heard<T>>) {
         let overdue: Vec<usize> = self
             .connections
@@ -190,7 +190,7 @@ impl<T> Wire<T> {
     }
 }
 
-/// Reads the whole body of an answer.
+/// Decodes a whole response body.
 pub(crate) fn read<M: Message>(body: &mut Reader, version: i16) -> Result<M, String> {
     let answer =
         M::decode(body, version).map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;

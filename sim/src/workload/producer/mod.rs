@@ -20,9 +20,9 @@ plan_line! {
     /// An idempotent producer with acks=all that writes to all partitions.
     pub struct ProducerPlan {
         pub client: ClientKind,
-        /// Between two times on average.
+        /// The mean pause between sends.
         pub pause: Span [PAUSES],
-        /// So many at once; sometimes more.
+        /// The records per send; some sends have more.
         pub records: u64 [1..=BATCH_BYTES_MAX / REQUEST_BYTES] = Default(1),
         pub value_bytes: usize [0..=BATCH_BYTES_MAX as usize],
     }
@@ -48,10 +48,10 @@ impl ClientPlan for ProducerPlan {
         let producers = (0..rng.range(2, 4)).map(|number| {
             let client = ClientKind::draw(rng);
             let value_bytes = *rng.pick(&[16, 100, 1_000, 10_000]);
-            // Large values are there for their size: a run that copies them most of the time finds less in an hour.
+            // Send large values less often, because copying them slows the simulator down.
             let pauses = if value_bytes < 10_000 { [60, 120, 250] } else { [250, 250, 500] };
             let pause = Span::milliseconds(*rng.pick(&pauses));
-            // The first producer alone writes enough for every run to be worth judging, and in few requests.
+            // The first producer alone writes a run's minimum number of records, in few requests.
             if number == 0 {
                 let value_bytes = value_bytes.min(4_000);
                 return Self { client, pause: FIRST_PAUSE, records: FIRST_RECORDS, value_bytes };
@@ -62,7 +62,7 @@ impl ClientPlan for ProducerPlan {
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
-        // The first producer goes on as before, because every run has to write enough to be worth judging.
+        // The first producer keeps its pace, so that every run writes the minimum number of records.
         tuning.slow_down(plan.workload.producers.iter_mut().skip(1).map(|line| &mut line.pause));
     }
 

@@ -1,10 +1,9 @@
 //! An idempotent producer with acks=all.
 //!
-//! It numbers its records, keeps one batch in flight for each partition and repeats what was not answered, in order and
-//! with the same sequence numbers, for as long as it lives. Some let a batch overtake the one before it, as happens to
-//! clients with several in flight: a partition that knows the producer must not take it. Now and then its process ends: what was not
-//! answered stays unknown, bytes of its old connections may still arrive, and another process with another producer id
-//! goes on. Invariant: a send becomes acknowledged or failed only by an answer that says so.
+//! It numbers its records, keeps one batch in flight per partition, and retries in order with the same sequence
+//! numbers. Some producers send a batch ahead of its predecessor, as pipelining clients may; a partition that knows the
+//! producer must refuse it. Occasionally the process restarts with a new producer id: pending outcomes stay unknown,
+//! and bytes of old connections may still arrive. Invariant: only a response marks a send as acknowledged or failed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,18 +36,19 @@ use crate::{
     },
 };
 
-/// Beyond this nothing new is sent to a partition until something is answered.
+/// The maximum number of unacknowledged batches per partition.
 const QUEUED_MAX: usize = 20;
-/// Numbers of the processes of one producer: each is a producer of its own, and the last one stays.
+/// The maximum number of processes per producer. Each is a separate producer in the history, and the last never
+/// restarts.
 const PROCESSES_MAX: u32 = 1_000;
 
-/// Where sequence numbers begin: a partition takes any from a producer that it does not know, and behind the largest comes 0.
+/// The initial sequence numbers. A partition accepts any from a new producer; the large one tests the wrap to 0.
 const FIRST_SEQUENCES: [i32; 3] = [0, 0, i32::MAX - 40];
 
-/// What a request was for; the process that sent it is the only one to hear of it.
+/// The purpose of a request in flight.
 enum What {
     Identity,
-    /// See [`Queue::stale`].
+    /// A deliberately delayed batch of the previous epoch.
     Stale,
     Batch {
         partition: Partition,
@@ -61,14 +61,14 @@ struct Batch {
     sends: Vec<SendNumber>,
     bytes: Bytes,
     in_flight: bool,
-    /// Not before this, after an error.
+    /// The earliest time of the next attempt.
     send_at: Instant,
 }
 
 struct Queue {
     batches: VecDeque<Batch>,
     next_sequence: i32,
-    /// The partition knows the producer in this epoch, and so the sequence numbers that it must refuse.
+    /// Whether the partition knows the producer in this epoch, and so must refuse out-of-order sequences.
     is_known: bool,
     /// A record sent after the chaos was acknowledged.
     healed: bool,
@@ -90,11 +90,11 @@ pub(crate) struct Writer {
     pause: Span,
     records: u64,
     makes_up: bool,
-    /// After the chaos: how often each partition still gets records when it has those under way.
+    /// The remaining rounds of writes to every partition after the chaos.
     rounds: u64,
     value_bytes: usize,
     crash: Chance,
-    /// After a batch without an answer it may give up whatever it has, and go on in a new epoch (KIP-360).
+    /// The chance to drop all batches and bump the epoch after a lost response (KIP-360).
     gives_up: Chance,
     overtakes: Chance,
     /// Partitions may forget this producer in this run.
@@ -129,8 +129,7 @@ impl Writer {
         let oldest = if compression == Compression::Zstd { 7 } else { 0 };
         let partitions = Partitions::of(&plan.workload);
         let first_sequence = *rng.pick(&FIRST_SEQUENCES);
-        // What is left after a disaster may not know the producer, and then takes any sequence number; so do partitions that
-        // forgot it.
+        // After a disaster or producer expiry, a partition may not know the producer, and accepts any sequence number.
         let may_be_unknown = plan.configuration.producers_expire.is_some()
             || plan.faults.iter().any(|fault| fault.fault.loses_records());
         let overtakes = *rng.pick(&[Chance::NEVER, Chance::percent(20)]);
@@ -162,12 +161,12 @@ impl Writer {
         }
     }
 
-    /// The producer of the history that this process is.
+    /// This process's producer number in the history.
     fn id(&self) -> u32 {
         self.number * PROCESSES_MAX + self.process
     }
 
-    /// A batch for a partition, if there is room.
+    /// Queues a new batch for a partition, unless its queue is full.
     fn write(&mut self, now: Instant, partition: Partition, history: &mut History) {
         let Some(identity) = self.identity else { return };
         let queue = self.queues.get_mut(&partition).expect("every partition has one");
@@ -184,8 +183,7 @@ impl Writer {
             let value = Value { producer: id, number: self.next_number };
             self.next_number += 1;
             bytes[..Value::BYTES].copy_from_slice(&value.encode());
-            // Brokers refuse records from their own future, and their clocks may be wrong by decades: these records are
-            // older than any of them.
+            // Brokers refuse future timestamps, and their clocks may be decades behind, so use an even earlier time.
             let timestamp = i64::try_from(now.0 / 1_000_000).expect("runs are short");
             builder.append(timestamp, None, Some(&bytes), &[]).expect("small records fit");
             sends.push(history.send(partition, value, now));
@@ -223,7 +221,7 @@ impl Writer {
     fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: What) {
         let (topic, index) = self.kafka.partitions.name(partition);
         let data = PartitionProduceData { index, records: Some(batch) };
-        // Old versions of Metadata tell no ids.
+        // Old Metadata versions return no topic ids.
         let topic_id = self.kafka.id(topic);
         let version = if topic_id.is_some() { self.produce_version } else { self.produce_version.min(PRODUCE_BY_NAME) };
         let request = ProduceRequest {
@@ -263,7 +261,7 @@ impl Writer {
                 queue.healed |= self.healing;
                 return;
             }
-            // It was written by an earlier attempt; where, the broker has forgotten.
+            // An earlier attempt stored the batch, but the broker no longer knows its offset.
             Some((ErrorCode::DuplicateSequenceNumber, _)) => {
                 queue.batches.remove(place).expect("found");
                 return;
@@ -285,7 +283,7 @@ impl Writer {
 
     fn told(&mut self, now: Instant, told: Heard<What>, history: &mut History) {
         match told {
-            // The check of the order finds it if it is stored.
+            // If the stale batch was stored, the `order` check reports it.
             Heard::Lost { what: What::Stale } | Heard::Answer { what: What::Stale, .. } => {}
             Heard::Lost { what: What::Identity } => self.identity_asked = false,
             Heard::Lost { what: What::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
@@ -329,7 +327,8 @@ impl Writer {
         }
     }
 
-    /// What was not answered stays unknown, and must not get into the log behind what comes now.
+    /// Drops all pending batches and bumps the epoch. Their outcomes stay unknown, but they must not be stored after
+    /// newer batches.
     fn give_up(&mut self, now: Instant, history: &mut History) {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}
@@ -343,7 +342,7 @@ impl Writer {
         }
     }
 
-    /// The process ends and another one takes its place.
+    /// Simulates a restart of the producer.
     fn restart(&mut self, now: Instant, history: &mut History) {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}
@@ -370,7 +369,7 @@ impl Client for Writer {
                 self.rounds = floor::rounds(acknowledged, partitions, self.records).saturating_sub(1);
             }
             self.healing = true;
-            // One more record for each partition, behind whatever waits; then no more.
+            // Write once more to each partition after its pending batches, then stop.
             self.next_record_at = now;
         }
         self.kafka.handle(input, history);
@@ -427,7 +426,7 @@ impl Client for Writer {
         let repeat = self
             .queues
             .iter()
-            // Without a leader, the answer to a question is what comes next.
+            // A partition without a leader waits for Metadata instead.
             .filter(|(partition, _)| self.kafka.leader(**partition).is_some())
             .filter_map(|(_, queue)| queue.batches.front().filter(|batch| !batch.in_flight))
             .map(|batch| batch.send_at)

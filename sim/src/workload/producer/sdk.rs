@@ -1,8 +1,7 @@
 //! The SDK's producer: idempotent, with acks=all.
 //!
-//! Now and then its process ends: what was not answered stays unknown, bytes of its old connections may still arrive, and
-//! another process goes on as another producer. Invariant: a send becomes acknowledged or failed only by what the SDK
-//! says of it.
+//! Occasionally the process restarts as a new producer: pending outcomes stay unknown, and bytes of old connections may
+//! still arrive. Invariant: only the SDK's result marks a send as acknowledged or failed.
 
 use std::collections::BTreeMap;
 
@@ -27,11 +26,12 @@ use crate::{
     },
 };
 
-/// Numbers of the processes of one producer: each is a producer of its own, and the last one stays.
+/// The maximum number of processes per producer. Each is a separate producer in the history, and the last never
+/// restarts.
 const PROCESSES_MAX: u32 = 1_000;
-/// After the chaos, records that failed are sent again after this.
+/// The retry delay for failed writes after the chaos.
 const HEAL_RETRY: Span = Span::milliseconds(200);
-/// How often records come many at once, and how many at most. With small batches, several are then on their way.
+/// The chance and maximum size of a burst of records. With small batches, a burst puts several in flight.
 const BURST: Chance = Chance::percent(2);
 const BURST_MAX: u64 = 30;
 
@@ -48,11 +48,11 @@ pub(crate) struct Writer {
     pause: Span,
     records: u64,
     makes_up: bool,
-    /// After the chaos: how often each partition still gets records when it has those under way.
+    /// The remaining rounds of writes to every partition after the chaos.
     rounds: u64,
     value: Vec<u8>,
     crash: Chance,
-    /// With whether the partition was known to exist when the record was sent.
+    /// The pending sends, each with whether its partition was known to exist at the time.
     sends: BTreeMap<SendId, (Partition, SendNumber, bool)>,
     /// After the chaos: the partitions that still need a record, and whether one is on its way.
     healing: Option<BTreeMap<Partition, Option<SendId>>>,
@@ -150,12 +150,12 @@ impl Writer {
                     Outcome::Unknown => {}
                 }
                 match &failure.reason {
-                    // A partition that does not know a producer takes any first sequence number (Kafka's rule). If the
-                    // leader moves while the first batches are in flight, a later one may be first, and the SDK then
-                    // goes on as another producer.
+                    // A partition that does not know a producer accepts any first sequence number (Kafka's rule). If
+                    // the leader moves while the first batches are in flight, a later one may be first, and the SDK
+                    // then continues as a new producer.
                     FailureReason::TimedOut { .. } | FailureReason::SequenceLost(_) => {}
-                    // Topics are created while the producer already writes to them, and then they stay. A response that
-                    // was right when a broker wrote it may come after the creation, so the time of the send counts.
+                    // The producer starts before its topics exist. A "not found" response may arrive after the
+                    // creation, so the time of the send decides.
                     FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } if !existed => {}
                     FailureReason::NoTopic(_)
                     | FailureReason::NoPartition { .. }
@@ -174,7 +174,7 @@ impl Writer {
         }
     }
 
-    /// The process ends and another one takes its place.
+    /// Simulates a restart of the producer.
     fn restart(&mut self, effects: &mut ClientEffects) {
         self.sockets.restart(effects);
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
@@ -183,7 +183,7 @@ impl Writer {
         self.next_number = 0;
     }
 
-    /// Each partition is to get records.
+    /// Starts a round of writes to every partition.
     fn heal(&mut self, at: Instant) {
         self.healing = Some(self.partitions.all().map(|partition| (partition, None)).collect());
         self.next_record_at = at;

@@ -1,7 +1,7 @@
-//! Clients that are Kauri's SDK.
+//! Runs Kauri's SDK as simulated clients.
 //!
-//! The SDK's effects and inputs become those of the simulated machine. Invariant: nothing is decided here that the
-//! SDK's own driver does not decide as well.
+//! This adapts the SDK's effects and inputs to the simulated network. Invariant: it makes no decision that the SDK's
+//! real driver does not make too.
 
 pub mod drivers;
 pub(super) mod process;
@@ -22,10 +22,10 @@ use crate::{
 
 const PORT: u16 = 9092;
 
-/// The sockets of one process after the other on one machine.
+/// Maps the SDK's connections to simulated sockets, across process restarts.
 ///
-/// For clients of one's own, too: give [`Sockets::input`] what [`Client::handle`](crate::client::Client::handle) gets, and
-/// have the SDK polled by [`Sockets::poll`].
+/// In a custom client, pass to [`Sockets::input`] each input that [`Client::handle`](crate::client::Client::handle)
+/// gets, and poll the SDK through [`Sockets::poll`].
 #[derive(Debug, Default)]
 pub struct Sockets {
     pub(super) process: u32,
@@ -37,18 +37,18 @@ pub(super) fn duration(span: Span) -> Duration {
     Duration::from_nanos(span.0)
 }
 
-/// A deadline of the SDK in the time of the world.
+/// Converts an SDK deadline to simulated time.
 pub fn instant(at: Monotonic) -> Instant {
     Instant(at.0)
 }
 
-/// The SDK's clocks. The wall clock stands at 1970: brokers refuse records from their own future, and their clocks may be
+/// The SDK's clocks. The wall clock starts in 1970, because brokers refuse future timestamps, and their clocks may be
 /// wrong by decades.
 pub fn now(at: Instant) -> Now {
     Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
 }
 
-/// How the clients of a plan find the cluster, and how patient they are.
+/// Draws the bootstrap addresses and timeouts of a plan's SDK clients.
 #[derive(Clone, Copy)]
 pub(super) struct ClusterConfigs {
     nodes: usize,
@@ -77,7 +77,7 @@ impl ClusterConfigs {
 }
 
 impl Sockets {
-    /// The input of the SDK, if it is one: what a process left behind is none for its successor.
+    /// Converts an input for the SDK. `None` unless it concerns an open socket of the current process.
     pub fn input(&mut self, input: ClientInput) -> Option<Input> {
         match input {
             ClientInput::Connected { socket } => self.name(socket).map(Input::Connected),
@@ -101,7 +101,7 @@ impl Sockets {
         ClientSocket(u64::from(self.process) << 32 | name.0)
     }
 
-    /// Lets the SDK act, and hands on what it wants.
+    /// Polls the SDK and converts its effects.
     pub fn poll(&mut self, out: &mut ClientEffects, poll: impl FnOnce(&mut Effects)) {
         let mut effects = std::mem::take(&mut self.effects);
         poll(&mut effects);
@@ -119,12 +119,12 @@ impl Sockets {
         self.effects = effects;
     }
 
-    /// For one of several processes on a machine, each with its own number.
+    /// The sockets of process `number`, on a machine with several processes.
     fn of_process(number: u32) -> Self {
         Self { process: number << 20, ..Self::default() }
     }
 
-    /// For one of several drivers in a process.
+    /// A new range of sockets for another driver in the same process.
     fn another(&mut self) -> Self {
         self.process += 1;
         Self { process: self.process, ..Self::default() }

@@ -1,7 +1,8 @@
 //! A process that runs an async program on the SDK's handles, in virtual time.
 //!
-//! Owns the program's future, its drivers and their sockets. Invariant: a future or a driver is polled only after its waker, an
-//! input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program until the next event.
+//! Owns the program's future, its drivers and their sockets. Invariant: a future or a driver is polled only after its
+//! waker, an input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program until
+//! the next event.
 
 use std::{
     future::{pending, poll_fn},
@@ -24,12 +25,12 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// More turns at one instant are a busy loop.
+/// More turns than this at one instant count as a busy loop.
 const TURNS_MAX: usize = 100_000;
 
 type Main = Pin<Box<dyn Future<Output = ()>>>;
 
-/// What a program has instead of tokio.
+/// The simulated async runtime that replaces tokio.
 #[derive(Clone, Default)]
 pub(crate) struct Runtime(Arc<Mutex<Requests>>);
 
@@ -147,7 +148,7 @@ impl Process {
         requests.paused_until.or_else(|| self.drivers.next_deadline().into_iter().chain(requests.alarm).min())
     }
 
-    /// Returns whether it was due.
+    /// Polls the program if it is due, and returns whether it was.
     fn poll_program(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
         if !self.woken.take() && self.runtime.requests().alarm.is_none_or(|alarm| at < alarm) {
             return false;
@@ -156,7 +157,7 @@ impl Process {
         let waker = Waker::from(Arc::clone(&self.woken));
         self.main.take_if(|main| main.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
         if std::mem::take(&mut self.runtime.requests().has_crashed) {
-            // The drivers go first, so that nothing is sent for what the program drops.
+            // Drop the drivers first, so that the program's destructors cannot send requests.
             let spawned = std::mem::take(&mut self.runtime.requests().spawned);
             drop(spawned);
             self.drivers.kill(effects);
@@ -168,7 +169,7 @@ impl Process {
 }
 
 impl Drop for Process {
-    /// A driver holds its runtime.
+    /// Breaks the reference cycle between the runtime and its spawned drivers.
     fn drop(&mut self) {
         let spawned = self.runtime.0.lock().map(|mut requests| std::mem::take(&mut requests.spawned));
         drop(spawned.ok());

@@ -1,7 +1,8 @@
-//! What a client knows of its transactions, and the checks of what a read_committed consumer is shown.
+//! Tracks the outcomes of a client's transactions, and checks read_committed fetches against them.
 //!
-//! Invariant: a transaction has one result. The first response or read that shows it settles it, and all later ones must
-//! agree. That finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with records.
+//! Invariant: a transaction has one result. The first response or read that shows it settles it, and all later ones
+//! must agree. That finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with
+//! records.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -14,7 +15,7 @@ use kauri_protocol::{
 enum State {
     /// No commit was sent.
     Open,
-    /// One was, and may take effect.
+    /// A commit was sent and may take effect.
     InDoubt,
     Committed,
     Aborted,
@@ -31,7 +32,7 @@ pub(super) struct Written {
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     states: Vec<State>,
-    /// By partition and offset.
+    /// The acknowledged records, by partition and offset.
     records: BTreeMap<(i32, i64), Written>,
     /// By consumer group and transaction: the last offset that was acknowledged.
     offsets: BTreeMap<(usize, usize), i64>,
@@ -63,7 +64,7 @@ impl Ledger {
         }
     }
 
-    /// `by`: what shows the result.
+    /// Records a transaction's result, and fails on a contradiction. `by` describes the evidence.
     pub(super) fn settle(
         &mut self,
         transaction: usize,
@@ -79,7 +80,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Judges a fetch from `from` on. Returns where the next one begins.
+    /// Checks a fetch from offset `from`. Returns the next fetch offset.
     pub(super) fn read(&mut self, from: i64, told: &FetchPartitionData, is_compacted: bool) -> Result<i64, String> {
         let partition = told.partition_index;
         let Fetched { records, markers, next } = committed_records(from, told)?;
@@ -109,7 +110,7 @@ impl Ledger {
         Ok(next)
     }
 
-    /// Judges a group's stable offset: no transaction that was sent before it is open any more.
+    /// Checks an offset fetched with `require_stable`, which implies that all earlier transactions have ended.
     pub(super) fn fetched_offset(&mut self, group: usize, offset: i64) -> Result<(), String> {
         let sent: Vec<(usize, i64)> =
             self.offsets.range((group, 0)..(group + 1, 0)).map(|(key, it)| (key.1, *it)).collect();
@@ -154,9 +155,9 @@ pub(super) fn value(transaction: usize) -> [u8; 8] {
 }
 
 struct Fetched {
-    /// What Kafka's consumer hands out of a response.
+    /// The records that Kafka's consumer would return to the application.
     records: BTreeMap<i64, Record>,
-    /// The offset and the producer id of each.
+    /// The offset and producer id of each transaction marker.
     markers: Vec<(i64, i64)>,
     next: i64,
 }

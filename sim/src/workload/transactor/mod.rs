@@ -18,18 +18,19 @@ use crate::{
     time::Span,
 };
 
-/// Most transactors commit their next offset sooner.
+/// Longer than most transactors' interval between offset commits.
 const OFFSETS_EXPIRE: Span = Span::seconds(8);
-/// The WAL runs out of files, a transaction times out, and its markers are overdue.
+/// Long enough for the WAL to run out of files, a transaction to time out, and its markers to become overdue.
 const FULL_FOR: Span = Span::seconds(30);
-/// A node with larger files hardly needs another one in that time.
+/// With larger WAL files, a node would rarely need a new one while its disk is full.
 const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 plan_line! {
     pub struct TransactorPlan {
-        /// A plain one also crashes, times out and sends late requests. The SDK runs two copy loops in one consumer group.
+        /// A plain client also crashes, times out and sends late requests. The SDK runs two copy loops in one consumer
+        /// group.
         pub client: ClientKind,
-        /// Between two requests, or two input records, on average.
+        /// The mean pause between requests or input records.
         pub pause: Span [PAUSES],
     }
 }
@@ -77,7 +78,7 @@ impl ClientPlan for TransactorPlan {
     }
 }
 
-/// In a third of the seeds in which only a plain transactor commits offsets.
+/// Enables offset expiry in a third of the seeds in which only a plain transactor commits offsets.
 fn draw_offset_expiry(plan: &mut Plan) {
     let is_possible = !plan.workload.transactors.is_empty() && !plan.workload.relies_on_offsets();
     if is_possible && Rng::new(plan.seed, "plan offset expiry", 0, 0).below(3) == 0 {

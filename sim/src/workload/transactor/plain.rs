@@ -1,12 +1,13 @@
 //! Two transactional producers that write to one topic of their own, and a read_committed consumer of it.
 //!
-//! Each producer speaks version 1 or 2 of transactions, and commits offsets of its own consumer group. It aborts, crashes in
-//! the middle, pauses beyond its timeout, and lets a fenced instance go on. Requests that were acknowledged arrive once more,
-//! later, on a connection that nobody uses. A batch may race the marker of its aborted transaction, and a producer may repeat
-//! a batch after a pause in which partitions forget idle producers. The [`ledger`] judges what comes of it.
+//! Each producer speaks version 1 or 2 of transactions, and commits offsets of its own consumer group. It aborts,
+//! crashes in the middle, pauses beyond its timeout, and lets a fenced instance keep sending. Acknowledged requests are
+//! replayed later on a separate connection. A batch may race the marker of its aborted transaction, and a producer may
+//! repeat a batch after a pause in which partitions forget idle producers. The [`ledger`] checks the results.
 //!
-//! The producers judge two more things. A transaction is not aborted before its timeout, unless another instance fences it.
-//! And a group's committed offset stays while a transaction has another one pending, because an abort returns to it.
+//! The producers check two more properties. A transaction is not aborted before its timeout, unless another instance
+//! fences it. And a group's committed offset stays while a transaction has another one pending, because an abort
+//! returns to it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -37,16 +38,16 @@ use crate::{
 };
 
 const PRODUCERS: usize = 2;
-/// Acknowledged requests that may arrive again.
+/// How many acknowledged requests are kept for replay.
 const SENT_MAX: usize = 12;
-/// Beyond the expiration of producers: several checks for it, and a leader election.
+/// The extra wait after the producer expiration time. It covers several expiry checks and a leader election.
 const IDLE_MARGIN: Span = Span::seconds(5);
-/// Beyond the retention of offsets: one check for it.
+/// The extra wait after the offset retention time. It covers one expiry check.
 const RETENTION_MARGIN: Span = Span::seconds(3);
 const LONGEST_TIMEOUT: Span = Span::seconds(60);
 const NO_TIMESTAMP: i64 = -1;
 
-/// Whom a request goes to.
+/// The destination of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Leader(i32),
@@ -56,7 +57,7 @@ pub(crate) enum Target {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
-    /// `resumes`: as the same instance, after an error (KIP-360).
+    /// InitProducerId. With `resumes`, the same instance continues after an error (KIP-360).
     Init {
         resumes: bool,
     },
@@ -104,14 +105,14 @@ struct Instance {
     sequences: BTreeMap<i32, i32>,
     transaction: usize,
     todo: VecDeque<Operation>,
-    /// The first of them has had an attempt without a response.
+    /// Whether the first operation in `todo` is a retry.
     is_repeated: bool,
-    /// The offset in a response that it has missed on purpose.
+    /// The offset in a response that the producer deliberately ignored.
     missed_offset: Option<i64>,
     next_pause: Option<Span>,
     paused_until: Instant,
     last_offset: i64,
-    /// When the first request of its transaction left. No timer of a coordinator starts earlier.
+    /// When the transaction's first request was sent. The coordinator's timer cannot start earlier.
     began: Option<Instant>,
     /// An InitProducerId got no response, and may fence the producer at any time.
     has_lost_init: bool,
@@ -129,7 +130,7 @@ impl Instance {
         }
     }
 
-    /// A request of its transaction was refused because of the epoch.
+    /// Checks that a transaction that got a fencing error was not aborted before its timeout.
     fn judge_abort(&self, now: Instant, timeout: Span) -> Result<(), String> {
         // No plan has a clock that is more than a tenth too fast.
         let earliest = Span(timeout.0 / 10 * 9);
@@ -142,7 +143,7 @@ impl Instance {
         }
     }
 
-    /// Its own EndTxn has decided the transaction, so its offset was pending until then.
+    /// Checks that the committed offset stayed unchanged while this transaction's offset was pending.
     fn judge_watched(&self) -> Result<(), String> {
         match self.watched[..] {
             [before, after] if before != after => Err(format!(
@@ -163,7 +164,7 @@ pub(crate) struct Transactor {
     timeout: Span,
     /// Once in a run, a producer misses the response to a batch, and pauses this long before it repeats the batch.
     idle: Option<Span>,
-    /// Most clocks may leap so far that offsets and transactional ids expire.
+    /// Whether a majority of the clocks may jump far enough to expire offsets and transactional ids.
     may_expire: bool,
     /// The retention of offsets, if it is short. Then some transactions stay open for longer, with a pending offset.
     offsets_expire: Option<Span>,
@@ -171,12 +172,12 @@ pub(crate) struct Transactor {
     nodes: BTreeMap<Target, usize>,
     instances: [Instance; PRODUCERS],
     ledger: Ledger,
-    /// Where the consumer goes on in each partition.
+    /// The consumer's next offset in each partition.
     positions: BTreeMap<i32, i64>,
     asking: Option<(Target, Request, i16)>,
-    /// With the correlation id of its time, which a late copy keeps.
+    /// The requests to replay, with their original correlation ids.
     sent: VecDeque<((Target, Request, i16), i32)>,
-    /// Since the chaos is over: the partitions that are not read to their end yet.
+    /// After the chaos, the partitions not yet read to their end.
     unread: Option<Vec<i32>>,
     last_error: Option<ErrorCode>,
     has_failed: bool,
@@ -196,7 +197,7 @@ impl Transactor {
         let offsets_expire = plan.configuration.offsets_expire;
         Self {
             partitions: *rng.pick(&[1, 2, 4]),
-            // A topic with fewer may be gone with a disk.
+            // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
             is_compacted: rng.coin(),
             timeout: if idle.or(offsets_expire).is_some() { LONGEST_TIMEOUT } else { *rng.pick(&timeouts) },
@@ -262,7 +263,7 @@ impl Transactor {
                     now + *self.kafka.rng.pick(&[Span::seconds(4), Span::seconds(12), Span::seconds(45)]);
             }
             1 | 2 => {
-                // The instance is replaced, and does not know it: its next request arrives behind those of its successor.
+                // Simulate a zombie: the old instance's next request arrives after those of its successor.
                 let next = instance.todo.front().copied().filter(|next| {
                     !matches!(next, Operation::Init { .. } | Operation::FetchOffset | Operation::WatchOffset)
                 });
@@ -502,7 +503,7 @@ impl Transactor {
         let request = self.asking.take().expect("it was asked for");
         let instance = &mut self.instances[producer];
         let transaction = instance.transaction;
-        // The end of the chaos has restarted it meanwhile.
+        // The producer was restarted at the end of the chaos, so this response is stale.
         if instance.todo.front() != Some(&operation) {
             return Ok(());
         }
@@ -514,7 +515,7 @@ impl Transactor {
                 return Ok(());
             }
             ErrorCode::None => {}
-            // Its transaction has timed out, or a late InitProducerId has fenced it.
+            // The transaction has timed out, or a late InitProducerId has fenced the producer.
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch => {
                 if operation == (Operation::End { is_commit: true }) && !instance.is_repeated {
                     self.ledger.settle(transaction, false, || "its commit was refused".to_owned())?;
@@ -548,7 +549,7 @@ impl Transactor {
                 if self.unread.is_some() {
                     self.plan(producer, true);
                 }
-                // A late InitProducerId fences the producer, in Kafka too.
+                // Do not replay this request: a late InitProducerId fences the producer, in Kafka too.
                 return Ok(());
             }
             Operation::AddPartition(_) | Operation::AddOffsets => {}
@@ -594,7 +595,7 @@ impl Transactor {
         }
         let next = self.ledger.read(from, told, self.is_compacted)?;
         let position = self.positions.entry(partition).or_default();
-        // A fetch that began before the end of the chaos is no part of the last pass.
+        // A fetch that began before the end of the chaos does not count for the final re-read.
         if from <= *position {
             *position = next;
         }
@@ -608,7 +609,7 @@ impl Transactor {
     fn failed(&mut self, target: Option<Target>, error: ErrorCode) -> Result<(), String> {
         (self.last_error, self.has_failed) = (Some(error), true);
         self.nodes.retain(|known, _| Some(*known) != target);
-        // There are too few nodes just now, or nobody to decide: nothing was done.
+        // Too few nodes or no controller: the request had no effect.
         let passes = matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController | ErrorCode::None);
         if passes || error.is_retriable() { Ok(()) } else { Err(format!("it got {error}")) }
     }
@@ -629,7 +630,7 @@ impl Errand for Transactor {
     fn ask(&mut self, now: Instant) -> Step {
         self.has_failed = false;
         let step = self.choose(now);
-        // A coordinator must tell a producer that reconnects from a late copy that arrives meanwhile.
+        // Reconnect sometimes: the coordinator must distinguish that from a late replay on another connection.
         let may_reconnect =
             self.unread.is_none() && matches!(step, Step::Late | Step::Producer(_, Operation::End { .. }));
         if may_reconnect && self.kafka.rng.below(4) == 0 {
@@ -664,7 +665,7 @@ impl Errand for Transactor {
             }
             (Step::Read { partition, from }, Some(mut node)) => {
                 let (mut request, mut version) = (self.fetch(partition, from), self.kafka.rng.range(4, 12) as i16);
-                // The last pass needs the leader's high watermark.
+                // The final re-read needs the leader's high watermark.
                 if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.rng.coin() {
                     version = version.max(RACK_VERSION);
                     node = self.racks.divert(&mut request, version, node);
@@ -681,7 +682,7 @@ impl Errand for Transactor {
             Step::Create => {
                 let told: CreateTopicsResponse = wire::read(body, version)?;
                 let error = told.topics.first().ok_or("it names no topic")?.error_code;
-                // An earlier attempt may have done it.
+                // An earlier attempt may have created the topic.
                 self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
                 if self.exists { Ok(()) } else { self.failed(None, error) }
             }

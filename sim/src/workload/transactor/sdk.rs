@@ -1,8 +1,9 @@
 //! Five processes that use the SDK as applications do, by its async handles.
 //!
-//! A writer sends numbered records to an input topic. A worker processes them at least once, with automatic commits. Two copiers
-//! copy them to an output topic exactly once, and a reader checks that one. All drop futures at random times; they also close,
-//! fail, crash and pause beyond their sessions. The invariants are those of the [`Ledger`].
+//! A writer sends numbered records to an input topic. A worker processes them at least once, with automatic commits.
+//! Two copiers copy them to an output topic exactly once, and a reader checks the output. All drop futures at random
+//! times; they also close, fail, crash and pause beyond their session timeouts. The invariants are those of the
+//! [`Ledger`].
 
 use std::{cell::RefCell, convert::Infallible, rc::Rc, time::Duration};
 
@@ -31,7 +32,7 @@ use crate::{
 
 /// How long a transaction waits for more records.
 const GATHERING: Span = Span::milliseconds(150);
-/// After this a program connects again.
+/// The delay before a program reconnects.
 const RESTART: Span = Span::milliseconds(200);
 
 pub(crate) struct Services {
@@ -40,7 +41,7 @@ pub(crate) struct Services {
 }
 
 struct Common {
-    /// Of the input topic, too.
+    /// The name of the client and of its input topic.
     name: String,
     output: String,
     cluster: ClusterConfig,
@@ -62,7 +63,7 @@ enum Role {
     Reader,
 }
 
-/// What runs in one process.
+/// The program of one process.
 struct Program {
     common: Rc<Common>,
     runtime: Runtime,
@@ -75,7 +76,7 @@ impl Services {
         let mut cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let default_timeouts = plan.configuration.default_timeouts;
         if !default_timeouts {
-            // A coordinator that is cut off must not cost the time that healing has.
+            // Cap the timeout, so that an unreachable coordinator does not use up the healing phase.
             cluster.request_timeout = cluster.request_timeout.min(Duration::from_secs(5));
         }
         let common = Rc::new(Common {
@@ -119,14 +120,14 @@ impl Program {
         }
     }
 
-    /// Faults explain only some errors.
+    /// Reports an error, as a failure unless faults can explain it.
     fn judge(&self, error: &Error) {
         let mut ledger = self.ledger();
         let is_explained = match error.kind() {
             ErrorKind::Unavailable | ErrorKind::Aborted => true,
             // A late InitProducerId of an earlier process can fence a copier.
             ErrorKind::Fenced => matches!(self.role, Role::Copier(_)),
-            // The group went on while a commit waited.
+            // The group rebalanced while a commit was pending.
             ErrorKind::NotAssigned => matches!(self.role, Role::Worker),
             _ => ledger.may_expire && error.code() == Some(ErrorCode::InvalidProducerIdMapping),
         };
@@ -268,7 +269,7 @@ impl Program {
     async fn read(&self) -> Result<Infallible> {
         let mut records = self.connect()?.subscribe(&self.common.output).await?;
         loop {
-            // It starts once, so its subscription must not fail.
+            // The reader cannot restart without re-reading records, so any error is a failure.
             match self.next_batch(&mut records).await {
                 Ok(batch) => batch.iter().for_each(|record| self.ledger().read_copy(record)),
                 Err(error) => {
@@ -279,7 +280,7 @@ impl Program {
         }
     }
 
-    /// One record or several, after any number of futures that were dropped.
+    /// Receives one or more records, cancelling and retrying the future at random.
     async fn next_batch(&self, records: &mut Subscription) -> Result<Vec<Record>> {
         loop {
             let patience = self.patience();
@@ -301,7 +302,8 @@ impl Program {
         builder
             .create_topics(false)
             .producer_config(|config| {
-                // As docs/reference/compatibility.md demands: a partition that has forgotten the producer would store a retry again.
+                // As docs/reference/compatibility.md demands: a partition that has forgotten the producer would store a
+                // retry again.
                 if let Some(after) = self.common.producers_expire {
                     config.delivery_timeout = Duration::from_nanos(after.0 / 2);
                 }
@@ -332,7 +334,7 @@ impl Program {
         }
     }
 
-    /// True once in so many times, until the chaos is over.
+    /// True with a chance of one in `times` during the chaos, and never afterwards.
     fn happens(&self, times: u64) -> bool {
         !self.ledger().heals && self.below(times) == 0
     }

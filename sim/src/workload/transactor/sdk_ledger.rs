@@ -1,9 +1,9 @@
 //! What the SDK has told the [services](super::sdk), and what they have read.
 //!
 //! Invariants:
-//! - A record is in the input once at most. It is there if its send, a later flush or the close succeeded, and it is not if its
-//!   error says that it was not written.
-//! - The worker never gets a record before it has processed those in front of it.
+//! - A record is in the input once at most. It is there if its send, a later flush or the close succeeded, and it is
+//!   not if its error says that it was not written.
+//! - The worker never gets a record before it has processed all earlier ones.
 //! - The output has the records of each input partition once and in their order.
 
 use std::{
@@ -20,7 +20,7 @@ pub(super) const INPUTS: usize = 3;
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    /// Most clocks may leap so far that a group's offsets expire, and records are rightly copied again.
+    /// Whether a majority of the clocks may jump far enough to expire offsets, which permits duplicate copies.
     pub(super) may_expire: bool,
     pub(super) has_topics: bool,
     pub(super) heals: bool,
@@ -32,10 +32,10 @@ pub(super) struct Ledger {
     processed_numbers: BTreeSet<u64>,
     /// Records that must be in the input, and are not processed yet.
     missing: BTreeSet<u64>,
-    /// For each input partition: the offset behind the last processed record, and behind the last one in the output.
+    /// Per input partition, the offset after the last processed record, and after the last one copied to the output.
     processed: [i64; INPUTS],
     copied: [i64; INPUTS],
-    /// For the history: whether faults explain it, and what happened.
+    /// Pending messages for the history, each with whether faults explain it.
     reports: Vec<(bool, String)>,
     last_report: String,
 }

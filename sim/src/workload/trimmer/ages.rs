@@ -1,6 +1,6 @@
-//! How old the records of a topic are that keeps them for a year, and which therefore go.
+//! Decides the timestamps of records in a topic with one year of retention, and whether they may or must expire.
 //!
-//! Invariant: nothing may go because one clock calls it old, and what a majority's clocks call old has to.
+//! Invariant: one wrong clock must not expire records, and records that are old by a majority's clocks must expire.
 
 use std::time::Duration;
 
@@ -12,15 +12,15 @@ use crate::{plan::Plan, time::Instant, workload::admin::keep_forever, world::clo
 const YEAR: i64 = 365 * 86_400_000;
 const HALF_A_YEAR: Duration = Duration::from_millis(YEAR as u64 / 2);
 
-/// What is known of a topic's ages before a run begins.
+/// The retention behavior that the plan's clocks imply for a topic.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ages {
     dated: Dated,
-    /// Brokers know what time it is, as long as the run lasts.
+    /// Whether a majority of the clocks is correct throughout the run.
     is_known: bool,
-    /// Most clocks may be half a year ahead at some time, all at once.
+    /// Whether a majority of the clocks may be half a year ahead at the same time.
     may_be_late: bool,
-    /// Most clocks are right when the chaos is over, and all nodes are there.
+    /// Whether a majority of the clocks is correct after the chaos, and no node may be lost.
     is_agreed: bool,
 }
 
@@ -35,8 +35,8 @@ impl Ages {
         }
     }
 
-    /// How long the topic keeps its records. If brokers cannot know what time it is, it takes them from any: those of today may
-    /// seem to come from the future.
+    /// The topic's retention settings. If the brokers' time may be wrong, the topic also accepts timestamps in their
+    /// future.
     pub(super) fn configs(&self) -> Vec<CreatableTopicConfig> {
         let config = |name, value: i64| CreatableTopicConfig {
             name: Str::from_static(name),
@@ -51,17 +51,17 @@ impl Ages {
         }
     }
 
-    /// Of a record that is written now.
+    /// The timestamp of a record written now.
     pub(super) fn timestamp(&self, now: Instant) -> i64 {
         match self.dated {
-            // Older than what any broker's clock shows, however wrong it is.
+            // Earlier than any broker's clock, however wrong that is.
             Dated::Never => 0,
             Dated::Now => true_wall(now),
             Dated::Formerly => true_wall(now) - 2 * YEAR,
         }
     }
 
-    /// Whether the cluster may call records old.
+    /// Whether records may expire.
     pub(super) fn may_go(&self) -> bool {
         match self.dated {
             Dated::Never => false,
@@ -70,7 +70,7 @@ impl Ages {
         }
     }
 
-    /// Whether the cluster has to call all records old when the chaos is over.
+    /// Whether all records must expire after the chaos.
     pub(super) fn must_go(&self) -> bool {
         self.dated == Dated::Formerly && self.is_agreed
     }
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn one_clock_makes_no_record_old() {
+    fn one_wrong_clock_expires_no_records() {
         let (own, most) = ([7 * YEAR, 0, -YEAR], [7 * YEAR, 0, 7 * YEAR]);
         assert!(!ages(own, &[], Dated::Now).may_go());
         assert!(ages(most, &[], Dated::Now).may_go());
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn old_records_have_to_go_if_most_clocks_are_right() {
+    fn old_records_must_expire_if_most_clocks_are_correct() {
         assert!(ages([90_000, -40 * YEAR, 0], &[], Dated::Formerly).must_go());
         assert!(!ages([90_000, -40 * YEAR, 0], &[(0, 70_000)], Dated::Formerly).must_go());
         assert!(!ages([0, 0, 0], &[(0, YEAR), (1, -YEAR)], Dated::Formerly).must_go());
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn records_bear_the_time_of_the_run_or_of_the_world() {
+    fn timestamps_follow_simulated_or_real_time() {
         let then = Instant::default() + Span::seconds(3);
         let now = ages([0; 3], &[], Dated::Now).timestamp(then);
         assert_eq!(now, crate::world::clock::EPOCH_MILLISECONDS + 3_000);

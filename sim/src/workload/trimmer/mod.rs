@@ -1,9 +1,9 @@
-//! A client that writes to a topic of its own, has its oldest records deleted, and reads what is left.
+//! A client that writes to its own topic, deletes the oldest records, and reads the rest.
 //!
-//! Nobody else uses its topic, so it knows what must be there: every record that was acknowledged, from the offset on up to
-//! which it asked for deletion. It holds against the cluster what is gone beside that, what comes back, and an offset that is
-//! refused although nothing before it is to be deleted. Some of its topics keep only so many bytes; then the last of them
-//! are what must be there. Others keep records for a year: new ones stay, and old ones go by themselves.
+//! No other client uses the topic, so it must hold every acknowledged record from the requested deletion offset on. The
+//! client reports missing records, deleted records that reappear, and unjustified OFFSET_OUT_OF_RANGE errors. With
+//! size-based retention, only the newest bytes must remain. With one year of retention, new records must stay and old
+//! ones must expire.
 
 mod ages;
 
@@ -45,31 +45,31 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// What a topic keeps that is told to keep little.
+/// The `retention.bytes` of topics with size-based retention.
 const KEPT_BYTES: u64 = 300_000;
 const SEGMENT_MS: Str = Str::from_static("segment.ms");
-/// With each new timestamp, or never in a run.
+/// Values of `segment.ms`: roll at each new timestamp, or never within a run.
 const SEGMENT_MILLISECONDS: [i64; 2] = [1, 7 * 86_400_000];
 
 plan_line! {
     pub struct TrimmerPlan {
-        /// Between two requests on average.
+        /// The mean pause between requests.
         pub pause: Span [PAUSES],
         pub value_bytes: u64 [8..=BATCH_BYTES_MAX / 10],
-        /// The topic has a size beyond which its oldest records go by themselves.
+        /// Whether the topic has size-based retention.
         pub keeps_little: bool,
         pub dated: Dated = Default(Dated::Never),
     }
 }
 
 named_enum! {
-    /// Which time records bear, in a topic that keeps them for a year.
+    /// The timestamps of records in a topic with one year of retention.
     pub enum Dated {
-        /// None, and the topic keeps them whatever they bear.
+        /// No timestamps, and no time-based retention.
         Never = "never",
-        /// The true one: they stay, unless most clocks are years ahead.
+        /// The true time: records are kept unless most clocks are years ahead.
         Now = "now",
-        /// Two years ago: they go, once most clocks are right.
+        /// Two years ago: records expire once most clocks are correct.
         Formerly = "formerly",
     }
 }
@@ -107,11 +107,11 @@ impl ClientPlan for TrimmerPlan {
     }
 }
 
-/// What is to be done next, or was asked for.
+/// The next request, or the one in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Create,
-    /// Who leads the partition?
+    /// Looks up the partition's leader.
     Find,
     Write {
         first: u64,
@@ -120,20 +120,20 @@ enum Step {
     Delete {
         to: i64,
     },
-    /// Where does the log start?
+    /// Queries the log start offset.
     Start,
     Read,
-    /// From now on a segment ends by itself after so many milliseconds.
+    /// Sets `segment.ms`.
     EndSegments {
         after: i64,
     },
 }
 
-/// What is read at present.
+/// A read of the log in progress.
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     next: i64,
-    /// Behind the last record that was acknowledged when it began.
+    /// The offset after the last record that was acknowledged when the read began.
     until: i64,
 }
 
@@ -151,23 +151,23 @@ struct Trimmer {
     fetch_version: i16,
     alter_version: i16,
     exists: bool,
-    /// Zero until an answer of Metadata tells it.
+    /// Zero until a Metadata response provides it.
     topic_id: Uuid,
     leader: Option<usize>,
-    /// Of the next record.
+    /// The number of the next record.
     number: u64,
     /// The numbers of records that were acknowledged, by their offsets.
     acknowledged: BTreeMap<i64, u64>,
-    /// How many were, in all. Others may be there as well.
+    /// The total number of acknowledged records. The log may also hold unacknowledged ones.
     acknowledgements: u64,
-    /// The log starts here at least.
+    /// A lower bound of the log start offset.
     start: i64,
-    /// And here at most, unless it keeps little.
+    /// The highest offset passed to DeleteRecords. Only retention may move the log start beyond it.
     asked_to: i64,
-    /// The log starts later by now.
+    /// Whether `start` is known to be stale.
     start_is_old: bool,
     reading: Option<Reading>,
-    /// Since the chaos is over: what was done, in this order.
+    /// After the chaos, how many of the steps write, delete, query the start and read have succeeded, in that order.
     done_since_heal: Option<usize>,
     last_error: Option<ErrorCode>,
 }
@@ -187,7 +187,7 @@ impl Trimmer {
         Self {
             kafka: Kafka::new(format!("trimmer-{number}{suffix}"), plan, rng),
             value_bytes: usize::try_from(value_bytes).expect("small"),
-            // A topic with fewer may be gone with a disk.
+            // With fewer replicas, one lost disk could lose the topic.
             replicas: plan.replication_factor(),
             keeps_little,
             ages: Ages::new(plan, dated),
@@ -217,7 +217,7 @@ impl Trimmer {
         Str::from(self.kafka.name.clone())
     }
 
-    /// Behind the last record that was acknowledged.
+    /// The offset after the last acknowledged record.
     fn end(&self) -> i64 {
         self.acknowledged.last_key_value().map_or(self.start, |(last, _)| last + 1)
     }
@@ -245,10 +245,10 @@ impl Trimmer {
             _ => 0,
         });
         match chosen {
-            // They go by themselves.
+            // Wait for retention to delete the records instead.
             1 if self.done_since_heal.is_some() && self.ages.must_go() => Step::Start,
             1 => {
-                // Half of the time everything, and never what is not known to be there.
+                // Delete all records half of the time, but never beyond the last acknowledged one.
                 let end = self.end();
                 let some = self.kafka.rng.below(u64::try_from(end - self.start).expect("a log has a length") + 1);
                 let to = if self.kafka.rng.coin() { end } else { self.start + some.cast_signed() };
@@ -269,12 +269,12 @@ impl Trimmer {
         self.kafka.request(now, leader, request, version, step);
     }
 
-    /// The log was said to start there.
+    /// Checks and records a reported log start offset.
     fn starts(&mut self, start: i64) -> Result<(), String> {
         if start < self.start {
             return Err(format!("the log starts at {start}, and started at {} before", self.start));
         }
-        // What was written without an answer counts for the broker.
+        // Unacknowledged records may count towards `retention.bytes` too.
         let left = self.acknowledged.range(start..).count() as u64 + self.number - self.acknowledgements;
         let is_enough = left * (self.value_bytes as u64 + 100) >= KEPT_BYTES;
         let is_too_late = start > self.asked_to && !(self.keeps_little && is_enough) && !self.ages.may_go();
@@ -293,7 +293,7 @@ impl Trimmer {
         match told.error_code {
             ErrorCode::None => {}
             ErrorCode::OffsetOutOfRange if self.keeps_little || self.ages.may_go() || next < self.asked_to => {
-                // It is gone since. Where the log starts now is asked next.
+                // The records were deleted meanwhile, so query the new log start offset.
                 self.start_is_old = true;
                 self.reading = None;
                 return Ok(());
@@ -307,7 +307,7 @@ impl Trimmer {
                 batch.records(usize::MAX)?.collect::<Result<Vec<_>, _>>()
             });
             for record in batch.map_err(|error| format!("a batch cannot be read: {error}"))? {
-                // A batch is given out whole, also if the position lies in its middle.
+                // A fetch returns whole batches, so skip records before the requested offset.
                 if record.offset < next {
                     continue;
                 }
@@ -330,7 +330,7 @@ impl Trimmer {
         Ok(())
     }
 
-    /// Something was done; after the chaos everything has to be, in this order.
+    /// Notes a successful step. After the chaos, all steps must succeed in order.
     fn done(&mut self, what: usize) {
         if let Some(next) = &mut self.done_since_heal {
             *next += usize::from(*next == what);
@@ -340,7 +340,7 @@ impl Trimmer {
     fn failed(&mut self, error: ErrorCode) -> Result<(), String> {
         self.last_error = Some(error);
         self.leader = None;
-        // There are too few nodes just now, or nobody to decide: nothing was done.
+        // Too few nodes or no controller: the request had no effect.
         let passes = matches!(error, ErrorCode::InvalidReplicationFactor | ErrorCode::NotController);
         if passes || error.is_retriable() || error == ErrorCode::None { Ok(()) } else { Err(format!("it got {error}")) }
     }
@@ -376,7 +376,7 @@ impl Errand for Trimmer {
                 self.kafka.request(now, node, &request, self.metadata_version, step);
             }
             Step::Write { first, records } => {
-                // A number is used once: what became of a request that was lost is not known.
+                // Never reuse a number, because a lost request may have been stored.
                 self.number += records;
                 let mut builder = BatchBuilder::new(Compression::None);
                 for number in first..first + records {
@@ -427,7 +427,7 @@ impl Errand for Trimmer {
             Step::Create => {
                 let answer: CreateTopicsResponse = wire::read(body, version)?;
                 let error = answer.topics.first().ok_or("it names no topic")?.error_code;
-                // An earlier attempt may have done it.
+                // An earlier attempt may have created the topic.
                 self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
                 self.exists.then_some(()).map_or_else(|| self.failed(error), Ok)
             }

@@ -1,8 +1,8 @@
-//! What media do to bytes that were safe: rot, unreadable sectors, writes that land elsewhere or nowhere, older states.
+//! Media faults: bit rot, unreadable sectors, misdirected or lost writes, and rollbacks.
 //!
-//! Invariant: damage to the platter shows at once wherever the page cache has nothing newer under way, as if the page
-//! had just been evicted; what a sync dropped shows in the cache until that is forgotten. Does not choose what is hit
-//! nor whether it may be.
+//! Invariant: damage to durable bytes is visible at once, as if the page had just been evicted, unless an unsynced
+//! write covers it. Data that a sync dropped stays visible until the cache is evicted. The caller chooses the target
+//! and checks the damage budget.
 
 use std::ops::Range;
 
@@ -16,11 +16,11 @@ use super::{
 };
 use crate::{plan::Place, rng::Rng};
 
-/// So much becomes unreadable together, whatever the disk's sectors are: a kernel reads whole pages.
+/// The unit in which data becomes unreadable. The kernel reads whole pages, whatever the sector size.
 pub(crate) const UNREADABLE_BYTES: u64 = 4096;
 
 impl File {
-    /// The cache again as a kernel that has just read everything would show it.
+    /// Rebuilds the cache from the durable bytes and the pending changes.
     fn read_platter_again(&mut self) {
         self.cache = self.durable.clone();
         for Pending { change, .. } in &self.pending {
@@ -34,13 +34,13 @@ impl File {
         self.unreadable.range(sectors).next().is_some()
     }
 
-    /// Whether a read of this range meets a sector that cannot be read.
+    /// Whether this range contains an unreadable sector.
     pub(super) fn has_unreadable(&self, offset: u64, length: usize) -> bool {
         !self.unreadable.is_empty() && self.is_unreadable(&(offset..self.size().min(offset + length as u64)))
     }
 
-    /// A device gives a page that is written another place. Of one that is changed in part the rest is lost for good:
-    /// whoever writes fills it with zeros first (see [`DiskAction::Write`]).
+    /// Remaps unreadable pages that are overwritten. A partial write loses the rest of the page, because the driver
+    /// zeroes it first (see [`DiskAction::Write`]).
     pub(super) fn replace_unreadable(&mut self, sequence: Sequence, change: &Change) {
         if self.unreadable.is_empty() {
             return;
@@ -65,7 +65,7 @@ impl File {
 }
 
 impl Disk {
-    /// Bytes that all files take.
+    /// The total size of all files.
     pub(super) fn used(&self) -> u64 {
         let previous = self.previous.values().flatten().map(|(_, file)| file);
         self.entries.all().filter_map(|(_, inode)| self.files.get(&inode)).chain(previous).map(File::size).sum()
@@ -100,18 +100,18 @@ impl Disk {
         durable.filter_map(|(name, platter)| Some((name, platter?.read(0, usize::MAX))))
     }
 
-    /// What is on the platter. None if the file has no durable name.
+    /// Reads durable bytes. `None` if the file has no durable name.
     pub(crate) fn platter(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
         let inode = self.entries.find_durable(file)?;
         Some(self.files.get(&inode)?.platter().read(offset, length))
     }
 
-    /// From where on the platter's bytes may be other than zeros.
+    /// The first position at or after `offset` whose durable bytes may be nonzero.
     pub(crate) fn seek_data(&self, file: FileName, offset: u64) -> Option<u64> {
         self.files.get(&self.entries.find_durable(file)?)?.platter().seek_data(offset)
     }
 
-    /// The platter's bytes unless some sector of them cannot be read.
+    /// Reads durable bytes. `None` if the range contains an unreadable sector.
     pub(crate) fn readable(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
         let inode = self.entries.find_durable(file)?;
         let file = self.files.get(&inode)?;
@@ -126,8 +126,7 @@ impl Disk {
         self.of(file).is_some_and(|file| file.pending.first().is_some_and(|pending| pending.sequence <= through))
     }
 
-    /// A sync went wrong: what it had to make durable counts as clean, and is on the platter only where `reached` says
-    /// so.
+    /// Simulates a failed sync: marks the pending changes clean, but persists only those that `reached` selects.
     pub(super) fn drop_unsynced(
         &mut self,
         file: FileName,
@@ -144,8 +143,8 @@ impl Disk {
         file.is_false |= dropped > 0;
     }
 
-    /// One of the writes that a sync makes durable lands elsewhere, all others where they belong. False if there is
-    /// no such write.
+    /// Syncs a file, but persists one of its writes at a random position on the disk. Returns false if there is no such
+    /// write.
     pub(super) fn misdirect(&mut self, rng: &mut Rng, file: FileName, through: Sequence) -> bool {
         let victims: Vec<(FileName, u64)> =
             self.durable_files(Place::Any).into_iter().filter(|(_, size)| *size > 0).collect();
@@ -164,13 +163,13 @@ impl Disk {
         let (victim, size) = *rng.pick(&victims);
         let page = PAGE_BYTES as u64;
         let at = rng.below(size.div_ceil(page)) * page;
-        // A device has no notion of files: what does not fit into this one hits nothing that matters here.
+        // Drop the bytes past the victim's end, as if they had hit unused blocks.
         bytes.truncate(usize::try_from(size - at).expect("simulated files fit into memory"));
         self.overwrite(victim, at, &bytes);
         true
     }
 
-    /// Bytes from some other place of this disk.
+    /// Bytes from a random position in another file of this disk.
     pub(super) fn elsewhere(&self, rng: &mut Rng, not: FileName, length: usize) -> Bytes {
         let files: Vec<(FileName, u64)> =
             self.durable_files(Place::Any).into_iter().filter(|(file, _)| *file != not).collect();
@@ -183,7 +182,7 @@ impl Disk {
         self.platter(file, at, length).unwrap_or_default()
     }
 
-    /// Puts other bytes on the platter. The name must be durable.
+    /// Overwrites durable bytes. Does nothing if the file has no durable name.
     pub(crate) fn overwrite(&mut self, file: FileName, offset: u64, bytes: &[u8]) {
         let Some(inode) = self.entries.find_durable(file) else { return };
         let Some(file) = self.files.get_mut(&inode) else { return };
@@ -191,7 +190,7 @@ impl Disk {
         file.read_platter_again();
     }
 
-    /// Makes the sector at this place unreadable.
+    /// Makes the sector at `offset` unreadable.
     pub(crate) fn make_unreadable(&mut self, file: FileName, offset: u64) {
         let Some(inode) = self.entries.find_durable(file) else { return };
         if let Some(file) = self.files.get_mut(&inode) {
@@ -199,12 +198,12 @@ impl Disk {
         }
     }
 
-    /// The kernel forgets every page that is clean.
+    /// Evicts all clean pages from the page cache.
     pub(crate) fn forget_false_pages(&mut self) {
         self.files.values_mut().filter(|file| file.is_false).for_each(File::read_platter_again);
     }
 
-    /// The disk as a power loss that loses everything would leave it.
+    /// A copy of the disk without any unsynced changes.
     pub(crate) fn durable_state(&self) -> Self {
         let mut copy = self.clone();
         for file in copy.files.values_mut() {
@@ -214,7 +213,7 @@ impl Disk {
         copy
     }
 
-    /// Everything is gone, or as it once was.
+    /// Replaces the disk's contents with an older copy, or wipes it if `other` is `None`.
     pub(crate) fn replace_by(&mut self, other: Option<Self>) {
         let sequence = self.sequence;
         *self = other.unwrap_or_default();

@@ -1,7 +1,7 @@
-//! The entries of all directories: which name stands for which file, now and after a power loss.
+//! Directory entries: the mapping of names to files, both cached and durable.
 //!
-//! Invariant: a sync makes all changes of its directory durable that were done before it; what comes of the others, the
-//! mode of a power loss decides. Directories themselves are created durably by the driver, as the real one does.
+//! Invariant: a directory sync persists all earlier changes of that directory. The power loss mode decides which other
+//! changes survive. Directories themselves are created durably, as in the real driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use kauri_core::io::{Directory, FileName};
 
 use super::file::Sequence;
 
-/// A file, whatever its names.
+/// Identifies a file independently of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Inode(pub(super) u64);
 
@@ -27,7 +27,7 @@ enum Change {
     Rename(FileName, FileName, Inode),
 }
 
-/// Which changes of a directory come through a power loss, in the order in which they were done.
+/// Which of a directory's unsynced changes survive a power loss, in issue order.
 #[derive(Clone, Debug)]
 pub(super) enum Surviving {
     First(usize),
@@ -59,7 +59,7 @@ impl Entries {
         self.shown.get(&file).copied()
     }
 
-    /// What the name will stand for after a power loss, if nothing else of it becomes durable.
+    /// Looks up a name in the durable entries.
     pub(super) fn find_durable(&self, file: FileName) -> Option<Inode> {
         self.durable.get(&file).copied()
     }
@@ -89,7 +89,7 @@ impl Entries {
         self.change(sequence, from.directory(), Change::Rename(from, to, inode));
     }
 
-    /// Durably empties a directory. Returns what it showed.
+    /// Durably empties a directory. Returns its visible entries.
     pub(super) fn take(&mut self, directory: Directory) -> Vec<(FileName, Inode)> {
         let taken = self.of(directory).collect();
         self.shown.retain(|file, _| !directory.lists(*file));
@@ -117,7 +117,7 @@ impl Entries {
         });
     }
 
-    /// The power is gone: `surviving` is asked for each directory which of its unsynced changes come through.
+    /// Simulates a power loss. `surviving` selects the unsynced changes that each directory keeps.
     pub(super) fn lose_power(&mut self, mut surviving: impl FnMut(&[Sequence]) -> Surviving) {
         let mut by_directory: BTreeMap<Directory, (Vec<Sequence>, Vec<Change>)> = BTreeMap::new();
         for (sequence, directory, change) in std::mem::take(&mut self.pending) {
@@ -136,7 +136,7 @@ impl Entries {
         self.shown = self.durable.clone();
     }
 
-    /// Whatever has a name, or may have one again after a power loss.
+    /// All inodes that have a name, or may regain one after a power loss.
     pub(super) fn inodes(&self) -> BTreeSet<Inode> {
         let pending = self.pending.iter().filter_map(|(_, _, change)| match change {
             Change::Link(_, inode) | Change::Rename(_, _, inode) => Some(inode),

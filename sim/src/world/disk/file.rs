@@ -1,7 +1,7 @@
-//! One file: what the page cache shows, what the platter holds, and the operations between the two.
+//! One file: its cached content, its durable content, and the unsynced changes between them.
 //!
-//! Invariant: the cache is the platter with all pending changes applied in order, unless a sync dropped some. A sync
-//! moves changes over; a power loss takes the cache away.
+//! Invariant: the cache equals the durable content plus all pending changes in order, unless a sync dropped some. A
+//! sync persists changes; a power loss discards the cache.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use kauri_core::io::{DiskAction, FileName};
 
 use super::pages::Pages;
 
-/// The place of an operation in the order of its disk.
+/// The sequence number of an operation on its disk.
 pub(super) type Sequence = u64;
 
 #[derive(Clone, Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct File {
     pub(super) cache: Pages,
     pub(super) durable: Pages,
     pub(super) pending: Vec<Pending>,
-    /// The cache shows what is neither on the platter nor on its way there: a sync dropped it.
+    /// Whether the cache holds data that a sync dropped, which is neither durable nor pending.
     pub(super) is_false: bool,
     /// Sectors that cannot be read, see [`super::damage`].
     pub(super) unreadable: BTreeSet<u64>,
@@ -44,7 +44,7 @@ impl Change {
         Self::Write { offset, slices, length }
     }
 
-    /// The first `length` bytes of a change: what a kill may leave of it.
+    /// The first `length` bytes of a change, as a kill may leave it.
     pub(super) fn prefix(self, length: u64) -> Self {
         match self {
             Self::Write { offset, slices, .. } => {
@@ -97,7 +97,7 @@ impl Change {
         }
     }
 
-    /// Applies the part of the change that lies in `start..end` of its own bytes.
+    /// Applies bytes `start..end` of the change, counted from its own start.
     pub(super) fn apply_range(&self, pages: &mut Pages, start: u64, end: u64) {
         match self {
             Self::Write { offset, slices, .. } => {
@@ -140,7 +140,7 @@ impl File {
     pub(super) fn sync(&mut self, through: Sequence) {
         let synced = self.pending.partition_point(|pending| pending.sequence <= through);
         if synced == self.pending.len() && !self.is_false {
-            // The platter becomes what the cache shows: share its pages instead of writing them twice.
+            // The durable content now equals the cache, so share the pages instead of copying them.
             let shrunk = self.pending.iter().any(|pending| matches!(pending.change, Change::Resize { .. }));
             if shrunk {
                 self.durable = self.cache.clone();
@@ -158,12 +158,12 @@ impl File {
         self.pending.drain(..synced);
     }
 
-    /// What is on the platter.
+    /// The durable content.
     pub(super) fn platter(&self) -> &Pages {
         &self.durable
     }
 
-    /// The power is gone: `outage` decides about what was not synced.
+    /// Simulates a power loss. `outage` decides which unsynced changes survive.
     pub(super) fn lose_power(&mut self, outage: impl FnOnce(&mut Pages, Vec<Pending>)) {
         if !self.pending.is_empty() {
             outage(&mut self.durable, std::mem::take(&mut self.pending));

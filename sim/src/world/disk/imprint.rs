@@ -1,6 +1,7 @@
-//! What the platter holds of a file at some moment, to find out later from where on it holds something else.
+//! A snapshot of a file's durable content, used to find the first position that has changed since.
 //!
-//! Invariant: bytes before that position are the same for sure, and can be read where they could be. It may lie too early.
+//! Invariant: content and readability before that position are unchanged. The position may be earlier than the first
+//! real change.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,7 @@ use kauri_core::io::FileName;
 
 use super::{Disk, damage::UNREADABLE_BYTES, pages::Pages};
 
-/// Nothing if the file had no durable name.
+/// A file's durable pages and unreadable sectors. Empty if it had no durable name.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Imprint {
     pages: Pages,
@@ -24,7 +25,7 @@ impl Disk {
         })
     }
 
-    /// So many bytes at the beginning of a file are as they were; [`u64::MAX`] if nothing has changed.
+    /// The length of the file's prefix that is unchanged since `before`; [`u64::MAX`] if nothing has changed.
     pub(crate) fn same_until(&self, file: FileName, before: &Imprint) -> u64 {
         let Some(file) = self.entries.find_durable(file).and_then(|inode| self.files.get(&inode)) else { return 0 };
         let sector = file.unreadable.symmetric_difference(&before.unreadable).next();
@@ -53,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_from_where_on_a_file_is_another() {
+    fn same_until_finds_the_first_changed_page() {
         let mut disk = Disk::default();
         assert_eq!(disk.same_until(FILE, &Imprint::default()), 0, "there is no file");
         write(&mut disk, 0, 20_000);
@@ -75,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn sectors_that_cannot_be_read_any_more_are_a_change() {
+    fn a_newly_unreadable_sector_is_a_change() {
         let mut disk = Disk::default();
         write(&mut disk, 0, 20_000);
         sync(&mut disk);

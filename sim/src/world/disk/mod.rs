@@ -2,9 +2,8 @@
 //!
 //! Each file has a durable content and a list of operations that were not synced; each directory likewise. Killing the
 //! process keeps the page cache. A power loss keeps the durable content and, by the disk's [`PowerMode`], some of the
-//! rest. Invariant: what a completed sync covered survives every crash, except what [`power`] says of sectors that were
-//! written again. Sectors of 512 or 4096 bytes are atomic, nothing larger is. Does not own latencies or failures to
-//! come: [`queue`] does.
+//! rest. Invariant: synced data survives every crash, unless its sector was being rewritten (see [`power`]). Sectors of
+//! 512 or 4096 bytes are atomic, nothing larger is. Latencies and pending failures are in [`queue`].
 
 pub(crate) mod damage;
 mod directory;
@@ -40,7 +39,7 @@ use crate::{
     rng::Rng,
 };
 
-/// Removed files whose blocks may show up in others.
+/// How many removed files are kept, so that their blocks can appear in other files.
 const REMAINS_MAX: usize = 4;
 
 /// The files of one node.
@@ -52,14 +51,14 @@ pub struct Disk {
     previous: BTreeMap<(BootNumber, Directory), Vec<(FileName, File)>>,
     next_inode: u64,
     sequence: Sequence,
-    /// For its memory, once nobody else holds it.
+    /// The last read's buffer, reused once no other reference to it exists.
     last_read: Option<Bytes>,
-    /// What removed files held: their blocks are used again without being cleared.
+    /// The contents of removed files, whose blocks are reused without being cleared.
     remains: VecDeque<Pages>,
 }
 
 impl Disk {
-    /// The number of the newest operation: a sync covers what was done up to the one at which it was issued.
+    /// The sequence number of the newest operation. A sync covers only operations completed before it was issued.
     pub(crate) fn sequence(&self) -> Sequence {
         self.sequence
     }
@@ -93,7 +92,7 @@ impl Disk {
                 if file.has_unreadable(offset, length) {
                     return Err(trouble::DEVICE_ERROR);
                 }
-                // Recovery reads piece after piece and lets go of each before the next: they share one buffer.
+                // Recovery drops each chunk before it reads the next, so the reads can share one buffer.
                 let buffer = self.last_read.take().and_then(|bytes| bytes.try_into_mut().ok()).unwrap_or_default();
                 let bytes = self.file(inode).read_into(buffer, offset, length);
                 self.last_read = Some(bytes.clone());
@@ -152,7 +151,7 @@ impl Disk {
         self.forget_unlinked();
     }
 
-    /// Carries out what a kill leaves of an operation in flight: nothing, all, or of a write its first bytes.
+    /// Performs an operation that a kill interrupted: not at all, fully, or only a prefix of a write.
     pub(crate) fn perform_cut(
         &mut self,
         rng: &mut Rng,
@@ -171,7 +170,7 @@ impl Disk {
             (_, action) => Some(action),
         };
         match action {
-            // The process is gone: nobody hears the result.
+            // The process is gone, so the result is dropped.
             Some(action) => drop(self.perform(action, through)),
             None => fault_effects.add(FaultEffect::OperationCut),
         }
@@ -193,7 +192,7 @@ impl Disk {
         self.entries.all().map(|(file, _)| file)
     }
 
-    /// What the page cache shows of a file.
+    /// A file's content, including unsynced changes.
     pub fn content(&self, file: FileName) -> Option<Bytes> {
         let inode = self.entries.find(file)?;
         Some(self.files.get(&inode)?.read(0, usize::MAX))

@@ -1,6 +1,6 @@
 //! The content of a file, as pages that several versions of the file share.
 //!
-//! Invariant: a page that was never written, or cut away, reads as zeros and takes no memory.
+//! Invariant: a page that was never written, or was truncated, reads as zeros and takes no memory.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 
 type Page = [u8; PAGE_BYTES];
 
-/// What reads as zeros is not copied if it is no longer than this.
+/// Serves all-zero reads up to this size without copying.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub(super) struct Pages {
     size: u64,
 }
 
-/// The page that holds a position, and the place in it.
+/// The page index of a position, and the offset within that page.
 fn locate(position: u64) -> (usize, usize) {
     let page = usize::try_from(position / PAGE_BYTES as u64).expect("simulated files fit into memory");
     (page, usize::try_from(position % PAGE_BYTES as u64).expect("below a page"))
@@ -35,7 +35,7 @@ impl Pages {
         if size < self.size {
             let (page, within) = locate(size);
             self.pages.truncate(page + usize::from(within > 0));
-            // What comes back by a later extension must be zeros.
+            // Zero the truncated bytes, so that a later extension reads zeros.
             if within > 0
                 && let Some(Some(last)) = self.pages.get_mut(page)
             {
@@ -90,7 +90,7 @@ impl Pages {
         Some(if found == 0 { position } else { position - within as u64 + (found * PAGE_BYTES) as u64 })
     }
 
-    /// So many bytes at the beginning are the same pages; all if there is no difference at all.
+    /// The length of the prefix whose pages are shared with `other`; `u64::MAX` if all are.
     pub(super) fn same_until(&self, other: &Self) -> u64 {
         let is_same = |page: usize| match (self.page(page), other.page(page)) {
             (None, None) => true,
@@ -106,7 +106,7 @@ impl Pages {
         self.pages.get(page)?.as_ref()
     }
 
-    /// Takes over what `from` holds in the pages that touch a range.
+    /// Shares the pages of `from` that overlap a range.
     pub(super) fn share(&mut self, from: &Self, offset: u64, length: u64) {
         if length == 0 {
             return;
@@ -129,7 +129,7 @@ impl Pages {
         self.read_into(BytesMut::new(), offset, length)
     }
 
-    /// The same, in a buffer that may hold anything.
+    /// Like `read`, but reuses `buffer`.
     pub(super) fn read_into(&self, buffer: BytesMut, offset: u64, length: usize) -> Bytes {
         let end = self.size.min(offset.saturating_add(length as u64));
         if end <= offset {
@@ -139,7 +139,7 @@ impl Pages {
         let (first, _) = locate(offset);
         let (last, _) = locate(end - 1);
         let pages = &self.pages[first.min(self.pages.len())..(last + 1).min(self.pages.len())];
-        // Most of a log that was filled with zeros ahead is still that, and recovery reads all of it.
+        // Fast path: most of a preallocated WAL is zeros, and recovery reads all of it.
         if length <= ZEROS.len() && pages.iter().all(Option::is_none) {
             return Bytes::from_static(&ZEROS[..length]);
         }
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn seeking_data_skips_what_was_never_written() {
+    fn seeking_data_skips_holes() {
         let mut pages = Pages::default();
         pages.write(5 * 4_096 + 10, b"x");
         pages.resize(9 * 4_096);
@@ -194,7 +194,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(kauri_core::testing::cases(256)))]
 
         #[test]
-        fn pages_hold_what_a_plain_vector_holds(changes in proptest::collection::vec(change(), 1..12)) {
+        fn pages_behave_like_a_plain_vector(changes in proptest::collection::vec(change(), 1..12)) {
             let mut pages = Pages::default();
             let mut plain: Vec<u8> = Vec::new();
             for change in changes {

@@ -1,9 +1,8 @@
-//! What a power loss leaves of changes that were not synced, mode by mode.
+//! Power loss modes: which unsynced changes survive.
 //!
-//! Invariant: a change that a completed sync covered survives, with one exception that real devices have, too: in mode E
-//! the device was in the middle of a sector, and then the whole sector may be anything, also what was synced in it
-//! before. So whoever needs a byte for ever must not write into its sector again. Does not own what is pending:
-//! [`super::file`] does.
+//! Invariant: synced changes survive, with one exception that real devices share. In mode E, a sector that was being
+//! written may hold garbage, even in its previously synced bytes. So the core must not rewrite a sector that holds data
+//! it needs.
 
 use super::{
     Disk, REMAINS_MAX,
@@ -17,11 +16,11 @@ use crate::{
     rng::Rng,
 };
 
-/// Runs of sectors of one change that turn into garbage, at most: enough to hit everything that is small.
+/// The maximum number of garbage sector runs per change; enough to cover any small change.
 const GARBAGE_RUNS_MAX: u64 = 48;
 
 named_enum! {
-    /// What survives a power loss beyond what was synced.
+    /// Which unsynced changes survive a power loss.
     pub enum PowerMode {
         /// A: nothing.
         None = "A",
@@ -31,18 +30,18 @@ named_enum! {
         Subset = "C",
         /// D: any subset of the writes, each torn to any subset of its sectors.
         Torn = "D",
-        /// E: as D, and sectors that did not survive hold zeros, random bytes or what another file once held.
+        /// E: as D, and sectors that did not survive hold zeros, random bytes or old data of another file.
         Garbage = "E",
-        /// F: files have grown, and what they have grown by holds zeros or what another file once held.
+        /// F: new file sizes survive, but the appended range holds zeros or old data of another file.
         SizeWithoutData = "F",
-        /// G: what was written survives, and the new size of the file does not: its tail is not there.
+        /// G: written data survives, but new file sizes do not, so the tail is missing.
         DataWithoutSize = "G",
         /// H: as D, and the changes of one directory survive independently of each other.
         NamesReordered = "H",
     }
 }
 
-/// How a change comes through a power loss.
+/// The outcome of an unsynced change in a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Lost,
@@ -57,17 +56,17 @@ pub(super) struct Outage<'a> {
     fault_effects: &'a mut FaultEffects,
     mode: PowerMode,
     sector_bytes: u64,
-    /// For mode B: one point in the order of all operations.
+    /// In mode B, the last operation that survives.
     cut: Sequence,
-    /// For the others a chance for each operation of its own.
+    /// In modes C to H, the independent chance of each operation to survive.
     survive_percent: u64,
     lost_before: bool,
-    /// What blocks may hold that were allocated and not written.
+    /// Old data that may appear in allocated but unwritten blocks.
     remains: Vec<Pages>,
 }
 
 impl Disk {
-    /// The power is gone, and the page cache with it.
+    /// Simulates a power loss, which discards the page cache.
     pub(crate) fn lose_power(
         &mut self,
         rng: &mut Rng,
@@ -80,7 +79,7 @@ impl Disk {
         let survive_percent = *rng.pick(&[10u64, 50, 90]);
         let remains = match mode {
             PowerMode::Garbage | PowerMode::SizeWithoutData => {
-                // What other files hold now lay somewhere else once, as far as anyone knows.
+                // Include live files, whose data may once have been stored in other blocks.
                 self.remains.iter().cloned().chain(self.files.values().map(File::platter).cloned()).collect()
             }
             PowerMode::None
@@ -101,7 +100,7 @@ impl Disk {
 }
 
 impl Outage<'_> {
-    /// Decides about the unsynced changes of one file.
+    /// Decides which unsynced changes of one file survive.
     fn strike(&mut self, durable: &mut Pages, pending: Vec<Pending>) {
         match self.mode {
             PowerMode::None
@@ -170,7 +169,7 @@ impl Outage<'_> {
         }
     }
 
-    /// Turns some sectors of a change that did not survive as a whole into something else.
+    /// Fills some sectors of a lost or torn change with garbage.
     fn spoil(&mut self, durable: &mut Pages, change: &Change) {
         let first = change.offset() / self.sector_bytes;
         let end = (change.offset() + change.length()).div_ceil(self.sector_bytes);
@@ -189,7 +188,7 @@ impl Outage<'_> {
         }
     }
 
-    /// Whatever lies in the range and within the file is anything from now on.
+    /// Fills a range with garbage, without extending the file.
     fn fill_with_garbage(&mut self, durable: &mut Pages, offset: u64, length: u64) {
         let end = (offset + length).min(durable.size());
         if offset >= end {
@@ -210,7 +209,7 @@ impl Outage<'_> {
         }
     }
 
-    /// What another file holds, or a removed one held, at some place.
+    /// Fills a range with data of another live or removed file.
     fn fill_with_remains(&mut self, durable: &mut Pages, offset: u64, length: u64) {
         durable.zero(offset, length);
         if self.remains.is_empty() {
@@ -219,13 +218,13 @@ impl Outage<'_> {
         let from = self.rng.index(self.remains.len());
         let from = &self.remains[from];
         let page = PAGE_BYTES as u64;
-        // The very place the bytes would have in a file of the same kind, or any other.
+        // Copy from the same offset, which looks most plausible in a file of the same kind, or from a random page.
         let at = if self.rng.coin() { offset } else { self.rng.below(from.size() / page + 1) * page + offset % page };
         let bytes = from.read(at, usize::try_from(length).expect("simulated files fit into memory"));
         durable.write(offset, &bytes);
     }
 
-    /// Mode F. What a change adds to the file is there; what it holds is another matter.
+    /// Mode F: the file grows, but the new range may not hold the written data.
     fn grow_without_data(&mut self, durable: &mut Pages, sequence: Sequence, change: &Change) {
         let (start, size) = (change.offset(), durable.size());
         let end = match change {
@@ -258,7 +257,7 @@ impl Outage<'_> {
         assert!(durable.size() >= end, "in this mode files have grown");
     }
 
-    /// Mode G. Sizes do not survive, or only older ones.
+    /// Mode G: the file keeps an earlier size.
     fn keep_size(&mut self, durable: &mut Pages, pending: Vec<Pending>) {
         let mut sizes = vec![durable.size()];
         for Pending { sequence, change } in pending {
@@ -304,7 +303,7 @@ impl Outage<'_> {
 pub(super) fn tear(rng: &mut Rng, sector_bytes: u64, change: &Change, pages: &mut Pages) {
     let sectors = change.length().div_ceil(sector_bytes);
     let longest_run = 1 + rng.below(sectors.clamp(1, 32));
-    // The first sector may start in the middle, as the file's sectors do not move with the write.
+    // Sectors are aligned to the file, so a write may start in the middle of one.
     let misalignment = change.offset() % sector_bytes;
     let mut sector = 0;
     while sector <= sectors {
@@ -320,7 +319,7 @@ pub(super) fn tear(rng: &mut Rng, sector_bytes: u64, change: &Change, pages: &mu
     }
 }
 
-/// Keeps what a removed file held, for [`PowerMode::Garbage`] and [`PowerMode::SizeWithoutData`].
+/// Keeps a removed file's content, for [`PowerMode::Garbage`] and [`PowerMode::SizeWithoutData`].
 pub(super) fn keep_remains(remains: &mut std::collections::VecDeque<Pages>, file: &File) {
     if file.platter().size() > 0 {
         remains.push_back(file.platter().clone());

@@ -1,4 +1,4 @@
-//! Power losses beyond loss, order and tearing: garbage, sizes and names.
+//! Tests power loss modes E to H: garbage, file sizes and directory entries.
 
 use bytes::Bytes;
 use kauri_core::{
@@ -50,7 +50,7 @@ fn mode_e_leaves_garbage_in_sectors_that_were_being_written_and_nowhere_else() {
                 let is_strange = sector.iter().any(|byte| !matches!(byte, 0..=2));
                 random += usize::from(is_strange);
                 zeros += usize::from(was_written && sector.iter().all(|byte| *byte == 0));
-                // What was synced shares its sector with what was not.
+                // Synced bytes share this sector with unsynced ones.
                 spoilt_neighbours += usize::from(number as u64 == first && sector[0] != 1);
             }
             let is_garbage = content.iter().any(|byte| !matches!(byte, 1 | 2));
@@ -61,7 +61,7 @@ fn mode_e_leaves_garbage_in_sectors_that_were_being_written_and_nowhere_else() {
 }
 
 #[test]
-fn mode_f_keeps_the_size_and_shows_zeros_or_what_another_file_held() {
+fn mode_f_keeps_the_size_and_shows_zeros_or_stale_data() {
     let (mut zeros, mut stale, mut whole) = (0, 0, 0);
     for seed in 0..100 {
         let mut disk = Disk::default();
@@ -86,7 +86,7 @@ fn mode_f_keeps_the_size_and_shows_zeros_or_what_another_file_held() {
 }
 
 #[test]
-fn mode_g_keeps_what_was_written_within_the_old_size_and_hides_the_tail() {
+fn mode_g_keeps_overwrites_and_loses_the_tail() {
     let (mut hidden, mut overwritten) = (0, 0);
     for seed in 0..100 {
         let mut disk = Disk::default();
@@ -124,7 +124,7 @@ fn mode_h_keeps_any_subset_of_the_changes_of_a_directory() {
 }
 
 #[test]
-fn in_no_mode_a_synced_sector_that_nobody_wrote_again_is_hurt() {
+fn no_mode_damages_a_synced_sector_that_was_not_rewritten() {
     for mode in PowerMode::ALL {
         for seed in 0..60 {
             let mut disk = Disk::default();

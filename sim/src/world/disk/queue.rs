@@ -1,7 +1,7 @@
-//! The operations that a node has given to its disk: their order, how long they take, and what a crash cuts short.
+//! A disk's operation queue: ordering, latency, and interruption by crashes.
 //!
-//! Invariant: operations on the WAL are carried out one after the other; all others overtake each other freely. An
-//! operation changes the disk at the moment it completes, and its result reaches the core after that.
+//! Invariant: WAL operations run sequentially; all others may be reordered. An operation changes the disk at the moment
+//! it completes, and its result reaches the core after that.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,28 +24,28 @@ use crate::{
 plan_line! {
     /// How fast a disk is.
     pub struct DiskSpeed {
-        /// Mean of a write, a read, and any operation on names.
+        /// The mean latency of a write, a read or a directory operation.
         pub operation: Span [Span::ZERO..=DISK_TIME_MAX],
-        /// Mean of a sync of a file or directory.
+        /// The mean latency of a file or directory sync.
         pub sync: Span [Span::ZERO..=DISK_TIME_MAX],
         pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
-        /// Operations besides those on the WAL that are carried out at once.
+        /// How many non-WAL operations run concurrently.
         pub depth: usize [1..=1_024],
         /// The unit of atomicity: 512 or 4096.
         pub sector_bytes: u64 as "sector",
     }
 }
 
-/// Names an operation that was started, for [`Queue::complete`].
+/// Identifies an operation in flight, for [`Queue::complete`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Slot(pub u32);
 
-/// A moment around an operation of the disk, at which a crash is worth aiming.
+/// A point in a disk operation at which a crash can be triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Boundary {
-    /// A write to a WAL file was done, and its sync was not.
+    /// A WAL write has completed, but its sync has not.
     WalWritten,
-    /// The sync of a WAL file was done, and the core does not know yet.
+    /// A WAL sync has completed, but the core has not seen the result.
     WalSynced,
     /// Any other operation that changes the disk was done.
     OtherDone,
@@ -71,8 +71,8 @@ pub struct Queue {
     troubles: Troubles,
 }
 
-/// Operating systems take a device for dead that needs much longer. What began in the chaos must end early enough in the peace behind
-/// it: a sync that took longer than all of that made a cluster look stuck (seed 41223).
+/// The maximum latency of an operation; an OS would declare a much slower device dead. Without this cap, a sync from
+/// the chaos can outlast the healing phase and make the cluster look stuck (seed 41223).
 const OPERATION_MAX: Span = Span::seconds(20);
 
 #[derive(Debug)]
@@ -89,7 +89,7 @@ pub struct Completion {
     pub result: Result<DiskOutput, DiskError>,
     /// None if the operation cannot change the disk.
     pub boundary: Option<Boundary>,
-    /// After this the process must end: what is on the disk is unknown.
+    /// Whether the process must exit, because an I/O error left the disk's state unknown.
     pub must_end: bool,
 }
 
@@ -117,7 +117,7 @@ impl Queue {
         &self.disk
     }
 
-    /// Another number whenever the disk may have changed.
+    /// A counter that increases whenever the disk may have changed.
     pub(crate) fn changes(&self) -> u64 {
         self.changes
     }
@@ -132,8 +132,8 @@ impl Queue {
         self.waiting.extend(other);
     }
 
-    /// Starts what can start; `started` is told when each will be done. To be called after [`Queue::submit`] and
-    /// [`Queue::complete`].
+    /// Starts as many operations as possible, and passes each completion time to `started`. Call after
+    /// [`Queue::submit`] and [`Queue::complete`].
     pub fn start(&mut self, now: Instant, fault_effects: &mut FaultEffects, mut started: impl FnMut(Instant, Slot)) {
         while !self.wal_busy
             && let Some(operation) = self.wal_waiting.pop_front()
@@ -187,7 +187,7 @@ impl Queue {
         (done, slot)
     }
 
-    /// An operation is done.
+    /// Completes the operation in `slot` and applies it to the disk.
     pub fn complete(&mut self, now: Instant, slot: Slot, fault_effects: &mut FaultEffects) -> Completion {
         let InFlight { operation, through, wal } = self.in_flight.remove(&slot).expect("started and not yet completed");
         if wal {
@@ -207,7 +207,7 @@ impl Queue {
         self.in_flight.get(&slot).is_some_and(|started| boundary(&started.operation.action, started.wal).is_some())
     }
 
-    /// The process is gone: what was in flight is carried out in part, what waited never.
+    /// Simulates a kill: operations in flight may be partly performed, and queued ones are dropped.
     pub fn kill(&mut self, rng: &mut Rng, fault_effects: &mut FaultEffects) {
         self.wal_waiting.clear();
         self.waiting.clear();
@@ -223,7 +223,7 @@ impl Queue {
         }
     }
 
-    /// The power is gone, after the process.
+    /// Simulates a power loss. Call after `kill`.
     pub fn lose_power(&mut self, rng: &mut Rng, mode: PowerMode, fault_effects: &mut FaultEffects) {
         self.changes += 1;
         self.disk.lose_power(rng, mode, self.speed.sector_bytes, fault_effects);
@@ -235,7 +235,7 @@ impl Queue {
         self.slow_factor = factor;
     }
 
-    /// No operation that starts before `until` is done before.
+    /// Delays the completion of newly started operations until `until`.
     pub fn stall(&mut self, until: Instant) {
         self.stalled_until = self.stalled_until.max(until);
     }
@@ -245,30 +245,31 @@ impl Queue {
         &mut self.disk
     }
 
-    /// Something goes wrong at the next operation that it can hit, until then.
+    /// Arms a fault for the next matching operation. It expires at `until`.
     pub fn arm(&mut self, trap: Trap, until: Instant, rng: Rng) {
         self.troubles.arm(trap, until, rng);
     }
 
-    /// Nothing can be written from now on (with EROFS if `Some(true)`, else EIO), or everything again (`None`).
+    /// Fails all changes with EROFS (`Some(true)`) or EIO (`Some(false)`). `None` repairs the disk.
     pub fn set_broken(&mut self, read_only: Option<bool>) {
         self.troubles.set_broken(read_only);
     }
 
-    /// All files together can grow by so many bytes from now on, and by no more than was said before; or without bound.
+    /// Limits the total growth of all files to `room` bytes, unless an earlier limit is lower. `None` removes the
+    /// limit.
     pub fn set_room(&mut self, room: Option<u64>) {
         let used = self.disk.room_used();
         self.troubles.set_capacity(room.map(|room| used + room));
     }
 
-    /// The bytes of all files, and by how many they may grow if that is limited.
+    /// The used bytes, and the free bytes if the capacity is limited.
     pub(crate) fn space(&self) -> (u64, Option<u64>) {
         let used = self.disk.room_used();
         (used, self.troubles.capacity().map(|capacity| capacity.saturating_sub(used)))
     }
 }
 
-/// The moment at which the operation is done; None if it cannot change the disk.
+/// The crash point at the operation's completion. `None` if it cannot change the disk.
 fn boundary(action: &DiskAction, wal: bool) -> Option<Boundary> {
     match action {
         DiskAction::Read { .. } | DiskAction::List { .. } => None,

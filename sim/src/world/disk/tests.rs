@@ -1,4 +1,4 @@
-//! What a crash leaves of a disk.
+//! Tests which disk contents survive a crash.
 
 use bytes::Bytes;
 use kauri_core::{
@@ -35,7 +35,7 @@ fn lose_power(disk: &mut Disk, mode: PowerMode, seed: u64) -> FaultEffects {
 }
 
 #[test]
-fn what_was_synced_survives_every_mode() {
+fn synced_data_survives_every_mode() {
     for mode in PowerMode::ALL {
         for seed in 0..50 {
             let mut disk = Disk::default();
@@ -108,7 +108,7 @@ fn mode_d_tears_a_write_between_sectors_and_never_within_one() {
         let mut disk = Disk::default();
         write(&mut disk, 0, &[1; 4_096]);
         sync(&mut disk);
-        // Neither begins nor ends at the border of a sector.
+        // The write neither starts nor ends on a sector boundary.
         write(&mut disk, 100, &[2; 2_000]);
         lose_power(&mut disk, PowerMode::Torn, seed);
         let content = disk.content(FILE).unwrap();
@@ -143,7 +143,7 @@ fn a_file_that_was_not_synced_is_there_and_empty() {
 }
 
 #[test]
-fn a_rename_leaves_the_old_or_the_new_and_never_neither() {
+fn a_rename_is_atomic() {
     for mode in PowerMode::ALL {
         for seed in 0..20 {
             let mut disk = Disk::default();
@@ -181,7 +181,7 @@ fn a_removed_file_comes_back_unless_its_directory_was_synced() {
 }
 
 #[test]
-fn a_sync_covers_what_was_done_before_it_was_issued_and_not_more() {
+fn a_sync_covers_only_writes_completed_before_it_was_issued() {
     let mut disk = Disk::default();
     write(&mut disk, 0, b"1");
     let issued = disk.sequence();
@@ -193,7 +193,7 @@ fn a_sync_covers_what_was_done_before_it_was_issued_and_not_more() {
 }
 
 #[test]
-fn a_created_file_has_its_size_and_zeros_and_replaces_what_was_there() {
+fn create_replaces_a_file_with_zeros_of_the_given_size() {
     let mut disk = Disk::default();
     write(&mut disk, 0, &[9; 10_000]);
     perform(&mut disk, DiskAction::Create { file: FILE, size: 6_000 });
@@ -206,7 +206,7 @@ fn a_created_file_has_its_size_and_zeros_and_replaces_what_was_there() {
 }
 
 #[test]
-fn what_does_not_exist_is_not_found() {
+fn a_missing_file_is_not_found() {
     let mut disk = Disk::default();
     let read = disk.perform(DiskAction::Read { file: FILE, offset: 0, length: 1 }, 0);
     assert!(matches!(read, Err(DiskError::NotFound)));
@@ -252,7 +252,7 @@ fn operations_on_the_wal_are_done_one_after_the_other() {
 }
 
 #[test]
-fn a_kill_cuts_what_is_in_flight_and_forgets_what_waited() {
+fn a_kill_interrupts_running_operations_and_drops_queued_ones() {
     let mut sizes = std::collections::BTreeSet::new();
     for seed in 0..40 {
         let mut queue = queue();

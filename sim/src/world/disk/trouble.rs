@@ -1,7 +1,7 @@
-//! Operations that fail, lie, or find no room.
+//! Faults of disk operations: errors, silent corruption and full disks.
 //!
-//! Invariant: a trouble that is not in force costs nothing and draws nothing. Each has a random stream of its own. Does
-//! not know when one begins: the plan does; does not own what is on the disk: [`super::Disk`] does.
+//! Invariant: an inactive fault costs nothing and draws no random numbers. Each fault has its own random stream. The
+//! plan decides when faults begin.
 
 use kauri_core::io::{DiskAction, DiskError, DiskOutput, FileName};
 
@@ -18,19 +18,19 @@ pub(super) const DEVICE_ERROR: DiskError = DiskError::Io { errno: 5 };
 /// EROFS.
 const READ_ONLY: DiskError = DiskError::Io { errno: 30 };
 
-/// Something that goes wrong once, at the next operation that it can hit.
+/// A one-shot fault that hits the next matching operation.
 #[derive(Debug)]
 pub enum Trap {
-    /// A sync fails and drops what it had to make durable.
+    /// A sync fails and drops the unsynced data.
     SyncError,
-    /// A sync drops what it had to make durable; the next one reports it.
+    /// A sync drops the unsynced data but succeeds; the next sync reports the error.
     LateSyncError,
-    /// A sync drops what it had to make durable, and nobody is ever told.
+    /// A sync drops the unsynced data, and no error is ever reported.
     PhantomWrite(Place),
-    /// A write that a sync makes durable lands elsewhere.
+    /// A sync persists one write at the wrong position.
     MisdirectedWrite(Place),
     MisdirectedRead(Place),
-    /// A read returns what the disk held once.
+    /// A read returns outdated data.
     StaleRead(Place, Box<Disk>),
 }
 
@@ -41,15 +41,15 @@ struct Armed {
     rng: Rng,
 }
 
-/// Everything that is wrong with the operations of one disk.
+/// The active operation faults of one disk.
 #[derive(Debug, Default)]
 pub(super) struct Troubles {
     armed: Vec<Armed>,
-    /// The error of every operation that changes something.
+    /// The error with which all modifying operations fail.
     broken: Option<DiskError>,
-    /// What all files together may hold.
+    /// The limit on the total size of all files.
     capacity: Option<u64>,
-    /// A sync failed, and nobody was told yet.
+    /// Whether a sync error is waiting to be reported.
     unreported: bool,
 }
 
@@ -70,7 +70,7 @@ impl Troubles {
         self.capacity
     }
 
-    /// The process is gone, and with it the descriptors that an error could be reported to.
+    /// Drops an unreported error, because the process's file descriptors are gone.
     pub(super) fn process_ended(&mut self) {
         self.unreported = false;
     }
@@ -79,7 +79,7 @@ impl Troubles {
         self.broken.is_some()
     }
 
-    /// Carries out an operation as well as it can be.
+    /// Performs an operation, subject to the active faults.
     pub(super) fn perform(
         &mut self,
         now: Instant,
@@ -144,7 +144,7 @@ impl Troubles {
         }
     }
 
-    /// None if the sync is to go as any other.
+    /// Applies an armed fault to a sync. `None` if the sync should run normally.
     fn spoil_sync(
         &mut self,
         disk: &mut Disk,
@@ -164,7 +164,7 @@ impl Troubles {
         match trap {
             Trap::SyncError => {
                 fault_effects.add(FaultEffect::SyncError);
-                // Whether a page came to the disk before the error, nobody knows.
+                // Each change may or may not have reached the disk before the error.
                 disk.drop_unsynced(file, through, |_| rng.coin());
                 Some(Err(DEVICE_ERROR))
             }
@@ -197,7 +197,7 @@ impl Troubles {
     ) -> bytes::Bytes {
         let place = self.armed.iter().position(|armed| match &armed.trap {
             Trap::MisdirectedRead(place) => place.holds(file),
-            // Only if something was written since: before that, nothing is stale.
+            // A read can be stale only if the range has changed since the fault was armed.
             Trap::StaleRead(place, before) => {
                 place.holds(file) && before.peek(file, offset, bytes.len()).is_some_and(|then| then != bytes)
             }
@@ -215,7 +215,7 @@ impl Troubles {
             }
         };
         let mut spoilt = bytes.to_vec();
-        // Some sectors of it; a device returns as many bytes as it was asked for.
+        // Corrupt some sectors, and keep the requested length.
         let sectors = bytes.len().div_ceil(512);
         let first = rng.index(sectors);
         let end = (first + 1 + rng.index(sectors - first)).min(sectors);
@@ -242,7 +242,7 @@ fn is_change(action: &DiskAction) -> bool {
     }
 }
 
-/// Whether the operation would take more room than there is, and the part of it that happens anyway.
+/// `Some` if the operation needs more space than is free, with the part of it that still happens.
 fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<DiskAction>> {
     let (file, end) = match action {
         DiskAction::Create { file, size } => (*file, *size),
@@ -263,7 +263,7 @@ fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<Disk
     if growth <= room {
         return None;
     }
-    // It is noticed in the middle.
+    // The disk fills up partway through the operation.
     Some(match action {
         DiskAction::Create { file, size } => Some(DiskAction::Create { file: *file, size: room.min(*size) }),
         DiskAction::Write { file, offset, slices } => {

@@ -1,4 +1,4 @@
-//! Syncs that fail or lie, damaged media, full and broken disks.
+//! Tests failed and faked syncs, damaged media, and full or broken disks.
 
 use bytes::Bytes;
 use kauri_core::{
@@ -82,7 +82,7 @@ impl Fixture {
 const DEVICE_ERROR: DiskError = DiskError::Io { errno: 5 };
 
 #[test]
-fn f1_a_failed_sync_drops_what_it_had_to_make_durable_and_the_next_one_succeeds() {
+fn a_failed_sync_drops_unsynced_data_and_the_next_one_succeeds() {
     let mut old = 0;
     for seed in 0..20 {
         let mut disk = Fixture::new().synced(FILE, b"old");
@@ -102,7 +102,7 @@ fn f1_a_failed_sync_drops_what_it_had_to_make_durable_and_the_next_one_succeeds(
 }
 
 #[test]
-fn f1_waits_for_a_sync_that_has_something_to_do() {
+fn a_sync_error_waits_for_a_sync_with_unsynced_data() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.arm(Trap::SyncError, 1);
     disk.sync(FILE).expect("nothing to lose");
@@ -111,7 +111,7 @@ fn f1_waits_for_a_sync_that_has_something_to_do() {
 }
 
 #[test]
-fn f2_the_error_is_reported_by_a_later_sync_of_any_file() {
+fn a_late_sync_error_is_reported_by_the_next_sync_of_any_file() {
     let mut disk = Fixture::new().synced(FILE, b"old").synced(OTHER, b"other");
     disk.write(FILE, 0, b"new").unwrap();
     disk.arm(Trap::LateSyncError, 3);
@@ -122,7 +122,7 @@ fn f2_the_error_is_reported_by_a_later_sync_of_any_file() {
 }
 
 #[test]
-fn f3_nothing_changes_any_more_until_it_is_over() {
+fn a_broken_disk_fails_all_changes_until_it_is_repaired() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.write(FILE, 0, b"lost").unwrap();
     disk.queue.set_broken(Some(true));
@@ -150,7 +150,7 @@ fn a_phantom_write_is_seen_until_the_cache_is_gone() {
 }
 
 #[test]
-fn a_misdirected_write_spoils_another_place_and_leaves_its_own() {
+fn a_misdirected_write_lands_at_another_position() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
     disk.write(FILE, 4_096, &[3; 4_096]).unwrap();
     disk.arm(Trap::MisdirectedWrite(Place::Wal), 5);
@@ -197,7 +197,7 @@ fn a_page_that_cannot_be_read_can_be_written_again() {
 }
 
 #[test]
-fn who_writes_a_part_of_a_page_that_cannot_be_read_loses_the_rest() {
+fn a_partial_write_to_an_unreadable_page_zeroes_the_rest() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]);
     disk.queue.disk_mut().make_unreadable(FILE, 5_000);
     disk.write(FILE, 4_196, &[2; 1_000]).unwrap();
@@ -208,7 +208,7 @@ fn who_writes_a_part_of_a_page_that_cannot_be_read_loses_the_rest() {
 }
 
 #[test]
-fn damage_to_the_platter_does_not_undo_what_is_under_way() {
+fn media_damage_does_not_affect_unsynced_writes() {
     let mut disk = Fixture::new().synced(FILE, &[1; 1_024]);
     disk.write(FILE, 512, &[2; 512]).unwrap();
     disk.queue.disk_mut().overwrite(FILE, 100, &[9]);
@@ -235,7 +235,7 @@ fn a_full_disk_refuses_growth_and_nothing_else_until_there_is_room() {
 }
 
 #[test]
-fn a_disk_is_replaced_by_a_copy_of_what_was_durable() {
+fn a_disk_can_be_rolled_back_or_wiped() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.write(FILE, 0, b"new").unwrap();
     let copy = disk.queue.disk().durable_state();

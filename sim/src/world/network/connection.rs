@@ -1,7 +1,7 @@
-//! One connection as TCP would keep it: two ends, and an ordered stream of bytes each way.
+//! A simulated TCP connection: two endpoints, and an ordered byte stream in each direction.
 //!
-//! Invariant: bytes arrive in the order in which they were sent, without a gap, until an end of the stream; after that
-//! nothing arrives. Does not own where the bytes go nor how long they take: the network does.
+//! Invariant: bytes arrive in order and without gaps until the stream ends, and none arrive afterwards. Routing and
+//! delays belong to the network.
 
 use std::collections::VecDeque;
 
@@ -15,25 +15,25 @@ use crate::time::Instant;
 /// The state of one end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// Dialled and not yet answered, or dialled at and not yet told.
+    /// The handshake has not completed at this end.
     Connecting,
     Open,
-    /// Its process closed it or is gone; its machine answers what still arrives with a reset.
+    /// The process closed the socket or exited. Its machine responds to further bytes with a reset.
     Closed,
-    /// Its machine is gone, and nobody answers.
+    /// The machine is off and does not respond.
     Silent,
 }
 
 #[derive(Debug)]
 pub(super) struct Connection {
-    /// First who dialled, then who was dialled.
+    /// The dialling site, then the accepting site.
     pub(super) sites: [Site; 2],
     pub(super) ends: [End; 2],
-    /// First the bytes of the end that dialled.
+    /// The dialling end's outgoing stream comes first.
     pub(super) streams: [Stream; 2],
 }
 
-/// What is on its way.
+/// A TCP segment in flight.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) arrives: Instant,
@@ -42,7 +42,7 @@ pub(super) struct Segment {
 
 #[derive(Debug)]
 pub(super) enum Content {
-    /// The dialling end knows that it is connected: comes before its first byte.
+    /// Completes the handshake at the dialling end. Precedes all data.
     Open,
     Bytes(Bytes),
     /// The end of the stream, orderly or not: receivers treat both alike.
@@ -51,21 +51,21 @@ pub(super) enum Content {
 
 #[derive(Debug)]
 pub(super) struct Stream {
-    /// What the sender's buffer had no room for.
+    /// Bytes that did not fit into the send buffer.
     pub(super) unsent: VecDeque<Bytes>,
     pub(super) segments: VecDeque<Segment>,
     /// Bytes in the buffers of both ends: sent, and not known by the sender to have arrived.
     pub(super) buffered: usize,
-    /// Bytes that arrived, but whose acknowledgement could not pass.
+    /// Bytes that arrived, but whose acknowledgement is blocked by a cut.
     pub(super) acknowledgements_held: usize,
     pub(super) last_arrival: Instant,
-    /// Nothing arrives before this: retransmissions after a cut take their time.
+    /// Nothing arrives before this time, which models the retransmission delay after a cut.
     pub(super) held_until: Instant,
     pub(super) give_up_armed: bool,
     pub(super) splitter: FrameSplitter,
     /// Bytes that the receiver read and has not put through the splitter.
     pub(super) read: Bytes,
-    /// Bytes of frames the receiver is still ready to take; None if it always reads.
+    /// The receiver's remaining read credit. `None` if it always reads.
     pub(super) credit: Option<ReadCredit>,
 }
 
@@ -85,12 +85,12 @@ impl Stream {
         }
     }
 
-    /// Bytes that the sender still waits to see acknowledged.
+    /// Whether the sender has unacknowledged bytes.
     pub(super) fn is_waiting(&self) -> bool {
         self.acknowledgements_held > 0 || !self.segments.is_empty()
     }
 
-    /// The next whole frame of what the receiver read, or None if it must read on.
+    /// The next complete frame, or `None` if the receiver must read more.
     pub(super) fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(frame) = self.splitter.next_frame()? {
@@ -122,7 +122,7 @@ impl Stream {
         self.credit.as_ref().map_or(usize::MAX, |credit| credit.room(&self.splitter))
     }
 
-    /// Keeps `kept` of the bytes on their way and forgets the rest, and everything that was not sent.
+    /// Keeps the first `kept` bytes in flight, and drops the rest and all unsent bytes.
     pub(super) fn cut_after(&mut self, mut kept: usize) {
         self.unsent.clear();
         let mut remaining = VecDeque::new();

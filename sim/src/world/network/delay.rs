@@ -21,7 +21,7 @@ pub enum Delay {
         least: Span,
         most: Span,
     },
-    /// `slow` with a chance, else `fast`: for example two paths.
+    /// `slow` with probability `chance`, otherwise `fast`, as with two routes.
     Bimodal {
         fast: Span,
         slow: Span,
@@ -57,7 +57,7 @@ impl fmt::Display for Delay {
     }
 }
 
-/// Why a text is no [`Delay`].
+/// The error from parsing a [`Delay`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" is not a delay: constant:SPAN, exponential:LEAST:MEAN, heavy-tail:LEAST:MOST or bimodal:FAST:SLOW:PPM"

@@ -1,6 +1,6 @@
-//! Connections begin: a dial reaches the other machine, or is repeated, refused, given up.
+//! Connection setup: a dial is accepted, retried or refused, or it times out.
 //!
-//! Invariant: who dials is answered exactly once, by [`Arrival::Connected`] or by [`Arrival::Down`].
+//! Invariant: each dial results in exactly one [`Arrival::Connected`] or [`Arrival::Down`].
 
 use kauri_core::{limits, session::ReadCredit};
 use kauri_protocol::frame::{FrameLimits, FrameSplitter};
@@ -15,13 +15,13 @@ use crate::{
     world::schedule::Schedule,
 };
 
-/// A dial that met a cut is repeated after these times.
+/// The retry delays of a dial that cannot reach its target.
 const DIAL_RETRIES: [Span; 3] = [Span::seconds(1), Span::seconds(3), Span::seconds(7)];
 /// The largest response a client reads.
 const RESPONSE_BYTES_MAX: usize = limits::PRODUCE_FRAME_BYTES_MAX;
 
 impl Network {
-    /// Opens a connection; [`Arrival::Connected`] or [`Arrival::Down`] answers.
+    /// Opens a connection. The result is [`Arrival::Connected`] or [`Arrival::Down`].
     pub fn dial<E: From<Wake>>(&mut self, from: Site, to: Site, port: Port, schedule: &mut Schedule<E>) -> Socket {
         let request_limits = match port {
             Port::Clients => FrameLimits::ByApi {
@@ -68,7 +68,7 @@ impl Network {
             return;
         }
         if connection.ends[0] != End::Connecting {
-            // The dialling process is gone before anyone heard of it.
+            // The dialling end closed before the dial arrived.
             connection.ends[1] = End::Closed;
             self.forget_if_over(socket);
             return;

@@ -15,7 +15,7 @@ use crate::{
     world::schedule::Schedule,
 };
 
-/// Bytes that arrive together at most.
+/// The maximum size of a segment.
 const SEGMENT_BYTES_MAX: usize = 64 << 10;
 
 impl Network {
@@ -35,7 +35,7 @@ impl Network {
         self.pump(socket, schedule, fault_effects);
     }
 
-    /// Bytes of frames that the receiver behind this socket is ready to take in addition.
+    /// Grants the receiver at `socket` credit for `bytes` more bytes of frames.
     pub fn credit<E: From<Wake>>(&mut self, socket: Socket, bytes: usize, schedule: &mut Schedule<E>) {
         let sender = socket.other();
         let Some(connection) = self.connection(sender) else { return };
@@ -48,7 +48,7 @@ impl Network {
         }
     }
 
-    /// The receiver behind this socket takes credit back.
+    /// Recalls read credit from the receiver at `socket`.
     pub fn recall(&mut self, socket: Socket, bytes: usize) {
         let Some(connection) = self.connection(socket).filter(|it| it.ends[socket.index()] == End::Open) else {
             return;
@@ -170,7 +170,7 @@ impl Network {
         schedule.at(arrives, Wake::Arrive(socket).into());
     }
 
-    /// Delivers what has arrived of the stream from `socket`.
+    /// Delivers the due segments of the stream from `socket`.
     pub(super) fn arrive<E: From<Wake>>(
         &mut self,
         socket: Socket,
@@ -204,7 +204,7 @@ impl Network {
                 return;
             }
             End::Closed => {
-                // The machine knows no such connection, and says so to whoever still sends.
+                // The receiving end is closed, so its machine responds with a reset.
                 let sent_bytes = stream.bytes_in_flight() > 0;
                 stream.segments.clear();
                 if sent_bytes && ends[index] == End::Open {
@@ -221,7 +221,7 @@ impl Network {
                     continue;
                 }
                 Ok(None) => {}
-                // As a driver does: what cannot be cut into frames ends the connection.
+                // A framing error closes the connection, as in the real driver.
                 Err(_) => break true,
             }
             if let Some(report) = stream.credit.as_mut().and_then(|credit| credit.exhausted(&stream.splitter)) {
@@ -253,7 +253,7 @@ impl Network {
             fault_effects.add_if(ends[1 - index] == End::Connecting, FaultEffect::DialFailed);
             ends[1 - index] = End::Closed;
             self.arrivals.push(Arrival::Down { site: to, socket: receiver });
-            // The opposite stream ends as well, if someone still listens there.
+            // End the opposite stream too, if its receiver is still open.
             if ends[index] == End::Open {
                 streams[1 - index].cut_after(0);
                 self.push_end(receiver, schedule);
@@ -300,7 +300,7 @@ impl Network {
         }
         let connection = self.connection(socket).expect("still there");
         connection.ends[index] = End::Closed;
-        // The other end learns nothing of it until it sends something itself.
+        // The other end notices only when it next sends.
         connection.streams[index].cut_after(0);
         fault_effects.add(FaultEffect::SendTimeout);
         self.arrivals.push(Arrival::Down { site, socket });

@@ -1,7 +1,6 @@
-//! Processes listen and end, machines lose their power, and what becomes of their connections.
+//! The effects of process starts, exits and power losses on connections.
 //!
-//! Invariant: a machine without power says nothing: the other ends learn of it by their own patience, or when it answers
-//! again.
+//! Invariant: a machine without power sends nothing. Its peers notice by a timeout, or by a reset once it is back.
 
 use super::{Machine, Network, RETRANSMISSION_MAX, Site, Wake, connection::End};
 use crate::{fault::effect::FaultEffects, time::Span, world::schedule::Schedule};
@@ -29,7 +28,7 @@ impl Network {
         }
     }
 
-    /// A machine goes silent.
+    /// Powers a machine off, without notifying its peers.
     pub fn power_off(&mut self, site: Site) {
         self.machines[site.0] = Machine::Off;
         for socket in self.sockets_of(site) {
@@ -39,7 +38,7 @@ impl Network {
                 continue;
             }
             connection.ends[index] = End::Silent;
-            // What had left the machine still arrives, cut anywhere.
+            // A random prefix of the bytes in flight still arrives.
             let stream = &mut connection.streams[index];
             let kept = self.endings[site.0].index(stream.bytes_in_flight() + 1);
             stream.cut_after(kept);
@@ -47,7 +46,7 @@ impl Network {
         }
     }
 
-    /// Nothing that a machine sent before it lost its power arrives any more.
+    /// Drops all bytes in flight from a machine that lost power.
     pub fn forget_flight(&mut self, site: Site) {
         for socket in self.sockets_of(site) {
             if let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() {
@@ -56,7 +55,7 @@ impl Network {
         }
     }
 
-    /// A machine answers again: with resets to whatever it does not know.
+    /// Powers a machine on. It resets its old connections when bytes arrive on them.
     fn power_on<E: From<Wake>>(&mut self, site: Site, schedule: &mut Schedule<E>) {
         self.machines[site.0] = Machine::Refusing;
         for socket in self.sockets_of(site) {

@@ -1,10 +1,9 @@
 //! The network between all sites: nodes and the machines of clients.
 //!
-//! What crosses it are connections as TCP would keep them: ordered streams of encoded bytes. A lost segment therefore
-//! shows as a wait and never as a gap; what a fault can do to a stream is to hold it, to end it (also in the middle of
-//! a frame), and to deliver the rest of an old connection after a new one was opened. Frames are cut out of the
-//! streams by the same splitter that the real drivers use. Invariant: every byte handed over was sent, in order, on
-//! that connection, while the path was open. Does not own who listens and what a frame means: the world does.
+//! Connections behave like TCP: they are ordered byte streams, so a lost segment causes a delay and never a gap. A
+//! fault can delay a stream, end it (even within a frame), or deliver the rest of an old connection after a new one was
+//! opened. Frames are split by the same code as in the real drivers. Invariant: every delivered byte was sent on that
+//! connection, and arrives in order while the path is open. The network does not interpret frames.
 
 mod connection;
 mod delay;
@@ -54,20 +53,20 @@ pub enum Port {
     Peers,
 }
 
-/// What the network wants to be woken for.
+/// A timer event of the network.
 #[derive(Clone, Copy, Debug)]
 pub enum Wake {
     /// Bytes of the stream from this end may have arrived at the other.
     Arrive(Socket),
     /// The dial of this end reaches the other machine.
     Dial { socket: Socket, port: Port, attempt: u8 },
-    /// The dial of this end failed if it was not answered.
+    /// Fails this end's dial if it has not completed.
     DialTimeout(Socket),
     /// This end gives up if its bytes are still not acknowledged.
     GiveUp(Socket),
 }
 
-/// What happened to a socket, for the process that owns it.
+/// A socket event, for the process that owns the socket.
 #[derive(Debug)]
 pub enum Arrival {
     Connected {
@@ -90,7 +89,7 @@ pub enum Arrival {
         socket: Socket,
         report: CreditReport,
     },
-    /// The socket took bytes of what was sent.
+    /// The socket accepted `bytes` of the data that was sent.
     Written {
         site: Site,
         socket: Socket,
@@ -103,25 +102,24 @@ pub enum Arrival {
     },
 }
 
-/// Whether a machine answers.
+/// How a machine responds to dials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Machine {
     /// A process listens.
     Listening,
     /// The machine runs, its process does not: dials are refused.
     Refusing,
-    /// Nobody answers.
+    /// The machine is off: dials time out.
     Off,
 }
 
 plan_line! {
-    /// Buffers and patience of all connections.
+    /// The buffer size and timeouts of all connections.
     pub struct SocketLimits {
-        /// Bytes that both ends of one direction of a connection hold together.
+        /// The combined send and receive buffer size of one direction.
         pub buffer_bytes: usize [4_096..=1 << 30],
-        /// An end gives up when its bytes were not acknowledged for a time between these.
+        /// The range from which the timeout for unacknowledged bytes is drawn.
         pub give_up: (Span, Span),
-        /// A dial without an answer fails after this.
         pub dial_timeout: Span [SOCKET_TIMEOUTS],
     }
 }
@@ -134,12 +132,12 @@ pub struct Network {
     connections: Vec<Option<Box<Connection>>>,
     live: BTreeSet<u32>,
     limits: SocketLimits,
-    /// One stream for each site: how its connections end, and how patient it is.
+    /// One random stream per site, for its timeouts and for how its connections end.
     endings: Vec<Rng>,
     arrivals: Vec<Arrival>,
 }
 
-/// After a cut is mended, retransmissions arrive within this.
+/// The maximum retransmission delay after a cut ends.
 const RETRANSMISSION_MAX: Span = Span::milliseconds(1500);
 
 impl Socket {
@@ -181,7 +179,7 @@ impl Network {
     ) {
         let Some(connection) = self.connection(socket) else { return };
         let site = connection.sites[socket.index()];
-        // What was sent still arrives, or a part of it, or nothing: all happen to real connections.
+        // As on real connections, all, some or none of the bytes in flight still arrive.
         let ending = self.endings[site.0].below(4);
         self.end(socket, ending, schedule, fault_effects);
     }
@@ -230,7 +228,7 @@ impl Network {
         self.forget_if_over(socket);
     }
 
-    /// Something that was scheduled is due.
+    /// Handles a timer event.
     pub fn wake<E: From<Wake>>(&mut self, wake: Wake, schedule: &mut Schedule<E>, fault_effects: &mut FaultEffects) {
         match wake {
             Wake::Arrive(socket) => self.arrive(socket, schedule, fault_effects),
@@ -240,13 +238,13 @@ impl Network {
         }
     }
 
-    /// Exchanges what happened since the last call for an empty vector.
+    /// Swaps the events since the last call into `empty`.
     pub fn take_arrivals(&mut self, empty: &mut Vec<Arrival>) {
         debug_assert!(empty.is_empty(), "nothing may get lost");
         std::mem::swap(&mut self.arrivals, empty);
     }
 
-    /// A connection without an open end is forgotten when nothing of it is on its way to anyone.
+    /// Frees a connection once both ends are closed or powered off.
     fn forget_if_over(&mut self, socket: Socket) {
         let slot = &mut self.connections[socket.connection as usize];
         if slot.as_ref().is_some_and(|connection| connection.is_over()) {

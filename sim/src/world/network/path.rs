@@ -1,6 +1,6 @@
-//! What lies between two sites, one direction of it: delay, loss, bandwidth, cuts and clogs.
+//! A one-way path between two sites: delay, loss, bandwidth, cuts and clogs.
 //!
-//! Invariant: one path knows nothing of the opposite one; a cut of one direction leaves the other whole.
+//! Invariant: the two directions are independent; cutting one does not affect the other.
 
 use super::Delay;
 use crate::{
@@ -13,18 +13,18 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// The first retransmission of a lost segment follows after this, each further one after twice the time before.
+/// The initial retransmission timeout. It doubles with each further loss.
 const RETRANSMISSION: Span = Span::milliseconds(200);
-/// A segment is not lost more often than this in a row by loss alone.
+/// The maximum number of consecutive random losses of one segment.
 const LOSSES_MAX: u32 = 5;
 
 plan_line! {
-    /// How good the path is.
+    /// The delay, loss and bandwidth of a path.
     pub struct PathQuality {
         pub delay: Delay,
-        /// Of one segment.
+        /// The chance that a segment is lost.
         pub loss: Chance [Chance::NEVER..=USUAL_LOSS_MAX],
-        /// That a segment arrives in two parts, the second later.
+        /// The chance that a segment arrives in two parts.
         pub fragment: Chance,
         pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
     }
@@ -36,7 +36,7 @@ pub(crate) struct Path {
     delays: Rng,
     losses: Rng,
     fragments: Rng,
-    /// When what was sent so far has left.
+    /// When all bytes sent so far will have been transmitted.
     free_at: Instant,
     cuts: u32,
     clogs: u32,
@@ -60,7 +60,7 @@ impl Path {
         self.quality.delay.draw(&mut self.delays)
     }
 
-    /// When a segment of `bytes` sent now arrives, if nothing cuts its way.
+    /// When a segment of `bytes` sent now arrives, unless the path is cut.
     pub(crate) fn arrival(&mut self, now: Instant, bytes: usize, fault_effects: &mut FaultEffects) -> Instant {
         let sent = self.free_at.max(now) + Span(bytes as u64 * 1_000 / self.quality.bytes_per_microsecond);
         self.free_at = sent;

@@ -1,4 +1,4 @@
-//! What connections promise, and what faults do to them.
+//! Tests the guarantees of connections and the effects of network faults.
 
 use bytes::{BufMut, BytesMut};
 use kauri_core::limits;
@@ -94,7 +94,7 @@ impl Net {
 }
 
 #[test]
-fn frames_arrive_whole_and_in_order_however_they_are_cut() {
+fn frames_arrive_whole_and_in_order_despite_fragmentation() {
     for seed in 0..20 {
         let mut net = Net::new(seed, Chance::percent(60));
         let (a, b) = net.connect(Port::Peers);
@@ -128,7 +128,7 @@ fn a_full_buffer_makes_the_sender_wait_and_loses_nothing() {
 }
 
 #[test]
-fn a_cut_holds_bytes_and_the_sender_gives_up_in_the_end() {
+fn a_cut_holds_bytes_until_the_sender_times_out() {
     let mut net = Net::new(1, Chance::NEVER);
     let (a, b) = net.connect(Port::Peers);
     net.network.cut(A, B);
@@ -175,7 +175,7 @@ fn a_short_cut_is_survived() {
 }
 
 #[test]
-fn a_reset_cuts_streams_anywhere_and_both_ends_hear_of_it() {
+fn a_reset_truncates_streams_and_closes_both_ends() {
     let mut torn = 0;
     for seed in 0..30 {
         let mut net = Net::new(seed, Chance::NEVER);
@@ -216,7 +216,7 @@ fn bytes_of_a_closed_connection_may_arrive_after_a_new_one_was_opened() {
 }
 
 #[test]
-fn a_machine_without_power_says_nothing_and_resets_when_it_is_back() {
+fn a_powered_off_machine_is_silent_and_resets_connections_when_back() {
     let mut net = Net::new(1, Chance::NEVER);
     let (a, b) = net.connect(Port::Peers);
     net.network.power_off(B);
@@ -241,7 +241,7 @@ fn a_killed_process_closes_its_connections_and_dials_are_refused() {
 }
 
 #[test]
-fn a_dial_across_a_cut_fails_after_its_time_or_succeeds_if_mended_before() {
+fn a_dial_across_a_cut_times_out_unless_the_cut_ends_first() {
     let mut net = Net::new(1, Chance::NEVER);
     net.network.cut(A, B);
     let failed = net.network.dial(A, B, Port::Peers, &mut net.schedule);
@@ -255,12 +255,12 @@ fn a_dial_across_a_cut_fails_after_its_time_or_succeeds_if_mended_before() {
 }
 
 #[test]
-fn a_receiver_of_clients_gets_no_more_than_it_gave_credit_for() {
+fn client_connections_deliver_no_more_than_their_credit() {
     let mut net = Net::new(1, Chance::NEVER);
     let (a, b) = net.connect(Port::Clients);
     let window = 8 << 20;
     net.network.credit(b, window - limits::CLIENT_ALLOWANCE_BYTES, &mut net.schedule);
-    // Frames of an API without payloads are small, so this is Produce: its key is zero.
+    // Only Produce frames may be this large, and its API key is zero.
     let payload = vec![0; 1 << 20];
     for _ in 0..20 {
         net.send(a, &payload);
@@ -287,7 +287,7 @@ fn finishing_delivers_everything_first() {
 }
 
 #[test]
-fn a_frame_that_breaks_the_rules_ends_the_connection() {
+fn a_malformed_frame_closes_the_connection() {
     let mut net = Net::new(1, Chance::NEVER);
     let (a, b) = net.connect(Port::Peers);
     net.network.send(a, [Bytes::from_static(&[0xff; 8])], &mut net.schedule, &mut net.fault_effects);

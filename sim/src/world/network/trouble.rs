@@ -1,6 +1,6 @@
-//! Faults of the paths between sites: cut, clogged, losing segments, resetting connections.
+//! Network faults: cuts, clogs, segment loss and connection resets.
 //!
-//! Invariant: what a fault held goes on when it is over, in its order.
+//! Invariant: bytes that a fault delayed are delivered in order when it ends.
 
 use super::{
     Network, RETRANSMISSION_MAX, Site, Socket, Wake,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 impl Network {
-    /// Resets every connection between two sites, in the middle of what is in flight.
+    /// Resets every connection between two sites, truncating the bytes in flight at a random point.
     pub fn reset<E: From<Wake>>(
         &mut self,
         a: Site,
@@ -48,7 +48,7 @@ impl Network {
         self.path(from, to).cut();
     }
 
-    /// Undoes one [`Network::cut`]: what waited is sent again.
+    /// Undoes one [`Network::cut`]: delayed bytes are retransmitted.
     pub fn mend<E: From<Wake>>(
         &mut self,
         from: Site,
@@ -60,7 +60,7 @@ impl Network {
         self.resume(from, to, RETRANSMISSION_MAX, schedule, fault_effects);
     }
 
-    /// Holds everything in one direction, without anyone noticing but by the wait.
+    /// Delays all traffic in one direction, without causing send timeouts.
     pub fn clog(&mut self, from: Site, to: Site) {
         self.path(from, to).clog();
     }
@@ -76,7 +76,7 @@ impl Network {
         self.resume(from, to, Span::ZERO, schedule, fault_effects);
     }
 
-    /// Changes the loss of one direction.
+    /// Sets the segment loss rate of one direction.
     pub fn lose(&mut self, from: Site, to: Site, loss: Chance) {
         self.path(from, to).lose(loss);
     }

@@ -9,10 +9,11 @@ use super::{BATCH_BYTES, Client, Consumer, FETCH_PARTITION_BYTES, PARTITIONS, Pr
 
 pub struct Krafka(krafka::producer::Producer, String);
 
-/// A poll waits for the fetches of all brokers, so with the default of 500 ms one idle broker delays every record by that much.
+/// A poll waits for the fetches of all brokers, so with the default of 500 ms one idle broker delays every record by
+/// that much.
 const FETCH_MAX_WAIT: Duration = Duration::from_millis(10);
 
-/// `poll` hands out many records for the price of one call.
+/// Buffers the records of the last `poll`, which returns many per call.
 pub struct Polling(krafka::consumer::Consumer, std::vec::IntoIter<ConsumerRecord>);
 
 impl Client for Krafka {
@@ -27,7 +28,7 @@ impl Client for Krafka {
     async fn consumer(bootstrap: &str, topic: &str) -> Result<Polling> {
         let builder = Kafka::builder(bootstrap).connect().await?.consumer_without_group();
         let builder = builder.max_partition_fetch_bytes(FETCH_PARTITION_BYTES as i32);
-        // By default a poll decodes 1,000 records, drops the rest of the responses and fetches that again.
+        // By default a poll decodes 1,000 records, drops the rest of the responses and fetches them again.
         let builder = builder.max_poll_records(-1).max_buffered_records(0).fetch_max_wait(FETCH_MAX_WAIT);
         let consumer = builder.auto_offset_reset(AutoOffsetReset::Earliest).build().await?;
         consumer.assign(topic, (0..PARTITIONS).collect()).await?;

@@ -1,7 +1,7 @@
 //! The four clients behind one interface, with equal settings.
 //!
-//! Invariant: every record is sent with `acks=all`, without compression, idempotently where the client can, and has a result of
-//! its own. Consumers verify checksums. Retries and their pauses are each client's defaults.
+//! Invariant: every record is sent with `acks=all`, without compression, idempotently where the client can, and has a
+//! result of its own. Consumers verify checksums. Retries and their pauses are each client's defaults.
 
 pub mod kauri;
 pub mod krafka;
@@ -29,10 +29,10 @@ pub trait Client {
 }
 
 pub trait Producer {
-    /// Ends when the record is acknowledged. Many may be in flight.
+    /// Completes when the record is acknowledged. Many sends may be in flight.
     async fn send(&self, partition: i32, value: Bytes) -> Result<()>;
 
-    /// Sends the value so many times to each partition, in the client's cheapest way that has a result for each record.
+    /// Sends `value` to every partition `each` times, using the client's cheapest API with per-record results.
     async fn send_many(&self, value: &Bytes, each: usize) -> Result<()>;
 }
 
@@ -41,7 +41,7 @@ pub trait Consumer {
     async fn next(&mut self) -> Result<usize>;
 }
 
-/// 100 bytes that begin with the number.
+/// Returns a 100-byte value that starts with `number`.
 pub fn value(number: usize) -> Bytes {
     let mut value = vec![b'x'; 100];
     value[..8].copy_from_slice(&(number as u64).to_be_bytes());

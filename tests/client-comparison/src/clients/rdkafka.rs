@@ -36,7 +36,7 @@ impl Client for Rdkafka {
         // `assign` needs a group id, although the consumer joins no group.
         config.set("bootstrap.servers", bootstrap).set("group.id", "unused").set("enable.auto.commit", "false");
         config.set("check.crcs", "true").set("max.partition.fetch.bytes", FETCH_PARTITION_BYTES.to_string());
-        // By default it stops fetching for a second whenever its queue is full.
+        // By default librdkafka stops fetching for a second whenever its queue is full.
         config.set("fetch.queue.backoff.ms", "10").set("enable.auto.offset.store", "false");
         let consumer: StreamConsumer = config.create()?;
         let mut partitions = TopicPartitionList::new();

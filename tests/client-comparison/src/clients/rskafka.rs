@@ -17,12 +17,12 @@ use rskafka::{
 
 use super::{BATCH_BYTES, Client, Consumer, FETCH_PARTITION_BYTES, PARTITIONS, Producer, Result, number};
 
-/// What a record takes in a batch beside its value.
+/// Size of a record in a batch, excluding its value.
 const RECORD_OVERHEAD_BYTES: usize = 10;
 
 pub struct Rskafka {
     partitions: Vec<Arc<PartitionClient>>,
-    /// Empty without a linger, whose timer would cost a millisecond.
+    /// Empty if linger is zero, because a batcher's timer would add a millisecond.
     batchers: Vec<BatchProducer<RecordAggregator>>,
 }
 
@@ -32,7 +32,7 @@ async fn partitions(bootstrap: &str, topic: &str) -> Result<Vec<Arc<PartitionCli
     Ok(try_join_all(clients).await?.into_iter().map(Arc::new).collect())
 }
 
-/// The other clients read the clock for each record, too.
+/// Reads the clock for each record, as the other clients do.
 fn record(value: &[u8]) -> Record {
     let now = std::time::UNIX_EPOCH.elapsed().expect("it is after 1970");
     let timestamp = DateTime::from_timestamp_millis(now.as_millis() as i64).expect("it is a date");
@@ -71,8 +71,7 @@ impl Producer for Rskafka {
         Ok(())
     }
 
-    /// The application makes the batches, which is what rskafka is designed for. Each partition has one in flight, which keeps
-    /// the order of its records.
+    /// Batches in the application, as rskafka intends. One batch in flight per partition preserves record order.
     async fn send_many(&self, value: &Bytes, each: usize) -> Result<()> {
         let batch_records = BATCH_BYTES / (value.len() + RECORD_OVERHEAD_BYTES);
         let send = async |partition: &Arc<PartitionClient>| {

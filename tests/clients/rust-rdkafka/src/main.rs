@@ -1,4 +1,4 @@
-//! The scenario with rdkafka, the Rust binding of librdkafka.
+//! The client compatibility scenario for rdkafka, the Rust binding of librdkafka.
 
 use std::{
     sync::LazyLock,
@@ -18,7 +18,7 @@ use rdkafka::{
 
 const PARTITIONS: i32 = 3;
 const RECORDS: usize = 60;
-/// An hour ago: older records may go by retention.
+/// The first timestamp: one hour ago, because retention may delete older records.
 static START_MS: LazyLock<i64> = LazyLock::new(|| {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is later than 1970");
     i64::try_from(now.as_millis()).expect("a date") - 3_600_000
@@ -57,7 +57,7 @@ struct Record {
     timestamp: i64,
 }
 
-/// The records of one way of producing, in order. Timestamps grow over all ways.
+/// Returns the records for producer configuration `number`, in order. Timestamps increase across configurations.
 fn records(number: usize, partition: i32) -> Vec<Record> {
     let way = WAYS[number].name;
     let record = |i: usize| Record {
@@ -183,7 +183,7 @@ async fn produce(bootstrap: &str, topic: &str, number: usize) {
 }
 
 fn consumer(bootstrap: &str) -> BaseConsumer {
-    // A group id is demanded by the library; nothing is committed.
+    // The library requires a group id, although nothing is committed.
     config(bootstrap)
         .set("group.id", "unused")
         .set("enable.auto.commit", "false")

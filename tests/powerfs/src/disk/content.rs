@@ -1,8 +1,8 @@
-//! What one file holds, and what of it would survive.
+//! The synced and unsynced contents of one file.
 //!
-//! The backing file holds what was synced. Everything since lies in memory twice, sharing its bytes: as extents over the
-//! backing file, which answer reads, and as the list of changes in their order, from which a cut chooses. Invariant:
-//! the backing file with all changes made is what reads return.
+//! The backing file holds the synced data. Later writes are in memory in two forms that share buffers: extents that
+//! overlay the backing file for reads, and an ordered list of changes from which a power cut picks survivors.
+//! Invariant: reads return the backing file with all changes applied.
 
 use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt};
 
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::Sequence;
 use crate::random::Random;
 
-/// What a drive writes wholly or not at all.
+/// The unit that a drive writes atomically.
 pub(crate) const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -27,23 +27,23 @@ pub(crate) enum Change {
 #[derive(Debug)]
 pub(super) enum Reach<'random> {
     Whole,
-    /// So many sectors from its beginning.
+    /// Only this many leading sectors.
     Sectors(u64),
-    /// Each sector for itself, or none at all; and the length of the file perhaps without the sectors.
+    /// A random subset of the sectors. The file length may change independently of them.
     Torn(&'random mut Random),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Content {
     length: u64,
-    /// Bytes of the backing file below this belong to the file, unless an extent lies over them. Never above `length`.
+    /// Length of the valid prefix of the backing file, which extents may overlay. Never above `length`.
     solid: u64,
-    /// By their first byte; they do not overlap.
+    /// Unsynced data by start offset. Extents do not overlap.
     extents: BTreeMap<u64, Bytes>,
     changes: Vec<(Sequence, Change)>,
-    /// Since the last sync it was cut down to nothing.
+    /// Whether the file was truncated to zero since the last sync.
     emptied: bool,
-    /// The backing file, once it was needed and as long as the file is used.
+    /// The backing file, opened on demand and closed when the file is no longer in use.
     pub(super) backing: Option<File>,
 }
 
@@ -60,7 +60,7 @@ impl Change {
         changes
     }
 
-    /// How many sectors it touches; none if it writes nothing.
+    /// Returns the number of sectors that the change writes.
     pub(super) fn sectors(&self) -> u64 {
         match self {
             Self::Write { bytes, .. } if bytes.is_empty() => 0,
@@ -71,7 +71,7 @@ impl Change {
         }
     }
 
-    /// Makes the change in the backing file, as far as it reaches. Whether any of it arrived.
+    /// Applies the part of the change that `reach` selects to the backing file. Returns whether anything was applied.
     pub(super) fn make(&self, file: &File, reach: Reach<'_>) -> io::Result<bool> {
         match (self, reach) {
             (Self::SetLength(length), Reach::Whole) => file.set_len(*length).map(|()| true),
@@ -95,8 +95,8 @@ impl Change {
     }
 }
 
-/// A third of all writes arrives, a third does not, and of the rest each sector arrives or not. The file may get longer
-/// although the bytes that made it longer did not arrive: it has zeros there then.
+/// Persists all, none or a random subset of the write's sectors, with equal probability. The file may grow without the
+/// appended data, which then reads as zeros.
 fn write_torn(file: &File, offset: u64, bytes: &Bytes, random: &mut Random) -> io::Result<bool> {
     let kind = random.below(3);
     let end = offset + bytes.len() as u64;
@@ -118,7 +118,7 @@ fn write_torn(file: &File, offset: u64, bytes: &Bytes, random: &mut Random) -> i
 }
 
 impl Content {
-    /// Of a backing file with this length.
+    /// Creates fully synced content for a backing file of `length` bytes.
     pub(super) fn durable(length: u64) -> Self {
         Self { length, solid: length, ..Self::default() }
     }
@@ -131,7 +131,7 @@ impl Content {
         self.emptied
     }
 
-    /// What was not synced, in order.
+    /// The unsynced changes, in order.
     pub(super) fn changes(&self) -> &[(Sequence, Change)] {
         &self.changes
     }
@@ -172,7 +172,7 @@ impl Content {
         Ok(bytes)
     }
 
-    /// Makes all changes in the backing file, which must be open if there are any.
+    /// Applies all changes to the backing file, which must be open if there are any.
     pub(super) fn sync(&mut self) -> io::Result<()> {
         if self.changes.is_empty() {
             return Ok(());
@@ -198,7 +198,7 @@ impl Content {
         self.length = self.length.max(end);
     }
 
-    /// Takes extents away from a range, cutting those that reach over its ends.
+    /// Removes the extents in `range`, trimming any that cross its ends.
     fn clear(&mut self, range: Range<u64>) {
         if let Some((&start, extent)) = self.extents.range_mut(..range.start).next_back() {
             let end = start + extent.len() as u64;
@@ -222,7 +222,7 @@ impl Content {
 mod tests {
     use super::*;
 
-    /// Content over a backing file of ones, and the same as a plain vector.
+    /// A `Content` over a backing file filled with ones, and a plain vector as its reference model.
     struct Pair {
         content: Content,
         plain: Vec<u8>,

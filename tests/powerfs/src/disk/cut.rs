@@ -1,30 +1,29 @@
 //! The power cut: which changes that were not synced survive.
 //!
-//! Invariant: what was synced survives whatever is chosen, and the same seed after the same changes chooses the same.
+//! Invariant: synced data always survives, and the same seed and changes give the same result.
 
 use std::{fmt, mem, str::FromStr};
 
 use super::{Change, Disk, DiskError, EntryChange, Kind, NodeId, Sequence, content::Reach};
 use crate::random::Random;
 
-/// What a cut leaves of changes that were not synced.
+/// Which unsynced changes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keep {
-    /// Nothing.
     Nothing,
-    /// All up to some moment, with the write at that moment up to some sector: a drive and a file system that keep the
-    /// order of everything.
+    /// All changes up to a random point, which may fall between two sectors of a write. Models order-preserving
+    /// storage.
     Prefix,
-    /// Any of them, and of writes any sectors: drives and file systems keep no order without a sync.
+    /// A random subset of changes and sectors. Models storage that reorders freely between syncs.
     Torn,
 }
 
-/// What a cut did.
+/// The outcome of a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CutReport {
-    /// Changes of files and of directories that were not synced.
+    /// Number of unsynced file and directory changes.
     pub(crate) unsynced: usize,
-    /// How many of them survived at least in part.
+    /// Number of unsynced changes that survived at least in part.
     pub(crate) survived: usize,
 }
 
@@ -54,10 +53,10 @@ impl fmt::Display for CutReport {
 }
 
 impl Disk {
-    /// Cuts the power: everything in memory is gone, but for what `keep` and the seed choose. All nodes but the root are
-    /// new ones, and of no use before the power is on again.
+    /// Cuts the power, dropping all unsynced changes except those that `keep` and `seed` select. Every node except the
+    /// root gets a new id, and requests fail until the power is back on.
     pub(crate) fn cut(&mut self, keep: Keep, seed: u64) -> Result<CutReport, DiskError> {
-        // Whatever a disk without power is asked, it has nothing more to lose.
+        // Allow the accesses below even if the power is already off, in which case nothing is left to lose.
         self.powered = true;
         let mut random = Random::new(seed);
         let unsynced = self.take_unsynced();
@@ -86,7 +85,7 @@ impl Disk {
         self.powered = true;
     }
 
-    /// In their order.
+    /// Returns all unsynced changes, oldest first.
     fn take_unsynced(&mut self) -> Vec<Unsynced> {
         let mut all: Vec<(Sequence, Unsynced)> = mem::take(&mut self.entry_changes)
             .into_iter()
@@ -102,7 +101,7 @@ impl Disk {
         all.into_iter().map(|(_, change)| change).collect()
     }
 
-    /// Whether any of it arrived.
+    /// Persists a change, or a random part of it if `torn` is set. Returns whether anything was persisted.
     fn survive(&mut self, change: &Unsynced, torn: Option<&mut Random>) -> Result<bool, DiskError> {
         match (change, torn) {
             (Unsynced::File(node, change), None) => self.make_in_file(*node, change, Reach::Whole),

@@ -1,13 +1,13 @@
-//! The names in directories: how they change, and how the changes become durable.
+//! Changes to directory entries, and how they become durable.
 //!
-//! Invariant: a rename is durable in both directories or in none. Therefore the sync of a directory also makes those
-//! names in other directories durable that are tied to it by renames, and what lies in a directory that it removes.
+//! Invariant: a rename is durable in both directories or in neither. Syncing a directory therefore also persists
+//! entries of other directories that renames link to it, and the changes inside any directory removed from it.
 
 use std::{collections::BTreeSet, ffi::OsStr, mem, time::SystemTime};
 
 use super::{Content, Disk, DiskError, Home, Kind, LIMBO, Likeness, Names, Node, NodeId, NodeKind, Place};
 
-/// One change of names. `replaced` is who had the name before.
+/// A change to directory entries. `replaced` is the node that a rename overwrote.
 #[derive(Clone, Debug)]
 pub(super) enum EntryChange {
     Create { node: NodeId, place: Place },
@@ -24,7 +24,7 @@ impl EntryChange {
         std::iter::once(one).chain(other)
     }
 
-    /// Who loses a name.
+    /// Returns the node that the change unlinks.
     fn removed(&self) -> Option<NodeId> {
         match self {
             Self::Create { .. } => None,
@@ -33,7 +33,7 @@ impl EntryChange {
         }
     }
 
-    /// Everybody whom it names, directories included.
+    /// Returns all nodes that the change refers to, including parent directories.
     fn nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.places().map(|place| place.directory).collect();
         match self {
@@ -94,7 +94,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Moves an entry, over another one unless `keep`.
+    /// Renames an entry. An existing target is replaced, or is an error if `keep` is set.
     pub(crate) fn rename(&mut self, from: (NodeId, &OsStr), to: (NodeId, &OsStr), keep: bool) -> Result<(), DiskError> {
         let node = self.lookup(from.0, from.1)?;
         let replaced = match self.lookup(to.0, to.1) {
@@ -138,7 +138,7 @@ impl Disk {
         Ok(())
     }
 
-    /// A name that is not taken, in a directory that was not removed.
+    /// Checks that `name` is unused and that `directory` has not been removed.
     fn free_place(&self, directory: NodeId, name: &OsStr) -> Result<Place, DiskError> {
         if directory == NodeId::ROOT && name == LIMBO {
             return Err(DiskError::Invalid);
@@ -153,7 +153,7 @@ impl Disk {
         }
     }
 
-    /// Whether a directory is `other` or lies somewhere below it, as processes see it.
+    /// Whether `directory` is `other` or a descendant of it, in the tree that processes see.
     fn lies_in(&self, directory: NodeId, other: NodeId) -> bool {
         let mut at = directory;
         loop {
@@ -214,14 +214,14 @@ impl Disk {
         self.make_durable(changes)
     }
 
-    /// Gives every place that these changes touch, durably, the node that processes find there.
+    /// Persists the current state of every directory entry that `changes` touch.
     fn make_durable(&mut self, changes: Vec<EntryChange>) -> Result<(), DiskError> {
         let places: BTreeSet<&Place> = changes.iter().flat_map(EntryChange::places).collect();
         let wanted: Vec<(&Place, Option<NodeId>)> = places
             .into_iter()
             .map(|place| Ok((place, self.entries_of(place.directory)?.get(&place.name).copied())))
             .collect::<Result<_, DiskError>>()?;
-        // Away with the old first: a node that moves has one home at any time.
+        // Detach old entries first, so that a renamed node never has two locations in the backing directory.
         for (place, node) in &wanted {
             if let Some(old) = self.durable_at(place)?
                 && Some(old) != *node
@@ -243,7 +243,7 @@ impl Disk {
         changes.iter().flat_map(EntryChange::nodes).try_for_each(|node| self.collect(node))
     }
 
-    /// Makes one change durable by itself, whatever became of those before it.
+    /// Persists a single change, whether or not earlier changes survived.
     pub(super) fn make_alone(&mut self, change: &EntryChange) -> Result<(), DiskError> {
         match change {
             EntryChange::Create { node, place } => self.attach(*node, place),
@@ -254,7 +254,7 @@ impl Disk {
                 Ok(())
             }
             EntryChange::Move { node, to, .. } => {
-                // Without the moves in between, a directory might come to lie in itself.
+                // If intermediate renames were lost, this one could move a directory into itself.
                 if self.home_lies_in(to.directory, *node) { Ok(()) } else { self.attach(*node, to) }
             }
         }

@@ -1,7 +1,6 @@
-//! Where nodes lie in the backing directory.
+//! Manages each node's *home*: its location in the backing directory.
 //!
-//! Invariant: the durable entries of the directories in memory are those of the backing directory, and a node has one
-//! home at most.
+//! Invariant: the durable entries in memory match the backing directory, and a node has at most one home.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -13,7 +12,7 @@ use std::{
 use super::{Disk, DiskError, Home, Kind, LIMBO, Names, NodeId, Place};
 
 impl Disk {
-    /// The maps of a directory: what processes see, and what is durable.
+    /// Returns a directory's visible entries and its durable entries.
     pub(super) fn directory_maps(&mut self, id: NodeId) -> io::Result<(&mut Names, &mut Names)> {
         match self.nodes.get_mut(&id).map(|node| &mut node.kind) {
             Some(Kind::Directory { entries, durable }) => Ok((entries, durable)),
@@ -21,7 +20,7 @@ impl Disk {
         }
     }
 
-    /// Opens the file in which a file's synced bytes lie, if there is one.
+    /// Opens the backing file that holds the node's synced data, if it exists.
     pub(super) fn open_backing(&mut self, id: NodeId) -> Result<(), DiskError> {
         if self.content(id)?.backing.is_none() && self.node(id)?.home != Home::Nowhere {
             let file = File::options().read(true).write(true).open(self.path(id)?)?;
@@ -30,7 +29,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes sure that a node lies somewhere in the backing directory.
+    /// Ensures that the node exists in the backing directory, creating it in [`LIMBO`] if necessary.
     pub(super) fn give_home(&mut self, id: NodeId) -> Result<(), DiskError> {
         if self.node(id)?.home != Home::Nowhere {
             return Ok(());
@@ -39,7 +38,7 @@ impl Disk {
         let node = self.node_mut(id)?;
         match node.kind {
             Kind::File(_) => {
-                // Whatever its mode, it must be possible to open it again.
+                // Always grant the owner access, so that the backing file can be reopened.
                 File::options().write(true).create_new(true).mode(node.mode | 0o600).open(path)?;
             }
             Kind::Directory { .. } => DirBuilder::new().mode(node.mode | 0o700).create(path)?,
@@ -48,7 +47,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Brings a node to a place, away from wherever it lay, and over whatever lay there.
+    /// Moves a node to `place` in the backing directory, displacing any node there.
     pub(super) fn attach(&mut self, id: NodeId, place: &Place) -> Result<(), DiskError> {
         if let Home::At(home) = &self.node(id)?.home
             && home == place
@@ -69,7 +68,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Takes a node's name in the backing directory away, if it has one.
+    /// Moves a node from its entry in the backing directory, if it has one, to [`LIMBO`].
     pub(super) fn detach(&mut self, id: NodeId) -> Result<(), DiskError> {
         let Home::At(place) = self.node(id)?.home.clone() else { return Ok(()) };
         fs::rename(self.path(id)?, self.limbo(id))?;
@@ -79,7 +78,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Forgets a node that nobody can reach any more, now or after a cut.
+    /// Deletes the node if it is unreachable, both now and after any power cut.
     pub(super) fn collect(&mut self, id: NodeId) -> Result<(), DiskError> {
         let Some(node) = self.nodes.get(&id) else { return Ok(()) };
         let reachable = id == NodeId::ROOT
@@ -103,7 +102,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Whether a directory's home is `other` or lies somewhere below it.
+    /// Whether `directory` is `other` or a descendant of it, in the backing directory.
     pub(super) fn home_lies_in(&self, directory: NodeId, other: NodeId) -> bool {
         let mut at = directory;
         loop {
@@ -121,7 +120,7 @@ impl Disk {
         self.backing.join(LIMBO).join(id.0.to_string())
     }
 
-    /// Where a node that has a home lies.
+    /// Returns the node's path in the backing directory. Panics if it has none.
     pub(super) fn path(&self, id: NodeId) -> Result<PathBuf, DiskError> {
         let mut names = Vec::new();
         let mut at = id;

@@ -1,11 +1,11 @@
 //! A disk as processes see it, and as it will be after a power cut.
 //!
 //! Owns the tree of files and directories. Each node has a *place*, where processes find it, and a *home*, where the
-//! backing directory has it. Invariant: the backing directory holds what was synced and nothing else: the data of a file
-//! since the last sync of that file, and the entries of a directory since the last sync of that directory, are in memory
-//! only. A node that is somewhere in one of both worlds and nowhere in the other lies in a limbo beside them.
+//! backing directory has it. Invariant: the backing directory holds what was synced and nothing else: the data of a
+//! file since the last sync of that file, and the entries of a directory since the last sync of that directory, are in
+//! memory only. A node with synced content but no durable name is kept in a hidden directory, the *limbo*.
 //!
-//! Knows nothing of FUSE. There are no hard links, and no symbolic ones.
+//! This module is independent of FUSE. Hard and symbolic links are not supported.
 
 mod content;
 mod cut;
@@ -30,10 +30,10 @@ use self::{
     entries::EntryChange,
 };
 
-/// Where the backing directory keeps nodes that have no name in it. Processes cannot use the name.
+/// The subdirectory of the backing directory for nodes without a durable name. The name is reserved.
 const LIMBO: &str = ".powerfs";
 
-/// A file or directory. Never used again for another one, not even after a cut.
+/// Identifies a file or directory. Ids are never reused, even after a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct NodeId(pub(crate) u64);
 
@@ -41,11 +41,11 @@ impl NodeId {
     pub(crate) const ROOT: Self = Self(1);
 }
 
-/// The place of a change in the order of all changes.
+/// The position of a change in the global order of changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Sequence(u64);
 
-/// What a directory holds.
+/// The entries of a directory.
 type Names = BTreeMap<OsString, NodeId>;
 
 /// A name in a directory.
@@ -61,7 +61,7 @@ pub(crate) enum NodeKind {
     Directory,
 }
 
-/// What `stat` tells.
+/// The attributes that `stat` returns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Attributes {
     pub(crate) node: NodeId,
@@ -93,13 +93,13 @@ pub(crate) enum DiskError {
     Backing(#[from] io::Error),
 }
 
-/// What lasts beyond what was synced.
+/// The file system whose durability guarantees are modelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Likeness {
-    /// Nothing: an entry lasts after a sync of its directory, data after a sync of its file. What POSIX promises.
+    /// Only the POSIX guarantees: an entry is durable after a sync of its directory, and data after a sync of its file.
     Posix,
-    /// What ext4 does for programs that rely on too much: any sync makes all entries last; and the data of a file lasts
-    /// that is renamed over another one, or closed after it was emptied.
+    /// ext4's extra guarantees: any sync persists all directory entries. A file's data is also persisted when it is
+    /// renamed over another file, or closed after truncation to zero.
     Ext4,
 }
 
@@ -112,7 +112,7 @@ struct Node {
     home: Home,
     /// References that the kernel and open handles hold.
     uses: u64,
-    /// Entry changes that name this node.
+    /// Number of unsynced entry changes that refer to this node.
     named: u64,
 }
 
@@ -126,11 +126,11 @@ enum Kind {
     },
 }
 
-/// Where a node lies in the backing directory.
+/// A node's location in the backing directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Home {
     Nowhere,
-    /// It is the backing directory.
+    /// The backing directory itself.
     Root,
     Limbo,
     At(Place),
@@ -146,11 +146,11 @@ pub(crate) struct Disk {
     next_node: u64,
     next_sequence: u64,
     entry_changes: Vec<(Sequence, EntryChange)>,
-    /// Changes from before this are old enough to be written back.
+    /// Changes up to this sequence number are due at the next write-back.
     old: Sequence,
 }
 
-/// What is in memory only.
+/// Counts of the unsynced changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unsynced {
     pub(crate) file_changes: usize,
@@ -159,7 +159,7 @@ pub(crate) struct Unsynced {
 }
 
 impl Disk {
-    /// The disk that a backing directory holds.
+    /// Loads a disk from its backing directory.
     pub(crate) fn open(backing: PathBuf, like: Likeness) -> io::Result<Self> {
         let mut disk = Self {
             backing,
@@ -175,7 +175,7 @@ impl Disk {
         Ok(disk)
     }
 
-    /// Makes the tree anew from the backing directory.
+    /// Rebuilds the in-memory tree from the backing directory.
     fn load(&mut self) -> io::Result<()> {
         let limbo = self.backing.join(LIMBO);
         match fs::remove_dir_all(&limbo) {
@@ -263,7 +263,7 @@ impl Disk {
         entries.map(|(name, id)| Ok((name.clone(), *id, self.attributes(*id)?.kind))).collect()
     }
 
-    /// The directory that a directory lies in; the root lies in itself, and so does one that was removed.
+    /// Returns a directory's parent. The root and removed directories are their own parents.
     pub(crate) fn parent(&self, directory: NodeId) -> Result<NodeId, DiskError> {
         Ok(self.node(directory)?.place.as_ref().map_or(directory, |place| place.directory))
     }
@@ -279,7 +279,6 @@ impl Disk {
         self.change(id, Change::Write { offset, bytes })
     }
 
-    /// At the end, wherever that is.
     pub(crate) fn append(&mut self, id: NodeId, bytes: Bytes) -> Result<(), DiskError> {
         let offset = self.content(id)?.length();
         self.change(id, Change::Write { offset, bytes })
@@ -289,7 +288,7 @@ impl Disk {
         self.change(id, Change::SetLength(length))
     }
 
-    /// Zeros in a range; the file gets longer only if `extend`.
+    /// Zeroes a range. The file grows only if `extend` is set.
     pub(crate) fn zero(&mut self, id: NodeId, offset: u64, length: u64, extend: bool) -> Result<(), DiskError> {
         let mut end = offset.checked_add(length).ok_or(DiskError::Invalid)?;
         if !extend {
@@ -339,8 +338,7 @@ impl Disk {
         }
     }
 
-    /// Makes data durable that was not synced for a while, as operating systems do. To be called again and again: what
-    /// was changed before the last call is written back by this one.
+    /// Models the kernel's periodic write-back. Each call syncs the files that were already dirty at the previous call.
     pub(crate) fn write_back(&mut self) -> Result<(), DiskError> {
         let is_old =
             |changes: &[(Sequence, Change)]| changes.first().is_some_and(|(sequence, _)| *sequence <= self.old);
@@ -393,10 +391,10 @@ impl Disk {
         self.nodes.get_mut(&id).expect("whoever uses a node has just found it").uses += 1;
     }
 
-    /// Gives back so many uses. A node from before a cut is not known, and nobody's business.
+    /// Drops `uses` references to a node. Ignores ids from before a power cut.
     pub(crate) fn release(&mut self, id: NodeId, uses: u64) -> Result<(), DiskError> {
         if id == NodeId::ROOT {
-            // The kernel has it without having asked for it.
+            // The kernel references the root without a lookup, so that reference is not counted.
             return Ok(());
         }
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Stories about disks, without FUSE.
+//! Tests of the disk model, without FUSE.
 
 use std::{collections::BTreeMap, ffi::OsStr, path::Path};
 
@@ -47,7 +47,7 @@ impl Fixture {
         nodes.iter().for_each(|node| self.disk.sync(*node).unwrap());
     }
 
-    /// Cuts the power; what is there then: directories end with a slash.
+    /// Cuts the power and returns the surviving contents by path. Directory paths end with a slash.
     fn cut(&mut self, keep: Keep, seed: u64) -> BTreeMap<String, Vec<u8>> {
         self.disk.cut(keep, seed).unwrap();
         assert!(matches!(self.disk.attributes(ROOT), Err(DiskError::Gone)), "there is no power");
@@ -106,7 +106,7 @@ fn tree<const N: usize>(entries: [(&str, &[u8]); N]) -> BTreeMap<String, Vec<u8>
 }
 
 #[test]
-fn data_and_names_last_each_by_its_own_sync() {
+fn data_and_names_need_separate_syncs() {
     let mut fixture = Fixture::new();
     let both = fixture.file(ROOT, "both", b"data");
     fixture.file(ROOT, "name only", b"data");
@@ -119,7 +119,7 @@ fn data_and_names_last_each_by_its_own_sync() {
 }
 
 #[test]
-fn what_was_synced_before_its_directory_comes_with_it() {
+fn synced_subtree_survives_once_its_parent_is_synced() {
     let mut fixture = Fixture::new();
     let one = fixture.directory(ROOT, "one");
     let two = fixture.directory(one, "two");
@@ -173,7 +173,7 @@ fn a_rename_between_directories_is_durable_in_both_or_in_none() {
 }
 
 #[test]
-fn what_is_removed_comes_back_unless_the_directory_is_synced() {
+fn removed_entries_reappear_unless_the_directory_is_synced() {
     for synced in [false, true] {
         let mut fixture = Fixture::new();
         let directory = fixture.directory(ROOT, "directory");
@@ -192,7 +192,7 @@ fn what_is_removed_comes_back_unless_the_directory_is_synced() {
 }
 
 #[test]
-fn a_removed_file_is_there_for_those_who_have_it_open() {
+fn removed_file_stays_usable_while_open() {
     let mut fixture = Fixture::new();
     let file = fixture.file(ROOT, "file", b"data");
     fixture.disk.retain(file);
@@ -207,7 +207,7 @@ fn a_removed_file_is_there_for_those_who_have_it_open() {
 }
 
 #[test]
-fn lengths_last_with_the_data() {
+fn file_length_is_persisted_with_the_data() {
     let mut fixture = Fixture::new();
     let file = fixture.file(ROOT, "file", b"0123456789");
     fixture.sync(&[file, ROOT]);
@@ -221,7 +221,7 @@ fn lengths_last_with_the_data() {
 }
 
 #[test]
-fn like_ext4_any_sync_makes_all_names_last() {
+fn ext4_mode_persists_all_names_on_any_sync() {
     let mut fixture = Fixture::with(Likeness::Ext4);
     let synced = fixture.file(ROOT, "synced", b"data");
     fixture.file(ROOT, "other", b"data");
@@ -231,7 +231,7 @@ fn like_ext4_any_sync_makes_all_names_last() {
 }
 
 #[test]
-fn like_ext4_a_file_that_replaces_another_lasts_with_its_data() {
+fn ext4_mode_persists_data_when_a_file_is_replaced() {
     let mut fixture = Fixture::with(Likeness::Ext4);
     for name in ["renamed over", "emptied"] {
         let file = fixture.file(ROOT, name, b"old");
@@ -248,7 +248,7 @@ fn like_ext4_a_file_that_replaces_another_lasts_with_its_data() {
 }
 
 #[test]
-fn what_is_old_is_written_back() {
+fn write_back_persists_only_old_data() {
     let mut fixture = Fixture::new();
     fixture.file(ROOT, "old", b"data");
     fixture.disk.write_back().unwrap();
@@ -265,7 +265,7 @@ fn a_directory_cannot_move_into_itself() {
     let two = fixture.directory(one, "two");
     let moved = fixture.disk.rename((ROOT, OsStr::new("one")), (two, OsStr::new("one")), false);
     assert!(matches!(moved, Err(DiskError::Invalid)));
-    // Not either when a cut loses the moves in between.
+    // A power cut that loses intermediate renames must not create a cycle either.
     for seed in 0..100 {
         let mut fixture = Fixture::new();
         let (one, two) = (fixture.directory(ROOT, "one"), fixture.directory(ROOT, "two"));
@@ -297,10 +297,9 @@ fn a_prefix_keeps_the_order() {
     assert!(lengths.len() > 20 && lengths.contains(&0) && lengths.contains(&20_000));
 }
 
-/// Random changes and syncs against a plain model: the tree is the model's at any time, and after a cut what was synced
-/// is there, whatever survived of the rest.
+/// Applies random changes and syncs. The tree always matches a simple model, and synced data survives a power cut.
 #[test]
-fn a_disk_is_a_tree_until_a_cut_and_keeps_what_was_synced() {
+fn disk_matches_a_model_and_keeps_synced_data() {
     for seed in 0..300 {
         let mut random = Random::new(seed);
         let mut fixture = Fixture::new();
@@ -354,7 +353,7 @@ fn a_disk_is_a_tree_until_a_cut_and_keeps_what_was_synced() {
             };
             assert_eq!(expected(&found), model, "seed {seed}");
         } else {
-            // Nothing is known of what survives, but that it is a tree which the backing directory has as well.
+            // Any subset may survive, so only check that the tree matches the backing directory.
             let keep = if seed % 4 == 1 { Keep::Torn } else { Keep::Prefix };
             fixture.cut(keep, seed);
         }

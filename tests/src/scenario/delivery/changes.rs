@@ -1,9 +1,8 @@
-//! What happens to topics while they are written to: configurations, new topics, new partitions, topics that are deleted and
-//! created again, and leaders that move.
+//! Changes topics while producers write: alters, creates, grows and recreates them, and moves their leaders.
 //!
-//! Requests go to the nodes past the faults of the network, and again to the next one until one answers. Invariant: senders
-//! hear of a topic or a partition when its creation was answered, and at once. A topic is deleted by its id, so that a request
-//! that a paused node still has does not hit the next one of that name.
+//! Requests bypass the network faults, and are retried on the next node. Invariant: senders learn of a topic or
+//! partition as soon as its creation is acknowledged. Topics are deleted by id, so that a request delayed in a paused
+//! node cannot delete a recreated topic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +29,7 @@ use kauri_sim::{rng::Rng, time::Span};
 use super::senders::Orders;
 use crate::kafka::{Connection, metadata};
 
-/// The topic that is there from the beginning, and that groups read.
+/// The initial topic that the consumer groups read.
 pub(super) const SHARED: &str = "orders";
 const SHARED_PARTITIONS: i32 = 6;
 const SHARED_PARTITIONS_MAX: i32 = 16;
@@ -39,9 +38,9 @@ const NEW_TOPICS_MAX: usize = 4;
 const NEW_PARTITIONS_MAX: i32 = 4;
 const CREATED_AGAIN: [&str; 2] = ["again-0", "again-1"];
 const PAUSE: Span = Span::milliseconds(300);
-/// A paused node has all connections and answers none.
+/// Short, because a paused node accepts connections and never responds.
 const RESPONSE_PATIENCE: Duration = Duration::from_secs(3);
-/// No fault takes a majority away for longer.
+/// Longer than any loss of the majority that a fault causes.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Changes the topics of one round.
@@ -75,11 +74,11 @@ pub(super) struct Topics {
     pub(super) done: Done,
 }
 
-/// Nobody answered in time, so that it is not known what there is.
+/// No node responded in time, so the outcome is unknown.
 struct Unanswered;
 
 impl Changes {
-    /// Creates the topics that are there from the beginning.
+    /// Creates the initial topics.
     pub(super) fn start(seed: u64, nodes: &[SocketAddr], orders: Orders) -> Self {
         let mut changes = Self {
             rng: Rng::new(seed, "delivery changes", 0, 0),
@@ -96,7 +95,7 @@ impl Changes {
         changes
     }
 
-    /// Goes on until it is told to stop.
+    /// Makes random changes until `stops` is set.
     pub(super) fn run(mut self, stops: &AtomicBool) -> Topics {
         while !stops.load(Ordering::Acquire) {
             thread::sleep(Duration::from_nanos(self.rng.exponential(PAUSE).0));
@@ -114,11 +113,11 @@ impl Changes {
     }
 
     fn change_configuration(&mut self) -> Result<(), Unanswered> {
-        // Topics that nobody writes to any more are not worth it.
+        // Choose only among topics that still have producers.
         let mut topics = self.new.clone();
         topics.extend([SHARED, SHARED, CREATED_AGAIN[0]].map(str::to_owned));
         let topic = self.rng.pick(&topics).clone();
-        // Longer than the test takes, in any case.
+        // Long enough that retention deletes nothing.
         let value = 10_000_000_000 + self.rng.below(1_000_000);
         let config = ChangedConfig {
             name: "retention.ms".into(),
@@ -154,7 +153,7 @@ impl Changes {
         }
         let added = CreatePartitionsTopic { name: topic.as_str().into(), count, assignments: None };
         let request = CreatePartitionsRequest { topics: vec![added], timeout_ms: 10_000, ..Default::default() };
-        // INVALID_PARTITIONS: an attempt that nobody answered had added it.
+        // INVALID_PARTITIONS means that an earlier attempt has added the partition.
         self.call(&request, 3, |answer| Some(answer.results.first()?.error_code))?;
         self.orders.write_to(&topic, count);
         self.partitions.insert(topic, count);
@@ -178,10 +177,10 @@ impl Changes {
         Ok(())
     }
 
-    /// Leaders go back to where they were before faults moved them.
+    /// Elects the preferred leaders.
     fn elect_leaders(&mut self) -> Result<(), Unanswered> {
         let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 1_000 };
-        // Partitions whose preferred leader is away stay where they are.
+        // Ignore the errors of partitions whose preferred leader is down.
         self.ask(|connection| connection.call(&request, 2).ok())?;
         self.done.elections += 1;
         Ok(())
@@ -201,7 +200,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Asks until it is done. An attempt without an answer may have done it: then it is refused because it is done.
+    /// Retries until the request succeeds, or its error shows that an earlier attempt succeeded.
     fn call<M: RequestMessage>(
         &mut self,
         request: &M,
@@ -217,7 +216,7 @@ impl Changes {
         })
     }
 
-    /// Asks one node after the other until there is an answer.
+    /// Tries the nodes round-robin until one responds.
     fn ask<T>(&mut self, mut ask: impl FnMut(&mut Connection) -> Option<T>) -> Result<T, Unanswered> {
         let began = Instant::now();
         while began.elapsed() < PATIENCE {

@@ -1,20 +1,20 @@
-//! Real producers and consumer groups under faults, while their topics change: what clients reported, compared with what is
-//! stored.
+//! Runs third-party producers and consumer groups under faults and topic changes, and compares their delivery reports
+//! with the stored records.
 //!
-//! A round takes a cluster of three processes through the faults of one seed (`kauri_sim::real`), and some more that meet
-//! producers where it hurts: answers that are lost, and leaders that stand still for a moment. [`changes`] changes topics
-//! meanwhile. Then everything heals, all partitions are read, and [`verdict`] compares. Runs differ: a seed decides what is
-//! done and when, and not what comes of it.
+//! A round applies the faults of one seed (`kauri_sim::real`) to three processes, plus lost responses and paused
+//! leaders, while [`changes`] alters topics. Then the cluster heals, all partitions are read, and [`verdict`] compares.
+//! A seed fixes the schedule of faults, but not the outcome.
 //!
-//! What a report promises, and is held against the cluster:
-//! - *Delivered*: the record is stored, once, and behind everything that the same producer sent to the partition before it.
-//! - *Failed*: nothing but that it is not stored twice. The client gave up asking; the record may be there.
-//! - Each record is reported one way or the other. Clients have time limits for that.
+//! The checked guarantees:
+//! - *Delivered*: the record is stored, once, and after every record that the same producer sent to the partition
+//!   before it.
+//! - *Failed*: the record is stored at most once.
+//! - Each record is reported as delivered or failed, within the client's delivery timeout.
 //!
-//! No promises: the offset in a report, because clients may learn from a later answer that a record is stored; and any report
-//! about a topic that was deleted meanwhile. In a topic that was created again, records count that were sent after the sender
-//! had heard of it. Beyond reports, a group must get to read every record, and no partition may leave producers waiting for
-//! [`SILENCE_MAX`] while a majority of the nodes is up.
+//! Not checked: the offset in a report, because a client may infer delivery from a later response; and reports about
+//! deleted topics. In a recreated topic, only records sent after the sender learned of it count. In addition, each
+//! group must read every record, and no partition may stall producers for [`SILENCE_MAX`] while a majority of the nodes
+//! is up.
 
 mod changes;
 mod senders;
@@ -57,16 +57,16 @@ use crate::{
 
 const NODES: usize = 3;
 const MEMBERS: usize = 2;
-/// Requests of clients time out after 10 s, and one may have to do so at each of two nodes before the next one gets it.
+/// Client requests time out after 10 s, which may happen at two nodes before the third is tried.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Clients report a record after 60 s at the latest.
 const REPORT_PATIENCE: Duration = Duration::from_secs(90);
-/// For everything else once the faults are over.
+/// Timeout of all other waits after the faults have ended.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How often processes are looked at.
+/// The polling interval for processes.
 const STEP: Duration = Duration::from_millis(20);
 
-/// A client as a line for the shell.
+/// A client's name and shell command.
 #[derive(Clone)]
 pub(super) struct Program {
     name: String,
@@ -93,10 +93,10 @@ pub struct Options {
     members: Vec<Program>,
 }
 
-/// What was found in one round.
+/// The results of one round.
 struct Round {
     verdicts: Vec<Verdict>,
-    /// Records that a group did not read, by the names of its members.
+    /// The number of unread records of each client's group.
     unread: Vec<(String, usize)>,
     faults: Vec<(String, u32)>,
     done: Done,
@@ -106,11 +106,10 @@ pub(super) fn run(options: &Options) {
     let (began, whole) = (Instant::now(), Duration::from_secs(60) * options.minutes);
     let mut totals = vec![Verdict::default(); options.senders.len()];
     let (mut done, mut findings, mut rounds) = (Done::default(), 0, 0);
-    // One at least, and no more than fit into the time.
     while rounds == 0 || began.elapsed() + began.elapsed() / rounds <= whole {
         let seed = options.seed + u64::from(rounds);
         rounds += 1;
-        // Whoever panics or is ended leaves it behind.
+        // The directory is kept if the test panics or is killed.
         let directory = TempDir::with_prefix("kauri-delivery-").expect("a temporary directory can be made").keep();
         eprintln!("seed {seed}: data and logs of its nodes are in {}", directory.display());
         let played = play(options, seed, &directory);
@@ -129,7 +128,7 @@ pub(super) fn run(options: &Options) {
         found.iter().for_each(|finding| println!("  FOUND {finding}"));
         findings += found.len();
         if found.is_empty() {
-            // Somebody may have cleaned up already.
+            // The directory may have been removed already.
             drop(fs::remove_dir_all(&directory));
         } else {
             println!("  what was sent and stored, and the nodes' data and logs, are kept in {}", directory.display());
@@ -184,7 +183,7 @@ impl Round {
     }
 }
 
-/// One round. Fails if a process ended or did not end as it should.
+/// Runs one round. Fails if a node exits unexpectedly, or fails to stop.
 fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure> {
     let mut plan = Plan::draw_for_others(seed, NODES);
     add_faults(&mut plan);
@@ -221,14 +220,14 @@ fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure
     Ok(Round { verdicts, unread, faults, done: topics.done })
 }
 
-/// Faults that meet producers where they have to draw conclusions.
+/// Adds faults that leave producers unsure whether a write succeeded.
 fn add_faults(plan: &mut Plan) {
     const FIRST: Span = Span::seconds(8);
     let (nodes, clients, last) = (plan.nodes.len(), plan.nodes.len(), plan.chaos - Span::seconds(5));
     let mut rng = Rng::new(plan.seed, "delivery answers", 0, 0);
     let mut at = FIRST;
     while at < last {
-        // Requests go to a node, and its answers are lost with the connections.
+        // Requests reach the node, but the responses are lost when the connections reset.
         let (node, lasting) = (rng.index(nodes), rng.span(Span::milliseconds(100), Span::milliseconds(400)));
         plan.faults.push(TimedFault { at, fault: Fault::Cut { ways: vec![(node, clients)], lasting } });
         let reset = at + lasting - Span::milliseconds(30);
@@ -238,7 +237,7 @@ fn add_faults(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "delivery leaders", 0, 0);
     let mut at = FIRST;
     while at < last {
-        // Long enough for others to lead.
+        // Long enough to cause an election.
         let lasting = rng.span(Span::milliseconds(1_500), Span::milliseconds(2_500));
         plan.faults.push(TimedFault { at, fault: Fault::Pause { node: rng.index(nodes), lasting } });
         at += Span::seconds(5) + rng.exponential(Span::seconds(10));
@@ -246,16 +245,16 @@ fn add_faults(plan: &mut Plan) {
     plan.faults.sort_by_key(|fault| fault.at);
 }
 
-/// Has faults happen when they are due, and remembers when a majority was up.
+/// Injects faults when they are due, and records when a majority was up.
 struct Watch {
     cluster: FaultyCluster,
     has_majority: bool,
-    /// From when to when there was one.
+    /// The intervals in which a majority was up.
     majorities: Vec<(Instant, Instant)>,
 }
 
 impl Watch {
-    /// Whether it became so in time.
+    /// Injects faults until the condition holds. Returns false after the timeout.
     fn until(&mut self, patience: Duration, mut is_so: impl FnMut(&FaultyCluster) -> bool) -> Result<bool, Failure> {
         let began = Instant::now();
         while !is_so(&self.cluster) {
@@ -294,13 +293,13 @@ impl Group {
         Self { name: program.name.clone(), members: (0..MEMBERS).map(member).collect(), work }
     }
 
-    /// How many of so many records no member has processed.
+    /// How many of `records` no member has processed.
     fn unread(&self, records: usize) -> usize {
         records.saturating_sub(self.work.records().len())
     }
 }
 
-/// Reads all partitions, and leaves what they hold in the directory, beside what senders said.
+/// Reads all partitions, and saves their records in `directory` for debugging.
 fn read(bootstrap: &str, options: &Options, topics: &Topics, directory: &Path) -> Stored {
     let copy = File::create(directory.join("stored")).expect("a temporary directory takes files");
     let mut copy = BufWriter::new(copy);

@@ -1,4 +1,4 @@
-//! Producers as processes of their own, and what they say (tests/clients/README.md).
+//! Producer processes and their delivery reports (tests/clients/README.md).
 
 use std::{
     fs::File,
@@ -21,11 +21,11 @@ pub(super) struct Sender {
     reader: JoinHandle<Account>,
 }
 
-/// What all senders are to write to.
+/// The standard inputs of all senders.
 #[derive(Clone)]
 pub(super) struct Orders(Arc<Mutex<Vec<ChildStdin>>>);
 
-/// Starts them all. What each says is kept in the directory, too, for whoever looks into a finding.
+/// Starts the senders, and saves their output in `directory` for debugging.
 pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> (Vec<Sender>, Orders) {
     let mut inputs = Vec::new();
     let senders = programs.iter().map(|Program { name, command }| {
@@ -57,29 +57,29 @@ pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> 
 }
 
 impl Orders {
-    /// Has all senders write to so many partitions of a topic from now on.
+    /// Tells all senders to write to the first `partitions` partitions of a topic.
     pub(super) fn write_to(&self, topic: &str, partitions: i32) {
         for input in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
-            // Whoever ended is noticed at the end.
+            // `has_ended` reports a sender that has crashed.
             drop(writeln!(input, "{topic} {partitions}"));
         }
     }
 
-    /// Has them write nothing more, and end when their clients have said what became of everything.
+    /// Tells the senders to stop writing, and to exit after their last delivery report.
     pub(super) fn finish(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 }
 
 impl Sender {
-    /// Whether its process has ended, which it must do well.
+    /// Whether the process has exited. Panics if it has failed.
     pub(super) fn has_ended(&mut self) -> bool {
         let status = self.process.ended();
         assert!(status.is_none_or(|status| status.success()), "a sender ended with {status:?}");
         status.is_some()
     }
 
-    /// Everything that it said. One that still runs is killed: what it did not report by now is unreported.
+    /// Kills the sender if it still runs, and returns its reports.
     pub(super) fn account(mut self) -> Account {
         self.process.kill();
         self.reader.join().expect("a sender says nothing but reports")
@@ -87,7 +87,7 @@ impl Sender {
 }
 
 impl Account {
-    /// None if it is no report.
+    /// Records one line of output. Returns `None` if the line is invalid.
     fn take(&mut self, line: &str, now: Instant) -> Option<()> {
         let mut words = line.split(' ');
         let kind = words.next()?;

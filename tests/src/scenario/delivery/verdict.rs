@@ -1,20 +1,18 @@
-//! Compares what senders said with what is stored.
+//! Compares delivery reports with the stored records.
 //!
-//! What counts as a promise is said in [the module above](super). Invariant: this is a function of what was said and what was
-//! read; no process, clock or cluster is asked.
+//! [The parent module](super) lists the guarantees. Invariant: this module is pure.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-/// A partition of a topic.
 pub(super) type Partition = (String, i32);
 
-/// Everything that one sender said.
+/// The records and delivery reports of one sender.
 #[derive(Debug, Default)]
 pub(super) struct Account {
-    /// By number, from 1 on.
+    /// Record number N is at index N - 1.
     pub(super) records: Vec<Sent>,
     /// For each topic how many records had been sent when the sender was told to write to it, and when that was.
     pub(super) told: BTreeMap<String, Vec<(usize, Instant)>>,
@@ -24,7 +22,7 @@ pub(super) struct Account {
 pub(super) struct Sent {
     pub(super) partition: Partition,
     pub(super) at: Instant,
-    /// None if the client never said what became of it.
+    /// `None` if the client gave no delivery report.
     pub(super) report: Option<(Instant, Report)>,
 }
 
@@ -34,16 +32,16 @@ pub(super) enum Report {
     Failed,
 }
 
-/// What the partitions of the judged topics hold.
+/// The records in the checked topics.
 #[derive(Debug, Default)]
 pub(super) struct Stored {
-    /// The sender's position and its number of each record, in the order of the log.
+    /// The sender index and record number of each record, in log order.
     pub(super) logs: BTreeMap<Partition, Vec<(usize, usize)>>,
     /// Topics that were deleted and created again.
     pub(super) created_again: BTreeSet<String>,
 }
 
-/// What became of the records of one sender.
+/// The outcomes of one sender's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
     pub(super) sent: usize,
@@ -55,7 +53,7 @@ pub(super) struct Verdict {
     pub(super) out_of_order: usize,
     /// The longest time in which a partition had records waiting, none was delivered, and a majority was up throughout.
     pub(super) silence: Duration,
-    /// The partition that it was.
+    /// The partition with the longest silence.
     pub(super) silent: String,
     /// One sentence for each of the first findings.
     pub(super) examples: Vec<String>,
@@ -115,7 +113,7 @@ pub(super) fn judge(position: usize, account: &Account, stored: &Stored, majorit
             None => verdict.unreported += 1,
         }
         if !stored.logs.contains_key(&sent.partition) {
-            // It is not known what became of this topic.
+            // The outcome of this topic's creation or deletion is unknown.
             continue;
         }
         let is_delivered = matches!(report, Some((_, Report::Delivered)));
@@ -142,7 +140,7 @@ pub(super) fn judge(position: usize, account: &Account, stored: &Stored, majorit
 }
 
 impl Account {
-    /// Whether a record was sent to what the topic is now, and not to one that was deleted.
+    /// Whether a record was sent to the current incarnation of its topic.
     fn is_promised(&self, number: usize, stored: &Stored) -> bool {
         let Some(sent) = self.records.get(number - 1) else { return false };
         let last = self.told.get(&sent.partition.0).and_then(|told| told.last());
@@ -150,7 +148,7 @@ impl Account {
     }
 }
 
-/// `created` are the times at which the topic was there again: what nobody wrote to while it was gone is no silence.
+/// `created` has the times at which the topic was recreated. The time while it was deleted does not count.
 fn longest_silence(records: &[&Sent], created: &[Instant], majorities: &[(Instant, Instant)]) -> Duration {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     enum Event {
@@ -204,7 +202,7 @@ mod tests {
         stored: Stored,
     }
 
-    /// Records 1, 2, ... for one partition, one each second, each with what was reported half a second later.
+    /// Records 1, 2, ... for one partition, one each second, each reported half a second later.
     fn story(reports: &[Option<Report>], log: &[usize]) -> Story {
         let start = Instant::now();
         let partition = (TOPIC.to_owned(), 0);
@@ -257,13 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_to_a_deleted_topic_is_not_judged() {
+    fn records_for_a_deleted_topic_are_not_checked() {
         let mut story = story(&[DELIVERED; 4], &[4]);
         assert_found(&story, 3, 0, 0);
         story.stored.created_again.insert(TOPIC.to_owned());
         story.account.told.get_mut(TOPIC).unwrap().push((2, story.start));
         assert_found(&story, 1, 0, 0);
-        // What was under way when the topic was gone is nobody's promise; what came after it is.
+        // Records in flight during the deletion have no guarantee, but later records do.
         let log = [2, 1, 2, 4, 3, 4].map(|number| (0, number));
         story.stored.logs.insert((TOPIC.to_owned(), 0), log.to_vec());
         assert_found(&story, 0, 1, 1);

@@ -1,7 +1,7 @@
-//! What applications do with the SDK, on Kauri and on Apache Kafka.
+//! Checks of the SDK, on Kauri and on Apache Kafka.
 //!
-//! Invariant: the checks do not know which of the two they run on. They repeat a call only where the SDK's documentation says
-//! that a broker's description may lag behind a change, or that a transaction may abort.
+//! Invariant: the checks do not know which of the two they run on. They repeat a call only where the SDK's
+//! documentation says that a broker's description may lag behind a change, or that a transaction may abort.
 
 mod admin;
 mod groups;
@@ -23,16 +23,16 @@ use tokio::{
 
 use crate::cluster::{ApacheKafka, Cluster};
 
-/// For one check, on a busy machine.
+/// Timeout of one check, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(180);
-/// For one record, or for a description to show a change.
+/// Timeout for one record, or for a description to show a change.
 const STEP_PATIENCE: Duration = Duration::from_secs(60);
 /// With three partitions of each internal topic, every broker is a coordinator. The other lines shorten waits.
 const KAFKA_PROPERTIES: &str = "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3\n\
                                 group.initial.rebalance.delay.ms=0\nbroker.heartbeat.interval.ms=500\n\
                                 broker.session.timeout.ms=6000";
 
-/// A cluster of either kind.
+/// A cluster of Kauri or of Apache Kafka.
 trait Brokers {
     fn bootstrap(&self) -> String;
     fn kill(&mut self, id: i32);

@@ -8,7 +8,7 @@ use kauri_client::{
 
 use super::{next, texts, with_topic};
 
-/// The SDK promises about a second. Its other timeouts are 30 seconds and more.
+/// The SDK reports a missing topic within about a second. Its other timeouts are 30 seconds and more.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 /// Brokers delete old records and refuse those from the future.

@@ -1,8 +1,8 @@
 //! A broker is killed and restarted while a producer writes, and three groups copy in transactions.
 //!
-//! The topic has a leader on each broker. The ids of the copiers differ by one in their hashes, so on Apache Kafka each broker
-//! coordinates one group and one transactional id. Invariant: no record fails, and the topic and each copy hold every record once
-//! and in order.
+//! The topic has a leader on each broker. The ids of the copiers differ by one in their hashes, so on Apache Kafka each
+//! broker coordinates one group and one transactional id. Invariant: no record fails, and the topic and each copy hold
+//! every record once and in order.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use super::{Brokers, next, shows, with_topic};
 const TOPIC: &str = "numbers";
 const PARTITIONS: u64 = 3;
 const COPIES: [&str; 3] = ["copy-0", "copy-1", "copy-2"];
-/// Ends each partition.
+/// The value of each partition's last record.
 const LAST: &str = "last";
 
 pub(super) async fn run(brokers: &mut impl Brokers) -> Result<()> {

@@ -1,8 +1,8 @@
-//! A group that shares work by the classic protocol: members join, one of them assigns, all are told.
+//! A consumer group that uses the classic rebalance protocol (JoinGroup and SyncGroup).
 //!
-//! Owns the way from one generation to the next, whatever command sets it in motion. Invariant ([`ClassicGroup::check`]):
-//! a group without members is empty, has no protocol and no leader; in a generation that is formed the leader is a member
-//! and the protocol is one that all members know; who waits for an assignment does so only until the leader has said it.
+//! Owns the transitions between generations. Invariants ([`ClassicGroup::check`]): a group without members is `Empty`
+//! and has no protocol or leader. After the join phase, the leader is a member and all members support the protocol.
+//! SyncGroup requests wait only until the leader has sent the assignments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,36 +24,36 @@ record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct ClassicGroup where Self::check {
         pub(super) phase: Phase,
-        /// Counted from 1; 0 before the first.
+        /// Starts at 1; 0 before the first generation.
         pub(super) generation: i32,
         pub(super) protocol_type: Box<str>,
-        /// Of the last generation that had members; `None` before the first, and when there are no more.
+        /// The protocol of the last generation. `None` before the first one, and once the group is empty.
         pub(super) protocol: Option<Box<str>>,
         pub(super) leader: Option<MemberId>,
         pub(super) members: BTreeMap<MemberId, Member>,
         pub(super) offsets: Offsets,
-        /// Since when it has had no members; the beginning of time if it never had any.
+        /// When the last member left; zero if the group never had members.
         pub(super) empty_since: Wall,
-        /// The first user who joined it or committed for it. It counts for that user's share of the coordinator.
+        /// The first user who joined or committed. The group counts against that user's share of the coordinator.
         pub(super) owner: Option<UserId>,
     }
 
-    /// Kafka's names.
+    /// The state of a consumer group, with Kafka's names.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
     pub enum Phase {
-        /// Without members. It may have offsets.
+        /// The group has no members, but may have offsets.
         #[default]
         Empty = 0,
         /// Members join the next generation.
         PreparingRebalance = 1,
-        /// They are told of it, and wait for what the leader assigns.
+        /// Members have their JoinGroup responses and wait for the leader's assignments.
         CompletingRebalance = 2,
         Stable = 3,
     }
 }
 
 impl Phase {
-    /// As DescribeGroups says it.
+    /// The name in a DescribeGroups response.
     pub fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -97,29 +97,29 @@ impl ClassicGroup {
         self.members.is_empty() && self.offsets.is_empty()
     }
 
-    /// Whether no generation before the one that is forming had members: then others may be about to join, and it is
-    /// better to wait for them a little (`group.initial.rebalance.delay.ms`).
+    /// Whether this rebalance started from an empty group. It then waits `group.initial.rebalance.delay.ms` for more
+    /// members.
     pub fn is_first_generation(&self) -> bool {
         self.phase == Phase::PreparingRebalance && self.protocol.is_none()
     }
 
-    /// Whether everybody has joined the generation that is forming.
+    /// Whether every member has joined the generation that is forming.
     pub fn has_all_joined(&self) -> bool {
         self.phase == Phase::PreparingRebalance && self.members.values().all(Member::has_joined)
     }
 
-    /// How long members may take to join, or to ask what they are assigned: as long as the slowest says, in milliseconds.
+    /// The largest rebalance timeout of all members, in milliseconds. It bounds both the join and the sync phase.
     pub fn rebalance_timeout(&self) -> u32 {
         self.members.values().map(|member| member.profile.rebalance_timeout).max().unwrap_or(0)
     }
 
-    /// The member that goes by this instance id now.
+    /// The current member with this instance id.
     pub fn static_member(&self, instance: &InstanceId) -> Option<&MemberId> {
         let goes_by = |(_, member): &(&MemberId, &Member)| member.profile.instance.as_ref() == Some(instance);
         self.members.iter().find(goes_by).map(|(id, _)| id)
     }
 
-    /// Whether a request comes from a member, and from its present life if it is a static one.
+    /// Checks that the sender is a member and, if static, is not fenced.
     pub fn check_member(&self, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
         if let Some(instance) = instance {
             return match self.static_member(instance) {
@@ -131,7 +131,7 @@ impl ClassicGroup {
         if self.members.contains_key(member) { Ok(()) } else { Err(Refusal::UnknownMember) }
     }
 
-    /// The same for one that says which generation it knows.
+    /// Like [`Self::check_member`], and also checks the generation.
     pub fn check_generation(
         &self,
         generation: i32,
@@ -142,13 +142,13 @@ impl ClassicGroup {
         if generation == self.generation { Ok(()) } else { Err(Refusal::IllegalGeneration) }
     }
 
-    /// What a heartbeat is answered.
+    /// The result of a Heartbeat request.
     pub fn heartbeat(&self, generation: i32, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
         self.check_generation(generation, member, instance)?;
         if self.phase == Phase::PreparingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// The topics that members read; `None` if nobody but the members can tell.
+    /// The subscribed topics. `None` if a member's metadata is not a consumer subscription.
     pub fn topics_read(&self) -> Option<BTreeSet<&str>> {
         let mut read = BTreeSet::new();
         for protocol in self.members.values().flat_map(|member| &member.profile.protocols) {
@@ -158,8 +158,8 @@ impl ClassicGroup {
         Some(read)
     }
 
-    /// Offsets of topics that no member reads, `retention_ms` after their commit and after the group became empty (KIP-211).
-    /// The retention that a commit has named counts from that commit alone, as in Kafka.
+    /// Expired offsets of unsubscribed topics. `retention_ms` counts from the commit, or from when the group became
+    /// empty if that is later (KIP-211). A commit's own retention always counts from the commit, as in Kafka.
     pub(super) fn idle_offsets(
         &self,
         now: Wall,
@@ -181,8 +181,8 @@ impl ClassicGroup {
         self.offsets.iter().filter(is_idle)
     }
 
-    /// Whether the group may have this member, or keep it, if it has at most `members_max`. Members beyond the limit are
-    /// turned away while they join, so that a group also shrinks to a limit that was lowered; the first to join again stay.
+    /// Whether `members_max` admits this member. A rebalance keeps only the first members to rejoin, so the group
+    /// shrinks to a lowered limit.
     pub fn has_room_for(&self, member: &MemberId, members_max: u32) -> bool {
         let is_member = self.members.get(member);
         let members_max = members_max as usize;
@@ -196,7 +196,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Whether members can share work with one of this type that knows these protocols.
+    /// Whether a joining member has the group's protocol type, and a protocol that all members support.
     pub(super) fn accepts(&self, protocol_type: &str, profile: &Profile) -> bool {
         if protocol_type.is_empty() || profile.protocols.is_empty() {
             return false;
@@ -206,8 +206,8 @@ impl ClassicGroup {
             || (*self.protocol_type == *protocol_type && profile.protocols.iter().any(|known| by_all(&known.name)))
     }
 
-    /// The protocol that most members like best, among those that all know; of equals the one that the first member likes
-    /// better. `None` without members.
+    /// Elects a protocol that all members support. Each votes for its favourite, and the first member's order breaks
+    /// ties. `None` without members.
     pub(super) fn choose_protocol(&self) -> Option<Box<str>> {
         let by_all = |name: &str| self.members.values().all(|member| member.profile.metadata(name).is_some());
         let candidates = self.members.values().next()?.profile.protocols.iter().filter(|known| by_all(&known.name));
@@ -221,7 +221,7 @@ impl ClassicGroup {
         votes.iter().find(|(_, count)| *count == most).map(|(name, _)| (*name).into())
     }
 
-    /// Has everybody join again. Who waits for an assignment is told so; the others learn it from their next heartbeat.
+    /// Starts a rebalance. Pending SyncGroup requests fail; other members find out with their next heartbeat.
     pub(super) fn prepare_rebalance(&mut self, out: &mut Replies) {
         self.phase = Phase::PreparingRebalance;
         for member in self.members.values_mut() {
@@ -236,7 +236,7 @@ impl ClassicGroup {
         }
     }
 
-    /// Takes a member out. The others share its work anew, unless they are about to.
+    /// Removes a member, and starts a rebalance unless one is being prepared.
     ///
     /// # Panics
     ///
@@ -256,7 +256,7 @@ impl ClassicGroup {
         }
     }
 
-    /// A generation without members: there is nobody to wait for.
+    /// Starts an empty generation, which needs no join phase.
     fn become_empty(&mut self) {
         self.phase = Phase::Empty;
         self.generation = next_generation(self.generation);
@@ -264,8 +264,8 @@ impl ClassicGroup {
         self.leader = None;
     }
 
-    /// Ends the joining: those who have joined are the next generation, with the static members who are away. Others are
-    /// out. If only static members are left, and all of them away, somebody has to come back first.
+    /// Ends the join phase. Members that did not rejoin are removed, unless they are static. If only absent static
+    /// members remain, the phase continues until a member joins.
     pub(super) fn complete_join(&mut self, out: &mut Replies) {
         self.members.retain(|_, member| member.has_joined() || member.profile.instance.is_some());
         self.leader = self.leader.take().filter(|leader| self.members.contains_key(leader));
@@ -293,7 +293,7 @@ impl ClassicGroup {
         }
     }
 
-    /// The present generation, as a member is told.
+    /// The JoinGroup response for a member of the current generation.
     pub(super) fn joined(&self, member: &MemberId) -> Joined {
         let (Some(protocol), Some(leader)) = (&self.protocol, &self.leader) else {
             panic!("a generation that is formed has a protocol and a leader")
@@ -314,7 +314,7 @@ impl ClassicGroup {
         }
     }
 
-    /// What a member is assigned in the present generation.
+    /// The SyncGroup response for a member of the current generation.
     pub(super) fn assigned(&self, member: &Member) -> Assigned {
         Assigned {
             protocol_type: self.protocol_type.clone(),
@@ -323,14 +323,14 @@ impl ClassicGroup {
         }
     }
 
-    /// Answers a member's question in a stable group.
+    /// Responds to a SyncGroup request in a stable group.
     pub(super) fn tell_assignment(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         let assigned = self.assigned(&self.members[id]);
         waiter.answer(Ok(GroupReply::Assigned(assigned)), out);
         self.members.get_mut(id).expect("it was just read").place = Place::Assigned;
     }
 
-    /// The invariant at the head of this file.
+    /// Checks that phase, leader, protocol and members are consistent.
     pub(super) fn check(&self) -> Result<(), &'static str> {
         if self.members.is_empty() != (self.phase == Phase::Empty) {
             return Err("a group is empty exactly if it has no members");
@@ -366,7 +366,7 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// What it takes in an image beside its offsets.
+    /// The group's encoded size without its offsets.
     pub(super) fn bytes_beside_offsets(&self) -> usize {
         let out = &mut Vec::new();
         self.phase.encode(out);
@@ -379,7 +379,7 @@ impl ClassicGroup {
     }
 }
 
-/// Kafka's clients take a generation below zero for none.
+/// Wraps to 1, because Kafka clients treat a negative generation as "no generation".
 fn next_generation(generation: i32) -> i32 {
     if generation == i32::MAX { 1 } else { generation + 1 }
 }

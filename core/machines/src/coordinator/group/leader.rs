@@ -52,7 +52,7 @@ impl Leader<GroupsState> for GroupsLeader {
         let LeaderContext { now, agreed_wall, config, image, .. } = *context;
         let mut due = Vec::new();
         self.timers.poll(now.monotonic, state, &mut due);
-        // The last room of a full disk is for commands that cannot wait.
+        // Keep the remaining space of a full disk for urgent commands.
         due.retain(|command| !(context.has_full_disk && matches!(command.action, Action::RecordSilence(_))));
         if self.expire_offsets_at <= now.monotonic {
             self.expire_offsets_at = now.monotonic + config.offsets_retention_check.min(config.offsets_retention);

@@ -10,48 +10,48 @@ record! {
     pub struct Member {
         pub profile: Profile,
         pub place: Place,
-        /// From the leader of the group; empty until it said something.
+        /// Empty until the group leader has sent the assignments.
         pub assignment: Bytes,
-        /// The last command that this member sent: who calls it silent must have seen that.
+        /// The index of the member's last command. An expiry based on an older index is ignored.
         pub active: LogIndex,
-        /// How long coordinators had not heard it when one last logged that.
+        /// The last replicated time without a heartbeat.
         pub silent_ms: u32,
     }
 
-    /// What a member says about itself when it joins.
+    /// The member's settings from its JoinGroup request.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Profile {
-        /// Of a static member.
+        /// Set for a static member.
         pub instance: Option<InstanceId>,
         pub client: Box<str>,
         pub host: Box<str>,
-        /// How long it may be silent, in milliseconds.
+        /// `session.timeout.ms`, in milliseconds.
         pub session_timeout: u32,
-        /// How long it may take to join the next generation, in milliseconds.
+        /// How long the member may take to join the next generation, in milliseconds.
         pub rebalance_timeout: u32,
-        /// In the order in which it likes them.
+        /// In order of preference.
         pub protocols: Vec<Protocol>,
     }
 
-    /// A way to share work, such as `range`, and what the member has to say for it, which only members understand.
+    /// An assignment strategy, such as `range`, with the member's opaque metadata for it.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Protocol {
         pub name: Box<str>,
         pub metadata: Bytes,
     }
 
-    /// How far a member is on the way from one generation to the next.
+    /// A member's progress through a rebalance.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Place {
-        /// It has not joined the generation that is forming, or that was formed without it: a static member may be away.
+        /// The member has not rejoined. Only a static member stays in this state after the join phase.
         Away = 0,
-        /// It has joined the generation that is forming.
+        /// The member waits for its JoinGroup response.
         Joined(Waiter) = 1,
-        /// It was told of its generation, and shall ask what it is assigned.
+        /// The member has its JoinGroup response and must send SyncGroup.
         Told = 2,
-        /// It has asked, and the leader has yet to say.
+        /// The member waits for its SyncGroup response.
         Asked(Waiter) = 3,
-        /// It knows what it is assigned.
+        /// The member has its assignment.
         Assigned = 4,
     }
 }

@@ -1,6 +1,6 @@
-//! Up to where a group has read.
+//! The committed offsets of a consumer group.
 //!
-//! Invariant: one position for each partition that the group committed for, the last one that was; no topic without any.
+//! Invariant: each partition has only its latest commit, and each topic has at least one partition.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ const OFFSET_BYTES_MIN: usize = PartitionIndex::BYTES_MIN + Committed::BYTES_MIN
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Offsets {
     by_topic: BTreeMap<Box<str>, BTreeMap<PartitionIndex, Committed>>,
-    /// What they take in an image, beside their number.
+    /// The encoded size, without the count of topics.
     bytes: usize,
 }
 
@@ -26,7 +26,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Committed {
         pub position: Position,
-        /// The command that committed it: who forgets it must have seen that.
+        /// The log index of the commit. An expiry that names another index is ignored.
         pub committed: LogIndex,
         pub at: Wall,
     }
@@ -36,16 +36,16 @@ record! {
 pub type Positions = Vec<(Box<str>, Vec<(PartitionIndex, Position)>)>;
 
 record! {
-    /// What a client commits for a partition.
+    /// The offset and metadata that a client commits for a partition.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Position {
-        /// The Raft group of the partition, which tells it from one of a later topic of the same name.
+        /// The partition's Raft group, which changes if the topic is deleted and created again.
         pub log: GroupId,
-        /// Of the next record to read.
+        /// The offset of the next record to read.
         pub offset: Offset,
-        /// Of the last record that was read.
+        /// The leader epoch of the last consumed record.
         pub leader_epoch: LeaderEpoch,
-        /// Whatever the client likes to remember.
+        /// Opaque to the broker.
         pub metadata: Box<str>,
         /// Milliseconds from the commit until it may expire, in place of the broker's retention (OffsetCommit 2 to 4).
         pub retention_ms: Option<i64>,
@@ -53,9 +53,8 @@ record! {
 }
 
 impl Committed {
-    /// Whether the log that an offset was committed for is there, as far as this node knows. A topic of the same name may
-    /// have taken the place of the one that was read. Ids of groups only grow, and this node may be the last to hear of the
-    /// newer one.
+    /// False if the partition was deleted, even if its topic was created again. A group id above the one in the image
+    /// is current: ids only grow, and this node's image may lag.
     pub fn is_current(&self, image: &MetadataImage, topic: &str, partition: PartitionIndex) -> bool {
         let now = image.topic_by_name(topic).and_then(|topic| topic.partition(partition));
         let log = self.position.log;
@@ -68,7 +67,7 @@ impl Offsets {
         self.by_topic.get(topic)?.get(&partition)
     }
 
-    /// All of them, by topic and partition.
+    /// Ordered by topic and partition.
     pub fn iter(&self) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
         self.by_topic.iter().flat_map(|(topic, partitions)| {
             partitions.iter().map(move |(partition, committed)| (&**topic, *partition, committed))
@@ -83,7 +82,7 @@ impl Offsets {
         self.bytes
     }
 
-    /// What these add to an image at most.
+    /// An upper bound on the bytes that these positions add to an image.
     pub(super) fn bytes_of(topics: &Positions) -> usize {
         let positions = topics.iter().flat_map(|(_, partitions)| partitions);
         topics.iter().map(|(topic, _)| topic_bytes(topic)).sum::<usize>()
@@ -134,13 +133,13 @@ impl Codec for Offsets {
     }
 }
 
-/// What a topic takes in an image beside its partitions.
+/// The encoded size of a topic without its partitions.
 fn topic_bytes(topic: &str) -> usize {
     2 + topic.len() + 4
 }
 
 impl Position {
-    /// What it takes in an image beyond [`Position::BYTES_MIN`].
+    /// The encoded size beyond [`Position::BYTES_MIN`].
     pub(super) fn optional_bytes(&self) -> usize {
         self.metadata.len() + self.retention_ms.map_or(0, |_| size_of::<i64>())
     }

@@ -16,17 +16,17 @@ use kauri_protocol::ErrorCode;
 use super::{names::GroupName, offsets::Offsets, reply::Refusal};
 use crate::participant::{Marker, OpenTransaction, Participant, Transactions};
 
-/// What all pending offsets may take in an image.
+/// The limit on the encoded size of all pending offsets.
 const BYTES_MAX: usize = GROUPS_BYTES_MAX / 4;
-/// What an open transaction counts for beside its offsets, so that one user cannot open all that a coordinator takes.
+/// Bytes charged per open transaction, so that one user cannot use up [`OPEN_TRANSACTIONS_MAX`].
 const TRANSACTION_WEIGHT: usize = BYTES_MAX / OPEN_TRANSACTIONS_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingOffsets {
     transactions: Transactions<Sent>,
-    /// What the offsets take in an image.
+    /// The encoded size of the offsets.
     bytes: usize,
-    /// The same with [`TRANSACTION_WEIGHT`].
+    /// Each user's bytes, plus [`TRANSACTION_WEIGHT`] per transaction.
     weights: Shares,
 }
 
@@ -35,7 +35,7 @@ record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub(super) struct Sent {
         pub(super) groups: BTreeMap<GroupName, Offsets>,
-        /// Who sent the first of them.
+        /// The user who sent the transaction's first offsets.
         pub(super) owner: Option<UserId>,
     }
 }
@@ -51,7 +51,7 @@ impl Sent {
 }
 
 impl PendingOffsets {
-    /// What each open transaction has sent for a consumer group.
+    /// A consumer group's pending offsets, for each open transaction.
     pub fn of<'a>(&'a self, group: &GroupName) -> Vec<&'a Offsets> {
         self.transactions.iter().filter_map(|open| open.written.groups.get(group)).collect()
     }

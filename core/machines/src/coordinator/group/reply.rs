@@ -1,4 +1,4 @@
-//! What members are answered, and who waits for it.
+//! The responses of the group coordinator, and the requests that wait for them.
 
 use bytes::Bytes;
 use kauri_base::ids::{ReplicaId, Term};
@@ -10,20 +10,19 @@ use super::{
     state::WatchGroup,
 };
 
-/// The answer to a command.
 pub type GroupResponse = Result<GroupReply, Refusal>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupReply {
-    /// It is done, and there is nothing to say about it.
+    /// Success, without data.
     Done,
     Joined(Joined),
     Assigned(Assigned),
-    /// What became of each thing that was asked for, in the order of the request.
+    /// One result per member or partition, in the order of the request.
     Each(Vec<Result<(), Refusal>>),
 }
 
-/// A generation, as one of its members is told.
+/// The content of a JoinGroup response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Joined {
     pub generation: i32,
@@ -31,11 +30,11 @@ pub struct Joined {
     pub protocol: Box<str>,
     pub leader: MemberId,
     pub member: MemberId,
-    /// All of them for the leader, who assigns; else none.
+    /// All members in the leader's response; empty in the others.
     pub members: Vec<JoinedMember>,
-    /// Set for a static member that came back while its group was stable: the id that it had before. It keeps its
-    /// assignment, and if it leads it shall not assign anew. Clients that cannot be told so (before version 9 of
-    /// JoinGroup) are told that a leader is who they were, and so that they are not (KIP-814).
+    /// The previous id of a static member that rejoined a stable group. It keeps its assignment and, as leader, must
+    /// skip assigning (KIP-814). JoinGroup before version 9 has no flag for that, so the response names the previous id
+    /// as the leader.
     pub replaced: Option<MemberId>,
 }
 
@@ -43,11 +42,11 @@ pub struct Joined {
 pub struct JoinedMember {
     pub id: MemberId,
     pub instance: Option<InstanceId>,
-    /// What it said for the protocol that was chosen.
+    /// The member's metadata for the chosen protocol.
     pub metadata: Bytes,
 }
 
-/// What a member shall work on.
+/// The content of a SyncGroup response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assigned {
     pub protocol_type: Box<str>,
@@ -55,7 +54,7 @@ pub struct Assigned {
     pub assignment: Bytes,
 }
 
-/// Why a group does not do what it was asked for.
+/// Why a group command was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("the group has no such member")]
@@ -107,8 +106,8 @@ impl From<Refusal> for ErrorCode {
 }
 
 record! {
-    /// A request that is answered by a later command. Only the replica that proposed it, in the term in which it did, has
-    /// anybody to tell: after a failover the client asks again.
+    /// A request whose response may come from a later command. Only the proposing replica can deliver it, and only in
+    /// the same term. After a failover the client retries.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Waiter {
         pub origin: ReplicaId,
@@ -117,7 +116,7 @@ record! {
     }
 }
 
-/// Where answers go.
+/// Collects the responses and intents of apply.
 pub(super) type Replies = ApplyOutput<GroupResponse, WatchGroup>;
 
 impl Waiter {

@@ -1,7 +1,7 @@
-//! The groups of one partition of the coordinators' topic.
+//! The consumer groups of one partition of `__consumer_offsets`.
 //!
-//! Invariant: a group with a member or an offset stays. One without either goes when the coordinator looks for what is no
-//! longer needed. Its generation goes with it: what tells a later group of the same name from it are the members' ids.
+//! Invariant: a group with a member or an offset does not expire. Other groups are removed at the next expiry check. A
+//! new group of the same name restarts its generations, so only member ids fence the old members.
 
 use std::collections::BTreeMap;
 
@@ -28,10 +28,10 @@ use crate::coordinator::batch;
 pub struct GroupsState {
     level: FeatureLevel,
     groups: BTreeMap<GroupName, ClassicGroup>,
-    /// The latest time that an entry was stamped with. Time does not go back here: what a leader with a slow clock lets
-    /// members commit must not look old to the next one. A fast clock only makes offsets stay longer.
+    /// The latest timestamp of any entry. It never decreases, so commits under a leader with a slow clock do not expire
+    /// early. A fast clock only delays expiry.
     time: Wall,
-    /// What the groups take in an image.
+    /// The encoded size of the groups, by owner.
     bytes: Shares,
     pub(super) pending: PendingOffsets,
 }
@@ -40,9 +40,10 @@ pub struct GroupsState {
 #[derive(Debug)]
 pub struct WatchGroup(pub GroupName);
 
-/// Offsets that one command takes out: each names its topic, and an entry has a limit.
+/// The most offsets that one command expires, to bound the size of an entry.
 const EXPIRED_AT_ONCE: usize = 1000;
-/// Known members and offsets may grow until their owner holds this many times the free room: three quarters of it all.
+/// Existing members and offsets may grow until their owner uses this multiple of the free space, which is at most three
+/// quarters of the capacity.
 const GROWTH_FACTOR: usize = 3;
 
 impl GroupsState {
@@ -50,12 +51,12 @@ impl GroupsState {
         self.groups.get(name)
     }
 
-    /// What all groups take in an image, which has to fit into a transfer.
+    /// The encoded size of all groups, which must fit into a snapshot.
     pub fn bytes(&self) -> usize {
         self.bytes.total() + self.pending.bytes()
     }
 
-    /// Whether a group gets no new members and offsets from this user. The leader asks before it proposes.
+    /// Whether this user's new members and offsets must be refused. The leader checks this before it proposes.
     pub fn is_full(&self, name: &GroupName, user: Option<UserId>) -> bool {
         match self.owner(name, user) {
             None => self.bytes() >= GROUPS_BYTES_MAX,
@@ -63,8 +64,8 @@ impl GroupsState {
         }
     }
 
-    /// Whether a group may grow at apply. The leader's check does not see the commands in flight, and a state that is too large
-    /// for a snapshot cannot be replicated any more.
+    /// Whether a group may grow at apply. The leader's check does not see the commands in flight, and a state that is
+    /// too large for a snapshot cannot be replicated any more.
     pub(super) fn may_grow(&self, name: &GroupName, user: Option<UserId>, bytes: usize) -> bool {
         self.bytes.has_room_times(GROWTH_FACTOR, self.owner(name, user), bytes, self.capacity())
     }
@@ -73,7 +74,7 @@ impl GroupsState {
         GROUPS_BYTES_HARD_MAX.saturating_sub(self.pending.bytes())
     }
 
-    /// Who owns the group after this user has written to it.
+    /// The group's owner after this user has written to it.
     pub(super) fn owner(&self, name: &GroupName, user: Option<UserId>) -> Option<UserId> {
         self.groups.get(name).and_then(|group| group.owner).or(user)
     }
@@ -82,25 +83,25 @@ impl GroupsState {
         &self.pending
     }
 
-    /// The owner of a group, and what the group takes in an image, or only its offsets.
+    /// A group's owner, and the encoded size of the group or of only its offsets.
     pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> (Option<UserId>, usize) {
         let Some(group) = self.groups.get(name) else { return (None, 0) };
         let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_beside_offsets() };
         (group.owner, beside + group.offsets.bytes())
     }
 
-    /// Takes two results of [`GroupsState::size_of`].
+    /// Updates the byte accounting from two results of [`GroupsState::size_of`].
     pub(super) fn resized(&mut self, before: (Option<UserId>, usize), now: (Option<UserId>, usize)) {
         self.bytes.replace(before, now);
     }
 
-    /// By name.
+    /// Ordered by name.
     pub fn iter(&self) -> impl Iterator<Item = (&GroupName, &ClassicGroup)> {
         self.groups.iter()
     }
 
-    /// Commands that take out groups without members and offsets, offsets of partitions that are deleted, and those that
-    /// nobody has needed for `retention_ms`. Without a time that the nodes agree on, no offset is old.
+    /// Commands that expire unused groups, offsets of deleted partitions, and offsets idle for `retention_ms`. Without
+    /// `now`, the time that the nodes agree on, nothing expires by age.
     pub fn unneeded(
         &self,
         is_deleted: impl Fn(GroupId) -> bool,

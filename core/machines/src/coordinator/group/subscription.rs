@@ -1,15 +1,14 @@
-//! Which topics a consumer reads.
+//! Parses the subscribed topics from a consumer's metadata.
 //!
-//! Members' metadata belong to their clients, but for this: offsets of topics that somebody reads are neither deleted nor
-//! expired (KIP-211, KIP-496). Every version of Kafka's `ConsumerProtocolSubscription` begins with a version and the names
-//! of the topics.
+//! The metadata is otherwise opaque, but offsets of subscribed topics must be neither deleted nor expired (KIP-211,
+//! KIP-496). Every version of Kafka's `ConsumerProtocolSubscription` begins with a version and the names of the topics.
 
 use kauri_base::codec::{CodecError, Decoder};
 
 /// The protocol type of consumers.
 pub(super) const CONSUMER: &str = "consumer";
 
-/// The topics of a subscription; `None` if the bytes are none.
+/// The topics of a subscription; `None` if the bytes are malformed.
 pub(super) fn topics(metadata: &[u8]) -> Option<Vec<&str>> {
     let mut from = Decoder::new(metadata);
     let mut read = || {

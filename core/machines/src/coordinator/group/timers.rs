@@ -1,10 +1,10 @@
-//! What the coordinator measures: how long members are silent, and how long a generation takes to form.
+//! The session and rebalance timers of the group coordinator.
 //!
-//! Owns the time of the groups of one partition while this node leads it, and says which commands are due. A new leader
-//! starts all sessions again, so that no member expires because of a failover. Long silences are logged, and a member also
-//! expires after two sessions of silence under any number of leaders. Frequent elections would otherwise keep it for ever.
+//! The timers exist only on the partition's leader, and produce commands. A new leader restarts all sessions, so that
+//! no member expires because of a failover. Long silences are logged, and a member also expires after two sessions of
+//! silence under any number of leaders. Frequent elections would otherwise keep it for ever.
 //!
-//! Invariant: a group about which something is to be done has one deadline, at that moment or before.
+//! Invariant: a group with pending work has one deadline, no later than that work is due.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,16 +25,17 @@ use super::{
     state::GroupsState,
 };
 
-/// A command that was asked for and is not applied is asked for again after this.
+/// The retry interval for a proposed command that was not applied.
 const REPEAT: Duration = Duration::from_secs(1);
-/// Silences of at least this length are logged, this often. Clients send a heartbeat every 3 s by default.
+/// The shortest gap between heartbeats that is replicated, and the interval of doing so. Clients send a heartbeat every
+/// 3 s by default.
 const SILENCE_STEP: Duration = Duration::from_secs(5);
-/// An id that was given out counts once more for so many bytes of its group's name, which it keeps in memory.
+/// A pending member id keeps its group's name in memory, so each such number of name bytes counts as one more id.
 const NAME_BYTES_PER_ID: usize = 256;
 
 #[derive(Debug)]
 pub struct Timers {
-    /// How long a first generation waits for more members after each one (`group.initial.rebalance.delay.ms`).
+    /// How long a first generation waits for more members after each join (`group.initial.rebalance.delay.ms`).
     initial_delay: Duration,
     groups: BTreeMap<GroupName, Timer>,
     due: BTreeSet<(Monotonic, GroupName)>,
@@ -43,28 +44,28 @@ pub struct Timers {
 #[derive(Debug, Default)]
 struct Timer {
     due: Monotonic,
-    /// What the group was like at the last look, and since when.
+    /// The group's phase and generation at the last check.
     phase: Option<(Phase, i32)>,
     since: Monotonic,
     members: usize,
     /// When the number of members last grew.
     grew: Monotonic,
     heard: BTreeMap<MemberId, Heard>,
-    /// When silences are logged next.
+    /// When the next [`RecordSilence`] is due.
     record_at: Monotonic,
-    /// Members that waited for an answer of ours at the last look.
+    /// Members that had a pending request at the last check.
     waited: BTreeSet<MemberId>,
-    /// Ids that were given out and not used, until when they are good (KIP-394). A generation waits for them.
+    /// Pending member ids, issued but not yet joined, with their deadlines (KIP-394). A rebalance waits for them.
     given: BTreeMap<MemberId, Monotonic>,
-    /// Who got the last of them.
+    /// The user who got the latest pending id.
     given_to: Option<UserId>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Heard {
-    /// A member's last sign of life, or the start of this leader.
+    /// The member's last heartbeat, or the start of this leadership.
     at: Monotonic,
-    /// Its silence under earlier leaders.
+    /// The time without a heartbeat under earlier leaders.
     silent_before: Duration,
 }
 
@@ -92,14 +93,14 @@ impl Timers {
         self.due.first().map(|(due, _)| *due)
     }
 
-    /// A sign of life.
+    /// Restarts a member's session timer.
     pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
         if let Some(heard) = self.groups.get_mut(group).and_then(|timer| timer.heard.get_mut(member)) {
             *heard = Heard::at(now);
         }
     }
 
-    /// A client shall join with this id, and has `time` for it. `false`: too many have one and do not join.
+    /// Registers a pending member id that is valid for `time`. Returns false if there are too many.
     pub fn give_id(
         &mut self,
         now: Monotonic,
@@ -110,7 +111,7 @@ impl Timers {
     ) -> bool {
         while self.given().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
             let Some(loser) = self.holds_most(user, group) else { return false };
-            // Its client asks for another id.
+            // The client of the evicted id requests a new one.
             let mut timer = self.take(&loser).expect("it holds ids");
             timer.given.pop_first();
             self.set(&loser, now, timer);
@@ -122,7 +123,7 @@ impl Timers {
         true
     }
 
-    /// The groups that hold ids, who got those, and how much they count.
+    /// Each group with pending ids, their user, and their weight against the limit.
     fn given(&self) -> impl Iterator<Item = (&GroupName, Option<UserId>, usize)> {
         let holding = self.groups.iter().filter(|(_, timer)| !timer.given.is_empty());
         holding.map(|(name, timer)| {
@@ -130,8 +131,8 @@ impl Timers {
         })
     }
 
-    /// Of the user who holds most ids, the group that holds most; `None` if that is the one that asks. So neither a user nor a
-    /// group keeps others out.
+    /// The group to evict a pending id from: the largest holder of the user with the most ids. `None` if that is
+    /// `group`. This way no user or group starves the others.
     fn holds_most(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
         let mut by_user = BTreeMap::new();
         self.given().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);
@@ -141,12 +142,12 @@ impl Timers {
         (name != group).then(|| name.clone())
     }
 
-    /// Whether the id was given out, and nobody has joined with it.
+    /// Whether the member id is pending.
     pub fn is_given(&self, group: &GroupName, member: &MemberId) -> bool {
         self.groups.get(group).is_some_and(|timer| timer.given.contains_key(member))
     }
 
-    /// The client that was given this id does not want it any more. `false`: nobody was.
+    /// Drops a pending member id. Returns whether it existed.
     pub fn take_back(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> bool {
         let Some(mut timer) = self.take(group) else { return false };
         let was_given = timer.given.remove(member).is_some();
@@ -154,7 +155,7 @@ impl Timers {
         was_given
     }
 
-    /// Commands about the group were applied.
+    /// Schedules a check of the group after a command was applied to it.
     pub fn changed(&mut self, now: Monotonic, group: &GroupName) {
         let timer = self.take(group).unwrap_or_default();
         self.set(group, now, timer);
@@ -170,7 +171,7 @@ impl Timers {
                 Some(group) => timer.look(now, self.initial_delay, group, |action| {
                     out.push(GroupCommand { group: name.clone(), user: None, action });
                 }),
-                // It has no member yet, or none any more.
+                // The group does not exist, so only pending ids can expire.
                 None => timer.given.values().min().copied(),
             };
             if let Some(due) = due {
@@ -195,7 +196,7 @@ impl Timers {
 }
 
 impl Timer {
-    /// Says what is due, and returns when to look again if nothing happens before.
+    /// Emits the commands that are due, and returns the time of the next check.
     fn look(
         &mut self,
         now: Monotonic,
@@ -256,13 +257,13 @@ impl Timer {
         self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
     }
 
-    /// Takes over what has changed since the last look.
+    /// Updates the timers from the group's current state.
     fn follow(&mut self, now: Monotonic, group: &ClassicGroup) {
         let members = group.members();
         let phase = Some((group.phase(), group.generation()));
         let (is_first_look, has_moved) = (self.phase.is_none(), self.phase != phase);
         if has_moved {
-            // Members ask for their assignments in the time that the generation has, not in that of each phase.
+            // The deadline for SyncGroup does not restart when the group becomes stable.
             let is_formed = self.phase == Some((Phase::CompletingRebalance, group.generation()));
             if !is_formed || group.phase() != Phase::Stable {
                 self.since = now;
@@ -277,7 +278,7 @@ impl Timer {
         self.heard.retain(|id, _| members.contains_key(id));
         for (id, member) in members {
             let silent_before = Duration::from_millis(member.silent_ms.into());
-            // Who waits for us cannot speak, and has its whole session from the answer on.
+            // A member with a pending request sends no heartbeats, so its session restarts at the response.
             let heard = self.heard.entry(id.clone()).or_insert(Heard { at: now, silent_before });
             if member.waiter().is_some()
                 || self.waited.contains(id)

@@ -117,7 +117,7 @@ fn request(sequence: u64) -> RequestId {
 }
 
 impl Node {
-    /// Leads in term 2, from an image.
+    /// A leader in term 2, restored from an image.
     fn new(is_held: bool) -> Self {
         let (mut runtime, mut state, now) = (Runtime::default(), (Registered::of::<Lock>().empty)(), Monotonic(0));
         state.load_image(&[1, is_held.into()]).unwrap();

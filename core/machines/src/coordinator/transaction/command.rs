@@ -17,28 +17,29 @@ pub struct TransactionCommand {
 }
 
 record! {
-    /// `spare` is an unused producer id, for an id that is new or has run out of epochs.
+    /// `spare` is an unused producer id, for a transactional id that is new or has run out of epochs.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Action {
-        /// A producer starts, or continues from `expected` after an error. It aborts an open transaction. A new id starts with
-        /// `spare`, whose epoch is 0 except in simulations. The first `user` becomes the id's owner.
+        /// A producer starts, or continues from `expected` after an error. It aborts an open transaction. A new id
+        /// starts with `spare`, whose epoch is 0 except in simulations. The first `user` becomes the id's owner.
         Init {
             expected: Option<ProducerIdentity>,
             timeout_ms: u32,
             spare: ProducerIdentity,
             user: Option<UserId>,
         } = INIT,
-        /// Opens a transaction if there is none, and adds participants to it. Without `adds` it only checks that they are in it.
+        /// Opens a transaction if there is none, and adds participants to it. Without `adds` it only checks that they
+        /// are in it.
         Join { producer: ProducerIdentity, participants: Vec<GroupId>, adds: bool } = 2,
         /// With `spare` it also raises the epoch (version 2 of transactions).
         End { producer: ProducerIdentity, is_commit: bool, spare: Option<ProducerId> } = 3,
         /// The transaction has timed out.
         Expire { number: u64 } = 4,
-        /// Leaders have seen the transaction open for this long in all. The next one goes on from here.
+        /// Replicates the transaction's age, so that the next leader continues its timeout.
         Age { number: u64, age_ms: u32 } = 9,
         /// Every participant has applied the marker.
         Complete { number: u64 } = 5,
-        /// The id has not changed since this entry, which is long ago.
+        /// Expires the transactional id, unless it has changed after this log index.
         Forget { changed: LogIndex } = 6,
         /// A participant asks how a transaction ended. With `aborts`, one that is still open times out now.
         Resolve { producer: ProducerIdentity, number: u64, aborts: bool } = 7,

@@ -1,7 +1,7 @@
 //! The leader's side of the transaction coordinator: timeouts, the expiry of ids, and which ids need markers.
 //!
-//! Invariant: a timeout may come late and never early, whatever the wall clocks say. A leader measures with its monotonic
-//! clock and logs the age of each open transaction from time to time. The next leader goes on from that age.
+//! Invariant: a timeout may come late and never early, whatever the wall clocks say. A leader measures with its
+//! monotonic clock and logs the age of each open transaction from time to time. The next leader goes on from that age.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ impl Coordinator for TransactionsState {
 
 #[derive(Debug)]
 pub struct TransactionsLeader {
-    /// Of each open transaction, with its time in `due`.
+    /// The timeout of each open transaction, with its key in `due`.
     timeouts: BTreeMap<TransactionalId, (Monotonic, Timeout)>,
     due: BTreeSet<(Monotonic, TransactionalId)>,
     ending: Vec<TransactionalId>,
@@ -110,7 +110,7 @@ impl Leader<TransactionsState> for TransactionsLeader {
                 commands.push(TransactionCommand { id, action: Action::Expire { number } });
                 continue;
             }
-            // The last room of a full disk is for aborts and markers.
+            // Keep the remaining space of a full disk for aborts and markers.
             if !context.has_full_disk {
                 let age_ms = u32::try_from((age + now.since(since)).as_millis()).expect("it is below the timeout");
                 commands.push(TransactionCommand { id: id.clone(), action: Action::Age { number, age_ms } });

@@ -1,8 +1,8 @@
 //! The transaction coordinator (KIP-98, KIP-360, KIP-890): decides how the transactions of each transactional id end.
 //!
-//! Invariant: a decision exists once its command is applied, and never changes. The next transaction of an id begins only
-//! after every participant has applied the marker of the last one. A participant writes only for a transaction that it has
-//! joined here, so no participant misses a marker.
+//! Invariant: a decision exists once its command is applied, and never changes. The next transaction of an id begins
+//! only after every participant has applied the marker of the last one. A participant writes only for a transaction
+//! that it has joined here, so no participant misses a marker.
 //!
 //! Does not send markers: the broker does, for the ids that [`TransactionsLeader::take_ending`] names.
 

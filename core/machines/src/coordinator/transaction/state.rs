@@ -1,7 +1,7 @@
 //! The transactional ids of one partition of `__transaction_state`.
 //!
-//! Invariant: the image stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that known ones need.
-//! Neither can one user use up the room of the others: see [`Shares`].
+//! Invariant: the image stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that known ones
+//! need. Neither can one user use up the room of the others: see [`Shares`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -26,7 +26,7 @@ pub struct TransactionsState {
     bytes: Shares,
 }
 
-/// What the leader has to do for an id.
+/// Work for the leader on one transactional id.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Intent {
     RunTimeout { id: TransactionalId, number: u64, timeout: Duration, age: Duration },
@@ -43,7 +43,7 @@ impl TransactionsState {
         self.ids.iter()
     }
 
-    /// Commands that forget the ids which nobody has used since `old`.
+    /// Commands that expire the transactional ids that are unused since `old`.
     pub(super) fn unused(&self, old: Wall) -> impl Iterator<Item = TransactionCommand> {
         let unused = self.iter().filter(move |(_, known)| !known.phase.is_running() && known.changed.1 < old);
         unused.map(|(id, known)| TransactionCommand {
@@ -91,7 +91,8 @@ impl TransactionsState {
             Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
             Action::Resolve { producer, number, aborts } => {
                 if number > known.number || producer.id == known.producer.id && producer.epoch > known.producer.epoch {
-                    // This coordinator was restored from an older backup than the participant. Its next epochs and numbers are used up.
+                    // This coordinator was restored from an older backup than the participant. Its next epochs and
+                    // numbers are used up.
                     known.expire(known.number, term);
                     known.retire_producer();
                 } else if aborts {

@@ -184,7 +184,7 @@ fn after_a_recovery_no_producer_id_is_used_again() {
 
 proptest! {
     #[test]
-    fn a_transaction_has_one_result_and_a_commit_is_acknowledged_only_if_it_is_that(
+    fn a_transaction_has_one_result_and_acknowledged_commits_are_committed(
         steps in proptest::collection::vec((0..6u8, 0..3i16, any::<bool>(), 1..3u8), 0..80),
     ) {
         let mut log = Log::open();
@@ -211,7 +211,7 @@ proptest! {
 }
 
 #[test]
-fn a_participant_admits_no_write_behind_the_marker_of_its_transaction() {
+fn a_participant_admits_no_write_after_the_marker() {
     let mut participant = Transactions::<()>::default();
     let producer = ProducerIdentity::new(7, 0);
     let marker = Marker { producer, fences: false, number: 3, is_commit: false, coordinator_epoch: 1 };

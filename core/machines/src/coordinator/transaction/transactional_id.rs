@@ -1,7 +1,7 @@
 //! The state of one transactional id, and the rules by which commands change it.
 //!
-//! Invariant: epoch and transaction number only grow. No producer gets the highest epoch, so a marker can always fence one.
-//! A restored coordinator may give out an epoch again, but never a number, as long as the clocks do not go back.
+//! Invariant: epoch and transaction number only grow. No producer gets the highest epoch, so a marker can always fence
+//! one. A restored coordinator may give out an epoch again, but never a number, as long as the clocks do not go back.
 
 use std::collections::BTreeSet;
 
@@ -37,10 +37,11 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Transaction {
         pub producer: ProducerIdentity,
-        /// The identity that may repeat the request which replaced it, or continue after a timeout (KIP-360).
+        /// The previous id and epoch. They may retry the request that bumped the epoch, or continue after a timeout
+        /// (KIP-360).
         previous: Option<ProducerIdentity>,
         pub timeout_ms: u32,
-        /// From 1 on; 0 before the first transaction.
+        /// The number of the current or last transaction; 0 before the first.
         pub number: u64,
         /// Bit `i`: transaction `number - i` committed.
         commits: u64,
@@ -89,7 +90,7 @@ impl Phase {
 }
 
 impl Transaction {
-    /// In an image, at most, without the id's text, its owner and the participants.
+    /// The largest encoded size, without the id's text, its owner and the participants.
     pub(super) const BYTES: usize = 109 + 16 * EARLIER_TERMS_MAX;
 
     pub(super) fn new(producer: ProducerIdentity, timeout_ms: u32) -> Self {
@@ -124,7 +125,7 @@ impl Transaction {
         }
         match self.phase {
             Phase::Ending(_) => return Err(Refusal::Ending),
-            // The producer has moved on, so this is a late copy.
+            // The producer has moved on, so this is a delayed duplicate.
             Phase::Open if is_repeated => return Ok(Reply::Producer(self.producer)),
             Phase::Open => {
                 self.decide(false, true, term);
@@ -203,7 +204,8 @@ impl Transaction {
             Phase::Open => self.decide(is_commit, true, term),
             Phase::Empty | Phase::Complete { .. } | Phase::Ending(_) if is_commit => return Err(Refusal::InvalidState),
             Phase::Ending(_) => return Err(Refusal::Ending),
-            // The producer cannot know whether a batch opened a transaction. The new epoch fences one that still comes.
+            // The producer cannot know whether a batch opened a transaction. The new epoch fences a batch that is still
+            // in flight.
             Phase::Empty | Phase::Complete { .. } => {
                 self.raise_epoch();
                 self.phase = Phase::Complete { is_commit };
@@ -239,7 +241,7 @@ impl Transaction {
         self.producer.id == id || matches!(self.phase, Phase::Ending(marker) if marker.producer.id == id)
     }
 
-    /// [`Reply::Done`] if the marker will come by itself. A transaction that is not remembered counts as aborted.
+    /// [`Reply::Done`] if the marker is still to be sent. A transaction that is not remembered counts as aborted.
     pub(super) fn result_of(&self, number: u64) -> Reply {
         if number == self.number && self.phase.is_running() {
             return Reply::Done;
@@ -255,7 +257,8 @@ impl Transaction {
         (self.producer.epoch, self.previous) = (ProducerEpoch(i16::MAX), None);
     }
 
-    /// Skips every number that a lost history may have used since the last transaction began. Any new term may follow a restore.
+    /// Skips every number that a lost history may have used since the last transaction began. Any new term may follow a
+    /// restore.
     fn skip_numbers(&mut self, now: Wall, term: i32) {
         if self.commits != 0 {
             self.earlier_commits.insert(0, (self.number, self.commits));

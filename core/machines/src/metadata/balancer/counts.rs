@@ -1,4 +1,5 @@
-//! Evens the numbers of replicas and of preferred leaders. Of the moves that do so, it prefers those that even the bytes too.
+//! Evens the numbers of replicas and of preferred leaders. Of the moves that do so, it prefers those that even the
+//! bytes too.
 //!
 //! Invariant: every move lowers a sum of squares of counts. Plans no move for bytes alone.
 
@@ -15,7 +16,7 @@ use crate::metadata::MoveCause;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Topic,
-    /// The sum over all topics, where that makes no topic less even.
+    /// The counts over all topics, as long as no topic becomes less even.
     Cluster,
 }
 
@@ -24,7 +25,7 @@ enum Scope {
 struct Pass<'a> {
     count: Count,
     scope: Scope,
-    /// It moves only from above the mean to below it, so that no node gives away what it has to get back.
+    /// Allows only moves from above the mean to below it, so that no later move has to undo one.
     crosses_mean: bool,
     limits: &'a Limits,
     disk_ends: u64,
@@ -37,7 +38,7 @@ pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, l
         let mut uneven = pass.uneven(draft, movable);
         if count == Count::Replicas && !uneven.is_empty() {
             pass.spread_bytes(draft, &uneven);
-            // The smallest partitions settle what is left of the counts.
+            // Use the smallest partitions for the remaining imbalance.
             uneven.sort_by_key(|number| draft.partitions[*number].bytes);
         }
         pass.spread_counts(draft, &uneven);
@@ -46,15 +47,15 @@ pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, l
 }
 
 impl Pass<'_> {
-    /// Those of the partitions whose counts are not even. Most topics are even, so it looks at each topic once.
+    /// Keeps the partitions whose counts are uneven. Checks each topic only once, since most are even.
     fn uneven(self, draft: &Draft<'_>, partitions: &[usize]) -> Vec<usize> {
         let topic = |number: &usize| draft.partitions[*number].topic.id;
         let counted_together = partitions.chunk_by(|a, b| self.scope == Scope::Cluster || topic(a) == topic(b));
         counted_together.filter(|numbers| !self.is_even(draft, numbers[0])).flatten().copied().collect()
     }
 
-    /// Takes the partitions from the largest to the smallest, and moves each towards the nodes that have the fewest bytes of
-    /// the larger ones (Graham's rule "longest processing time first").
+    /// Takes the partitions from the largest to the smallest, and moves each towards the nodes that have the fewest
+    /// bytes of the larger ones (Graham's rule "longest processing time first").
     fn spread_bytes(self, draft: &mut Draft<'_>, uneven: &[usize]) {
         let mut by_size: Vec<usize> = (0..draft.partitions.len()).collect();
         by_size.sort_by_key(|number| Reverse(draft.partitions[*number].bytes));
@@ -110,8 +111,8 @@ impl Pass<'_> {
         move |from, to| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
     }
 
-    /// The nodes from which and to which a replica or the preferred leader of this partition goes to even the counts. It is the
-    /// pair with the lowest `rank`; one without a rank is not taken.
+    /// The source and destination of the move with the lowest `rank` that evens the counts. Pairs without a rank are
+    /// skipped.
     fn best_move<R: Ord>(
         self,
         draft: &Draft<'_>,

@@ -29,12 +29,12 @@ pub(super) struct Draft<'a> {
 #[derive(Clone)]
 pub(super) struct DraftNode<'a> {
     pub(super) node: &'a Node,
-    /// Nodes that name no rack are racks of their own.
+    /// A node without a rack counts as its own rack.
     rack: usize,
-    /// It may get replicas.
+    /// Whether the node may get new replicas.
     pub(super) is_open: bool,
     disk: Option<DiskSpace>,
-    /// Bytes on their way to it, and bytes that will leave it.
+    /// Bytes that moves will copy to the node. `outgoing` has the bytes that they will remove.
     incoming: u64,
     outgoing: u64,
     /// See [`super::traffic`].
@@ -53,7 +53,7 @@ pub(super) struct DraftPartition<'a> {
     pub(super) cause: Option<MoveCause>,
 }
 
-/// What is counted.
+/// The quantity to balance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Count {
     Replicas = 0,
@@ -128,7 +128,7 @@ impl<'a> Draft<'a> {
         self.nodes.binary_search_by_key(&node, |known| known.node.id).expect("a node with a replica is a member")
     }
 
-    /// Leaves out nodes that are no members.
+    /// Skips nodes that are not members.
     pub(super) fn slots(&self, nodes: &[NodeId]) -> Vec<Slot> {
         nodes.iter().filter(|node| self.image.node(**node).is_some()).map(|node| self.slot(*node)).collect()
     }
@@ -146,7 +146,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Gives a partition these nodes. Its first cause stays.
+    /// Assigns a partition to these nodes. The cause of an earlier change is kept.
     pub(super) fn assign(&mut self, number: usize, slots: Vec<Slot>, cause: MoveCause) {
         self.tally(number, Tally::Remove);
         let partition = &mut self.partitions[number];
@@ -165,8 +165,8 @@ impl<'a> Draft<'a> {
         self.tally(number, Tally::Add);
     }
 
-    /// The nodes of the partition after `to` has taken over from `from`: its replica, or the preferred leadership if `to` has
-    /// a replica already.
+    /// The nodes of the partition after `to` has taken over from `from`: its replica, or the preferred leadership if
+    /// `to` has a replica already.
     pub(super) fn shifted(&self, number: usize, from: Slot, to: Slot) -> Vec<Slot> {
         let slots = &self.partitions[number].slots;
         if slots.contains(&to) {
@@ -213,13 +213,13 @@ impl<'a> Draft<'a> {
             .filter(move |slot| self.nodes[*slot].is_open && !self.partitions[number].slots.contains(slot))
     }
 
-    /// The partition grows while it is copied, so it needs a fifth more than it has.
+    /// The partition grows while it is copied, so it needs 20 % of headroom.
     pub(super) fn has_room(&self, number: usize, slot: Slot) -> bool {
         let (node, bytes) = (&self.nodes[slot], self.partitions[number].bytes);
         node.disk.is_none_or(|disk| disk.free_bytes.saturating_sub(node.incoming) >= bytes.saturating_add(bytes / 5))
     }
 
-    /// How full the node's disk will be with so many more bytes, in thousandths. `None`: its size is unknown.
+    /// How full the node's disk will be with `more` bytes added, in thousandths. `None`: its size is unknown.
     pub(super) fn fill(&self, slot: Slot, more: u64) -> Option<u64> {
         let node = &self.nodes[slot];
         let disk = node.disk?;
@@ -252,7 +252,7 @@ impl<'a> Draft<'a> {
         pressure(others + self.traffic_on(slot, number, slots), self.nodes[slot].capacity)
     }
 
-    /// Of the open nodes together.
+    /// The mean over the nodes that may get replicas.
     pub(super) fn mean_pressure(&self) -> u64 {
         let open = || self.nodes.iter().filter(|node| node.is_open);
         pressure(open().map(|node| node.traffic).fold(0, u64::saturating_add), open().map(|node| node.capacity).sum())

@@ -16,20 +16,20 @@ use crate::metadata::{MoveCause, Node, NodeIntent};
 
 /// A move to a node whose disk is full for this long is cancelled.
 const FULL_MAX: Duration = Duration::from_secs(60);
-/// A partition moves to relieve a disk at most once in so many milliseconds, and likewise for traffic.
+/// The minimum time between two moves of a partition for disk usage, and likewise for traffic.
 pub(super) const MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
-/// In thousandths of a disk: the absolute limit, and the limit above the mean.
+/// The disk usage at which moves begin, in thousandths: absolute, and above the mean.
 const DISK_BEGINS: (u64, u64) = (800, 100);
 const DISK_ENDS: (u64, u64) = (750, 50);
 /// A disk above this does not wait for the moves that even the replica counts.
 const DISK_CRITICAL: u64 = 900;
-/// Disks that differ by no more are equally full, as are those of nodes that share one.
+/// Disk usage within this many thousandths counts as equal, for example on nodes that share a disk.
 const DISK_TOLERANCE: u64 = 10;
 
 pub(super) fn pursue(draft: &mut Draft<'_>) {
     cancel_stuck_moves(draft);
     let is_on = draft.facts.mode != BalanceMode::Off;
-    // If a third of the nodes is away, the network is the likelier cause.
+    // If a third of the nodes is down, a network partition is more likely than dead nodes.
     let away = draft.nodes.iter().filter(|node| !node.node.is_live()).count();
     if is_on && 3 * away < draft.nodes.len() {
         let facts = draft.facts;
@@ -63,7 +63,7 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
     }
 }
 
-/// The next plan chooses another node. An operator's move waits.
+/// Cancels moves to nodes that stay down or full, except an operator's. The next plan chooses another node.
 fn cancel_stuck_moves(draft: &mut Draft<'_>) {
     let facts = draft.facts;
     let is_stuck =
@@ -107,7 +107,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(&Node) -> 
     }
 }
 
-/// Gives a partition the replicas back that a removal took: after the removal was undone, or after other nodes have joined.
+/// Restores a replication factor that a node removal lowered, once the removal is undone or other nodes have joined.
 fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     let partition = draft.partitions[number].partition;
     let is_other_move = partition.moving.as_ref().is_some_and(|moving| moving.cause != MoveCause::Removal);
@@ -123,7 +123,7 @@ fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     }
 }
 
-/// The node's successor if it can take the replica and that costs no rack, or else the best node.
+/// The node's successor if it can take the replica without reducing the spread over racks, or else the best node.
 fn replacement(draft: &Draft<'_>, number: usize, from: Slot) -> Option<Slot> {
     let best = best_slot(draft, number, Some(from), |_| true)?;
     let is_successor = |slot: Slot| {
@@ -181,7 +181,8 @@ fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
     draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
 }
 
-/// Whether moving a replica keeps the goals for racks and disks. `disk_ends`: the fill at which a disk counts as relieved.
+/// Whether moving a replica keeps the goals for racks and disks. `disk_ends`: the fill at which a disk counts as
+/// relieved.
 pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_ends: u64) -> bool {
     let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
     keeps_racks(draft, number, from, to)
@@ -215,8 +216,8 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
     if crowded_now.is_empty() {
         return;
     }
-    // After a node has joined, the moves for replica counts relieve most disks. Moves for disks take the largest partitions,
-    // so they would fill the new node before it has its share of the replicas.
+    // After a node has joined, the moves for replica counts relieve most disks. Moves for disks take the largest
+    // partitions, so they would fill the new node before it has its share of the replicas.
     let mut trial = draft.clone();
     even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), ends);
     let crowded_afterwards = crowded(&trial);

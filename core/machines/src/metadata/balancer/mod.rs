@@ -1,8 +1,8 @@
-//! Which partitions move where: off nodes that leave or are dead, and towards an even cluster.
+//! Plans partition moves: off nodes that leave or are dead, and towards an even cluster.
 //!
 //! A pure function of the image and of what nodes report, so a new controller needs no saved state. Invariants: moves
-//! under way count as done; a move never lowers the number of a partition's racks for balance; every move for replica or
-//! leader counts lowers a sum of squares, so moving ends; a partition without a leader is left alone.
+//! under way count as done; a move never lowers the number of a partition's racks for balance; every move for replica
+//! or leader counts lowers a sum of squares, so moving ends; a partition without a leader is left alone.
 //!
 //! Does not move anything, and does not place new topics ([`super::placement`]).
 
@@ -33,15 +33,15 @@ use super::{
 
 /// Moves that may copy to or from one node at a time.
 const MOVES_MAX: usize = 32;
-/// Of those, moves of at least [`LARGE_BYTES`]: for balance, and for repairs and removals.
+/// The limits per node on concurrent moves of at least [`LARGE_BYTES`]: for balance, and for repairs and removals.
 const LARGE_MOVES_MAX: usize = 2;
 const LARGE_URGENT_MOVES_MAX: usize = 8;
 const LARGE_BYTES: u64 = 16 << 20;
-/// More large moves run if they have no more bytes than this together. A move needs seconds to start and to end, so two moves
-/// of a few dozen MiB would leave most of the node's budget unused.
+/// Large moves may exceed their limit while their total size stays within this. A move needs seconds to start and to
+/// end, so two moves of a few dozen MiB would leave most of the node's budget unused.
 const LARGE_TOGETHER_BYTES: u64 = MOVES_MAX as u64 * LARGE_BYTES;
 
-/// What the controller knows beside the image.
+/// The balancer's inputs besides the metadata image.
 pub struct Facts<'a> {
     pub now: Wall,
     pub mode: BalanceMode,
@@ -57,14 +57,14 @@ pub struct Facts<'a> {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NodeFacts<'a> {
-    /// Zero while it is up.
+    /// Zero while the node is up.
     pub down_for: Duration,
     /// Zero while its disk has room.
     pub full_for: Duration,
-    /// Its disk is full, or was a short while ago.
+    /// Whether the node's disk is full, or was recently.
     pub was_full: bool,
     pub disk: Option<DiskSpace>,
-    /// The bytes of its replicas, in the order of their groups.
+    /// The size of each replica on the node, sorted by group.
     pub replicas: &'a [(GroupId, u64)],
 }
 
@@ -108,14 +108,14 @@ impl Facts<'_> {
         partition.all_replicas().map(|replica| self.node(replica.node).bytes_of(partition.group)).max().unwrap_or(0)
     }
 
-    /// What the move under way has yet to copy to this node.
+    /// The bytes that the move under way has yet to copy to this node.
     pub fn bytes_left(&self, partition: &Partition, node: NodeId) -> u64 {
         self.bytes_of(partition).saturating_sub(self.node(node).bytes_of(partition.group))
     }
 
     /// Why the move under way does not advance, if the controller can tell.
     pub fn obstacle(&self, image: &MetadataImage, partition: &Partition) -> Option<Obstacle> {
-        // With all its nodes up, a partition lacks a leader only for the moment of a transfer.
+        // With all its nodes up, a partition lacks a leader only for the moment of a leadership transfer.
         if !(self.has_leader)(partition.group) && !partition.all_replicas().all(|replica| image.is_live(replica.node)) {
             return Some(Obstacle::NoLeader);
         }
@@ -140,8 +140,8 @@ pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
     draft.finish()
 }
 
-/// The bytes of records per second that each node receives and sends, once the moves under way have ended and the preferred
-/// leaders lead.
+/// The bytes of records per second that each node receives and sends, once the moves under way have ended and the
+/// preferred leaders lead.
 pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<NodeId, u64> {
     Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
@@ -193,7 +193,7 @@ impl Tally {
 }
 
 impl Plan {
-    /// The moves that may start beside those under way.
+    /// The planned moves that may start now, given the running ones.
     pub fn next(&self, image: &MetadataImage, facts: &Facts<'_>) -> Vec<Reassignment> {
         let mut running: BTreeMap<NodeId, Running> = BTreeMap::new();
         // A move that is stuck takes no bandwidth, and must not hold up the others.
@@ -203,7 +203,8 @@ impl Plan {
             let leaving = partition.leaving().iter().map(|replica| replica.node);
             partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes, cause));
         }
-        // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its nodes.
+        // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its
+        // nodes.
         let mut waiting = BTreeSet::new();
         let mut next = Vec::new();
         for planned in &self.moves {

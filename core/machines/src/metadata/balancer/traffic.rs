@@ -1,8 +1,8 @@
 //! Moves partitions off overloaded nodes (a *relief*), and keeps the balancing of counts from moving them back.
 //!
-//! A node's *traffic* is the bytes of records per second that it receives and sends with the preferred leaders in place. Its
-//! *pressure* is that traffic x 100 / its capacity. Invariant: a move for traffic leaves every node that gains by it
-//! clearly below the pressure that the relieved node had. Does not measure anything.
+//! A node's *traffic* is the bytes of records per second that it receives and sends with the preferred leaders in
+//! place. Its *pressure* is that traffic x 100 / its capacity. Invariant: a move for traffic leaves every node that
+//! gains by it clearly below the pressure that the relieved node had. Does not measure anything.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,14 +14,14 @@ use super::{
 };
 use crate::metadata::MoveCause;
 
-/// In percent of the mean pressure.
+/// The pressure at which moves for traffic begin, in percent of the mean.
 const BEGINS: u64 = 125;
 const ENDS: u64 = 110;
-/// A replica is copied only if that spares its node as many bytes within this time: the default retention.
+/// A replica moves only if the saved traffic reaches its size within this time, which is the default retention.
 const PAYBACK_SECONDS: u64 = 7 * 24 * 60 * 60;
 /// A node's quietest partitions stay, as long as they have no more than this percentage of its traffic together.
 const NEGLIGIBLE: u64 = 2;
-/// For so many milliseconds after a relief, the rates tell which partitions may take the place of those that left.
+/// For this long after a relief, measured rates decide which partitions may move to the relieved node.
 const RELIEF_IS_FRESH_MS: i64 = 60 * 60 * 1000;
 /// A relieved node keeps its lower counts for this long, because busy partitions look quiet at night and on weekends.
 const RELIEF_LASTS_MS: i64 = 7 * 24 * 60 * 60 * 1000;
@@ -30,7 +30,7 @@ const RELIEF_LASTS_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub partitions: BTreeMap<GroupId, Rates>,
-    /// It was measured for a whole window. Until then it only restrains other moves.
+    /// Whether a whole window was measured. Until then traffic starts no moves and only restricts others.
     pub is_complete: bool,
 }
 
@@ -38,18 +38,18 @@ pub struct Traffic {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rates {
     pub produced: u64,
-    /// By consumers that go where the leader is.
+    /// Fetched from the leader.
     pub fetched: u64,
-    /// By consumers that a replica in their own rack serves.
+    /// Fetched from a replica in the consumer's rack, by rack.
     pub fetched_in_racks: Vec<(String, u64)>,
 }
 
-/// What one plan compares pressures with.
+/// The pressure thresholds of one plan.
 pub(super) struct Limits {
     mean: u64,
     begins: u64,
     ends: u64,
-    /// For each node.
+    /// Indexed by slot.
     reliefs: Vec<Relief>,
 }
 
@@ -101,7 +101,7 @@ fn age_ms(draft: &Draft<'_>, at: Wall) -> i64 {
 
 /// `disk_ends`: see [`may_take_replica`].
 pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &mut Limits, disk_ends: u64) {
-    // Others lead the partitions of such a node, so the preferred leaders do not tell where the traffic is.
+    // Other nodes lead for a node that is down or in maintenance, so the preferred leaders misrepresent the traffic.
     let is_away = |slot: Slot| {
         let node = draft.nodes[slot].node;
         (!node.is_live() || node.is_in_maintenance()) && draft.pressure(slot) > 0
@@ -115,7 +115,7 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
     };
     let mut overloaded: Vec<Slot> = (0..draft.nodes.len()).filter(is_overloaded).collect();
     overloaded.sort_by_key(|slot| Reverse(draft.pressure(*slot)));
-    // Leaders first: that copies nothing.
+    // Move leadership first, because that copies no data.
     for copies in [false, true] {
         for from in overloaded.iter().copied() {
             for number in candidates(draft, movable, from) {
@@ -158,7 +158,8 @@ fn candidates(draft: &Draft<'_>, movable: &[usize], from: Slot) -> Vec<usize> {
     candidates
 }
 
-/// The highest pressure of the nodes that gain traffic if the partition gets these nodes. `None`: the move is not worth it.
+/// The highest pressure of the nodes that gain traffic if the partition gets these nodes. `None`: the move gains too
+/// little.
 fn peak_after(draft: &Draft<'_>, number: usize, from: Slot, slots: &[Slot]) -> Option<u64> {
     let (partition, before) = (&draft.partitions[number], draft.pressure(from));
     let shed = before.saturating_sub(draft.pressure_with(from, number, slots));

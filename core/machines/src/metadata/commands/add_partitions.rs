@@ -1,4 +1,4 @@
-//! A topic gets more partitions. Those that it has stay as they are, so records with a key may go elsewhere from then on.
+//! Adds partitions to a topic. Existing records stay, so a key may map to another partition afterwards.
 
 use std::sync::Arc;
 
@@ -11,23 +11,23 @@ use super::MetadataOutcome;
 use crate::metadata::{image::Footprint, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// By id, as in [`super::DeleteTopic`].
+    /// Identifies the topic by id, like [`super::DeleteTopic`].
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AddPartitions {
         pub topic: TopicId,
-        /// How many there are. If there are others by then, somebody else was faster, and nothing is added.
+        /// The expected partition count before the command. The command is refused if the count has changed.
         pub to: u32,
         /// The nodes of each new partition's replicas, the preferred leader first.
         pub partitions: Vec<Vec<NodeId>>,
         /// The client chose the nodes.
         pub are_pinned: bool,
-        /// The user whose share of the metadata this takes.
+        /// The user whose share of the metadata is charged.
         pub user: Option<UserId>,
     }
 }
 
 impl AddPartitions {
-    /// Also what answers a request with `validate_only`. Returns who will own the topic.
+    /// Validates the command, also for `validate_only` requests. Returns the topic's new owner.
     pub fn check(&self, state: &MetadataState) -> Result<Option<UserId>, Refusal> {
         let image = &state.image;
         let topic = image.topic(self.topic).ok_or(Refusal::UnknownTopic(self.topic))?;
@@ -56,7 +56,7 @@ impl AddPartitions {
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(self.topic);
         let own = Arc::make_mut(&mut topic);
-        // They have as few replicas as the first partition, and grow with it.
+        // If a node removal lowered the first partition's replication factor, restore the new ones along with it.
         let factor = own.partitions[0].factor_before_removal.filter(|_| !self.are_pinned);
         new.iter_mut().for_each(|partition| partition.factor_before_removal = factor);
         own.partitions.extend(new);

@@ -9,8 +9,8 @@ use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, state::MetadataState};
 
 record! {
-    /// A block is used up by one start of one node; what is left of it when the node stops is lost, which 2^63 ids can
-    /// afford. Readers of the image do not see it, so the image keeps its version.
+    /// Allocates a block for one boot of a node. Ids that are unused at shutdown are lost. The counter is not part of
+    /// the image, so the image version stays.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct AllocateProducerIds {
         pub node: NodeId,

@@ -6,7 +6,7 @@ use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, security::Change, state::MetadataState};
 
 record! {
-    /// The node that the client asked has authorized and validated the changes.
+    /// The node that received the request has authorized and validated the changes.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AlterSecurity(pub Vec<Change>);
 }

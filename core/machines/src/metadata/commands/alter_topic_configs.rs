@@ -1,4 +1,5 @@
-//! What is set for a topic changes. Its partitions follow: see [`Topic::configs_version`](crate::metadata::topic::Topic).
+//! Changes a topic's configuration. Its partitions follow: see
+//! [`Topic::configs_version`](crate::metadata::topic::Topic).
 
 use std::sync::Arc;
 
@@ -10,20 +11,20 @@ use crate::metadata::{
 };
 
 record! {
-    /// By id, as in [`super::DeleteTopic`].
+    /// Identifies the topic by id, like [`super::DeleteTopic`].
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct AlterTopicConfigs {
         pub topic: TopicId,
-        /// Whatever is not among the changes gets its default.
+        /// Resets every key that is not in `changes` to its default.
         pub replaces: bool,
         pub changes: Vec<ConfigChange>,
-        /// The user whose share of the metadata this takes.
+        /// The user whose share of the metadata is charged.
         pub user: Option<UserId>,
     }
 }
 
 impl AlterTopicConfigs {
-    /// What will be set if `configs` are now. Also what answers a request that only asks whether this is possible.
+    /// The configuration after this command. Also used for `validate_only` requests.
     pub fn outcome(&self, configs: &TopicConfigs) -> Result<TopicConfigs, Refusal> {
         if self.replaces { configs.cleared().changed(&self.changes) } else { configs.changed(&self.changes) }
     }

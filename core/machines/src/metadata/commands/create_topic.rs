@@ -1,4 +1,4 @@
-//! A new topic: its groups and replicas get their ids here, at apply.
+//! Creates a topic. Apply allocates the ids of its Raft groups and replicas.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use crate::metadata::{
 };
 
 record! {
-    /// Proposed by the leader of group 0, which minted the topic id and chose the nodes (see `placement`), or took them
-    /// from the client's own assignment. Two requests for one name race to the log; the second is refused.
+    /// The proposer generates the topic id, and takes the nodes from `placement` or from the client. Of two concurrent
+    /// requests for one name, apply refuses the second.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CreateTopic {
         pub name: String,
@@ -28,11 +28,11 @@ record! {
         pub partitions: Vec<Vec<NodeId>>,
         pub chosen: Chosen,
         pub configs: Vec<(String, String)>,
-        /// The user whose share of the metadata this takes.
+        /// The user whose share of the metadata is charged.
         pub owner: Option<UserId>,
     }
 
-    /// What the creator of a topic said about its replicas.
+    /// The part of the replica assignment that the client specified.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Chosen {
         Nothing = 0,
@@ -42,8 +42,7 @@ record! {
 }
 
 impl CreateTopic {
-    /// Everything that the state of the cluster says about this command, in Kafka's order: the name, then the
-    /// partitions, then the configurations. Also what answers a request with `validate_only`.
+    /// Validates in Kafka's order: name, partitions, configuration. Also used for `validate_only` requests.
     pub fn check(&self, state: &MetadataState) -> Result<(TopicName, TopicConfigs), Refusal> {
         let image = &state.image;
         if image.cluster.is_none() {

@@ -1,4 +1,4 @@
-//! A topic and all its records go.
+//! Deletes a topic and its records.
 
 use kauri_base::ids::{ImageVersion, Term, TopicId};
 
@@ -6,11 +6,12 @@ use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, state::MetadataState};
 
 record! {
-    /// By id, never by name: a name may belong to another topic by the time the command is applied.
+    /// Identifies the topic by id, because its name may belong to another topic by the time the command is applied.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct DeleteTopic {
         pub topic: TopicId,
-        /// The highest term of its partitions that the proposer knows: topics that come later begin with higher leader epochs.
+        /// The highest term of its partitions that the proposer knows: topics that come later begin with higher leader
+        /// epochs.
         pub last_term: Term,
     }
 }

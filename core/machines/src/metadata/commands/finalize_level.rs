@@ -6,13 +6,14 @@ use super::MetadataOutcome;
 use crate::metadata::{MetadataImage, Node, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Its entry has the old level, and apply checks the nodes: one may register with an older build while it is under way.
+    /// The entry is written at the old level. Apply checks the nodes again, because one may have registered with an
+    /// older build since the proposal.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct FinalizeLevel(pub FeatureLevel);
 }
 
 impl FinalizeLevel {
-    /// Also for a dry run. A node that is down counts with the build of its last registration.
+    /// Also used for dry runs. A node that is down counts with the build of its last registration.
     pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
         let Self(level) = *self;
         if level < image.level {

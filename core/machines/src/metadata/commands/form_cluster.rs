@@ -1,4 +1,4 @@
-//! The first command of every cluster: who belongs to it.
+//! The first command of every cluster, which sets its id and its members.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,8 +14,7 @@ use super::MetadataOutcome;
 use crate::metadata::{creation::GroupMember, node::Node, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Proposed by the first leader of group 0, from the record its formation left. Proposed again by a leader that does
-    /// not know whether it was; only the first one counts, and the same one again is a success.
+    /// The controller proposes this from the formation record. It is idempotent, so a new leader may propose it again.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct FormCluster {
         pub cluster: ClusterId,
@@ -45,7 +44,7 @@ impl FormCluster {
         Ok(MetadataOutcome::ClusterFormed)
     }
 
-    /// Every node, directory and replica is named once, and the voters are a legal number.
+    /// Whether nodes, directories and replicas are unique, and the number of voters is valid.
     fn is_consistent(&self) -> bool {
         let nodes: BTreeSet<_> = self.members.iter().map(|member| member.node).collect();
         let directories: BTreeSet<_> = self.members.iter().map(|member| member.directory).collect();

@@ -8,9 +8,9 @@ use super::{MetadataOutcome, RegisterNode, ReplaceNode};
 use crate::metadata::{GroupMember, Node, NodeIntent, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Sent instead of [`RegisterNode`] by a node that was started with addresses to join. It becomes a learner of the metadata
-    /// group. With the id of a member it is that member's new disk only if it has the same peer address: a mistyped id must not
-    /// replace a node that is down.
+    /// Sent instead of [`RegisterNode`] by a node that was started with addresses to join. It becomes a learner of the
+    /// metadata group. It replaces a member with the same id only if it has the same peer address: a mistyped id must
+    /// not replace a node that is down.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct JoinNode(pub RegisterNode);
 }

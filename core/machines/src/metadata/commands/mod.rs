@@ -1,4 +1,4 @@
-//! What can be done to the metadata: one file per command, with its fields, its encoding and what it does at apply.
+//! The commands of the metadata group: one file each, with its fields and its apply function.
 //!
 //! A command's tag goes into the header of its Raft entry, and its fields are the payload. Both are on every node's
 //! disk: after a release, a change needs a new feature level.
@@ -75,20 +75,20 @@ record! {
         SetSuccessor(SetSuccessor) = 19,
     }
 
-    /// What a command did.
+    /// The result of a successful command.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum MetadataOutcome {
         ClusterFormed = 1,
         /// The node belongs to the cluster with its directory.
         NodeRegistered {
-            /// Its replica of the metadata group.
+            /// The node's replica of the metadata group.
             replica: ReplicaId,
-            /// Where that group's replicas shall be, in the order of the nodes: who may speak to a replica that is empty.
+            /// The target members of the metadata group, ordered by node. An empty replica accepts messages from these.
             members: Vec<GroupMember>,
         } = 2,
         TopicCreated(TopicId) = 3,
         TopicDeleted(TopicId) = 4,
-        /// `count` ids from `first` on belong to whoever asked, for ever.
+        /// The requesting node owns `count` ids, starting at `first`.
         ProducerIds { first: ProducerId, count: u32 } = 5,
         LivenessSet = 6,
         ConfigsAltered = 7,
@@ -101,8 +101,8 @@ record! {
     }
 }
 
-/// The answer to a command. Whoever forwarded it to another node waits until its own image is at least `version`
-/// before it answers its client, which then sees the change everywhere on that node.
+/// The response to a command. A forwarding node waits until its image reaches `version` before it responds, so the
+/// client reads its own write on that node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MetadataResponse {
     pub version: ImageVersion,
@@ -110,7 +110,7 @@ pub struct MetadataResponse {
 }
 
 impl MetadataCommand {
-    /// Goes into the header of the entry.
+    /// The command kind for the entry header.
     pub fn kind(&self) -> u8 {
         self.tag()
     }
@@ -122,7 +122,7 @@ impl MetadataCommand {
         Bytes::from(out)
     }
 
-    /// Reads what [`MetadataCommand::encode`] wrote, from the log or from a node that forwards a command.
+    /// Decodes a command from the log, or from a node that forwards it.
     pub fn decode(kind: u8, data: &[u8]) -> Result<Self, CodecError> {
         let mut from = Decoder::new(data);
         let command = Self::decode_fields(kind, &mut from)?;

@@ -1,4 +1,4 @@
-//! Partitions get new targets, from an operator (KIP-455) or from the balancer.
+//! Sets new target assignments, for an operator (KIP-455) or for the balancer.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use super::MetadataOutcome;
 use crate::metadata::{MetadataImage, Move, MoveCause, NodeIntent, Partition, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Each partition succeeds or is refused on its own. At most [`REASSIGNMENTS_MAX`](kauri_base::limits::REASSIGNMENTS_MAX).
+    /// Each partition succeeds or is refused on its own. At most
+    /// [`REASSIGNMENTS_MAX`](kauri_base::limits::REASSIGNMENTS_MAX).
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Reassign {
         pub at: Wall,
@@ -29,10 +30,10 @@ record! {
 
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Change {
-        /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`] pins the
-        /// partition.
+        /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`]
+        /// pins the partition.
         To(Vec<NodeId>, MoveCause) = 0,
-        /// The partition returns to its settled nodes.
+        /// Returns the partition to the nodes that it had before the move.
         Cancel = 1,
         /// The balancer may move the partition again.
         Unpin = 2,
@@ -105,7 +106,7 @@ impl Reassignment {
             let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });
             partition.moving.get_or_insert_with(new).cause = cause;
         }
-        // A replica that is leaving keeps its data if the group has not removed it yet. Otherwise its leader reports that.
+        // Reuse a leaving replica and its data. If the group has already removed it, its leader reports `Spent`.
         let replica = |node: NodeId| {
             let known = partition.all_replicas().find(|replica| replica.node == node);
             known.copied().unwrap_or_else(|| state.new_replica(node))

@@ -1,4 +1,4 @@
-//! A node started and says where it is.
+//! Registers a node's addresses and capabilities after it starts.
 
 use kauri_base::ids::{DirectoryId, ImageVersion, NodeId};
 
@@ -6,8 +6,8 @@ use super::MetadataOutcome;
 use crate::metadata::{node::Registration, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Sent by every node after it started, until it is answered. A data directory that is not the registered one is
-    /// refused: it replaces nothing by itself (see [`super::ReplaceNode`]). Success means that the node is up.
+    /// Every node retries this after its start until it gets a response. Success marks the node as up. An unregistered
+    /// data directory is refused; see [`super::ReplaceNode`].
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RegisterNode {
         pub node: NodeId,

@@ -9,13 +9,12 @@ use super::{JoinNode, MetadataOutcome, RegisterNode};
 use crate::metadata::{Partition, Replica, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Sent instead of [`RegisterNode`] by a node whose directory is not one of those that the cluster was formed with. The
-    /// directory takes the place of the registered one, if that is not in use: every replica of the node gets a new id, the
-    /// one of the metadata group too, because the old ones are gone and their ids voted and acknowledged. A directory that
-    /// was replaced is remembered and never comes back. The same command again registers the node as usual. A node
-    /// that is no member joins.
+    /// Sent instead of [`RegisterNode`] by a node whose directory is not in the formation record. If the node is down,
+    /// the directory replaces the registered one for good. All of the node's replicas get new ids, including that of
+    /// the metadata group, because their votes and acknowledgements are lost. A retry is a normal registration, and an
+    /// unknown node joins.
     ///
-    /// Fields and bytes are those of [`RegisterNode`]; that one keeps its meaning, which logs rely on: it replaces nothing.
+    /// The encoding is that of [`RegisterNode`], which never replaces a directory.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ReplaceNode(pub RegisterNode);
 }
@@ -53,8 +52,7 @@ impl ReplaceNode {
     }
 }
 
-/// Every target with a replica on the node gets a new one there, in the order of topic ids and partitions. A replica that was
-/// leaving the node is gone.
+/// Gives each of the node's target replicas a new id, ordered by topic id and partition. Drops its leaving replicas.
 fn replace_replicas(state: &mut MetadataState, node: NodeId, version: ImageVersion) {
     let partitions = state.image.topics.by_id.values().flat_map(|topic| &topic.partitions);
     let on_node = |partition: &Partition| {
@@ -62,7 +60,7 @@ fn replace_replicas(state: &mut MetadataState, node: NodeId, version: ImageVersi
     };
     let lost: Vec<_> = partitions.filter_map(on_node).collect();
     let replaced: Vec<_> = lost.into_iter().map(|(group, old)| (group, old, state.new_replica(node))).collect();
-    // The caller takes this number.
+    // The caller allocates this number next.
     let assignment = AssignmentNumber(state.next_replica);
     for (group, old, new) in replaced {
         state.change_topic(group, version, |topic, index| {

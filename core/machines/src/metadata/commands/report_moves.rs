@@ -1,4 +1,4 @@
-//! Leaders of partitions report how far their moves are.
+//! Partition leaders report the progress of their moves.
 
 use kauri_base::ids::{AssignmentNumber, GroupId, ImageVersion, ReplicaId};
 
@@ -6,16 +6,17 @@ use super::MetadataOutcome;
 use crate::metadata::state::MetadataState;
 
 record! {
-    /// Each report states what is committed in the group's log, so it stays true if its sender has lost the leadership. A report
-    /// that no longer matters changes nothing.
+    /// Each report states what is committed in the group's log, so it stays true if its sender has lost the leadership.
+    /// A report that no longer matters changes nothing.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ReportMoves(pub Vec<(GroupId, MoveReport)>);
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum MoveReport {
-        /// The membership is this target and carries its number, so no leader follows an older target again.
+        /// The group has committed the assignment with this number, so no leader follows an older one again.
         Reached(AssignmentNumber) = 1,
-        /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new one.
+        /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new
+        /// one.
         Spent(ReplicaId) = 0,
     }
 }

@@ -11,13 +11,13 @@ record! {
     pub struct SetNodeIntent {
         pub nodes: Vec<NodeId>,
         pub intent: NodeIntent,
-        /// Nodes may leave although partitions have more replicas than nodes stay. Those partitions lose replicas.
+        /// Allows the removal even if it lowers the replication factor of some partitions.
         pub lowers_replicas: bool,
     }
 }
 
 impl SetNodeIntent {
-    /// Also for a dry run.
+    /// Validates the command. Also used for dry runs.
     pub fn check(&self, image: &MetadataImage) -> Result<(), Refusal> {
         if let Some(unknown) = self.nodes.iter().find(|node| image.node(**node).is_none()) {
             return Err(Refusal::UnknownNode(*unknown));

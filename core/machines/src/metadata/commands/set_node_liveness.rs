@@ -1,4 +1,4 @@
-//! The leader of group 0 saw a node go or come back.
+//! The controller marks a node as up or down.
 
 use kauri_base::ids::{BootNumber, ImageVersion, NodeId};
 
@@ -6,8 +6,7 @@ use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Names the boot number that was observed, so that a "down" which was on its way while the node started again does
-    /// not hit the new start.
+    /// Carries the observed boot number, so that a delayed "down" does not affect a node that has restarted.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct SetNodeLiveness {
         pub node: NodeId,

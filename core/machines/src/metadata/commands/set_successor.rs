@@ -6,8 +6,8 @@ use super::{MetadataOutcome, SetNodeIntent};
 use crate::metadata::{MetadataImage, Node, NodeIntent, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// The node leaves, and its replicas go to the successor. If that is no member yet, the node leaves when it joins. The
-    /// balancer then has no moment in which it fills the new node with other replicas.
+    /// The node leaves, and its replicas move to the successor. If the successor is not a member yet, the removal
+    /// starts when it joins, before the balancer can fill it with other replicas.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct SetSuccessor {
         pub node: NodeId,

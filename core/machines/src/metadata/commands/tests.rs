@@ -179,7 +179,7 @@ fn golden_bytes_of_nodes_and_moves() {
 }
 
 #[test]
-fn every_answer_survives_the_way_between_nodes() {
+fn every_response_round_trips() {
     let topic = TopicId(Uuid([5; 16]));
     let member =
         GroupMember { replica: ReplicaId(7), node: NodeId(1), directory: DirectoryId(Uuid([7; 16])), voter: true };

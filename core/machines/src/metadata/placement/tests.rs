@@ -76,7 +76,7 @@ fn racks_of(image: &MetadataImage, nodes: &[NodeId]) -> usize {
 }
 
 #[test]
-fn what_is_impossible_is_refused() {
+fn impossible_demands_are_refused() {
     let image = cluster(&["", "", ""]);
     for partitions in [0, -1, TOPIC_PARTITIONS_MAX + 1] {
         assert_eq!(numbers(&image, partitions, 1), Err(Refusal::InvalidPartitions));
@@ -175,7 +175,7 @@ fn a_node_that_comes_back_empty_gets_its_share_and_no_more() {
 }
 
 #[test]
-fn neighbours_vary() {
+fn replica_sets_vary_between_partitions() {
     let image = cluster(&[""; 6]);
     let pairs: BTreeSet<Vec<NodeId>> = numbers(&image, 60, 2).unwrap().into_iter().collect();
     assert!(pairs.len() > 12, "when a node dies, its leaderships go to many: {pairs:?}");
@@ -189,7 +189,7 @@ fn a_large_topic_is_placed_quickly_and_evenly() {
     assert!(unevenness(&image, placed.iter().map(|nodes| &nodes[0])) <= 1);
 }
 
-/// Places topics of so many partitions and replicas, with these ties, one after the other, and looks at all of them.
+/// Places each (partitions, replication factor, seed) in turn, and checks that the result is even.
 fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Result<(), TestCaseError> {
     // Racks of equal size, or none at all.
     let names = ["a", "b", "c", "d"];
@@ -216,7 +216,7 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
         }
         add_topic(&mut image, number, &placed);
         all.extend(placed);
-        // Over all topics racks may get in the way, and leaders of single replicas are where the replicas are.
+        // The totals may be less even: racks restrict the choice, and a single replica is always the leader.
         if equal {
             let allowed = if racks == 0 { 1 } else { 2 };
             prop_assert!(unevenness(&image, all.iter().flatten()) <= allowed, "over all topics");
@@ -228,7 +228,7 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
     Ok(())
 }
 
-/// Here the small topics went to nodes that led much already, and one node led three partitions more than another.
+/// Regression: small topics went to nodes with many leaders, and one node led three partitions more than another.
 #[test]
 fn small_topics_reach_the_nodes_that_lead_least() {
     let topics = vec![
@@ -241,10 +241,9 @@ fn small_topics_reach_the_nodes_that_lead_least() {
     check_even(11, 0, topics).unwrap();
 }
 
-/// Here no replica could go from the fullest node to the emptiest one: each partition of one had the other, too, or the
-/// racks were in the way.
+/// Regression: shared partitions and racks prevented every direct move from the fullest node to the emptiest.
 #[test]
-fn replicas_go_over_other_nodes_where_they_cannot_go_at_once() {
+fn evening_uses_intermediate_nodes_without_a_direct_move() {
     let topics = vec![
         (6, 4, 3_890_559_912_208_106_391),
         (15, 1, 15_952_000_307_159_726_338),

@@ -1,7 +1,7 @@
 //! Access control lists, evaluated as Kafka's StandardAuthorizer does (KIP-801).
 //!
-//! Invariant: a matching rule that denies wins, whichever patterns the rules have. A decision takes a few map lookups for
-//! each pattern that matches, however many rules there are, so nothing is cached.
+//! Invariant: a matching rule that denies wins, whichever patterns the rules have. A decision takes a few map lookups
+//! for each pattern that matches, however many rules there are, so nothing is cached.
 
 use core::net::IpAddr;
 use std::{
@@ -37,21 +37,21 @@ pub struct Host {
     network: Option<IpNet>,
 }
 
-/// Who asks.
+/// The client whose request is authorized.
 #[derive(Clone, Copy, Debug)]
 pub struct Subject<'a> {
     pub user: &'a str,
     pub address: IpAddr,
 }
 
-/// What the rules say about one request.
+/// The result of evaluating the ACLs for one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision<'a> {
     /// The deciding rule has this pattern and name.
     Rule(Permission, Pattern, &'a str),
     /// The resource has rules, and none applies.
     NoMatch,
-    /// Nobody has a rule for the resource.
+    /// The resource has no rules for any user.
     NoRules,
 }
 
@@ -61,7 +61,7 @@ type ByName = BTreeMap<Arc<str>, Arc<ByUser>>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Acls {
-    /// No map in it is empty.
+    /// The inner maps are never empty.
     rules: BTreeMap<(Resource, Pattern), ByName>,
     /// How many rules allow each user to write to a topic.
     writers: BTreeMap<Arc<str>, usize>,
@@ -76,7 +76,8 @@ impl Host {
             _ if text.contains('/') => Some(text.parse::<IpNet>().ok()?),
             _ => Some(text.parse::<IpAddr>().ok()?.to_canonical().into()),
         };
-        // Clients have their IPv4 address, so a network within ::ffff:0:0/96 would never match either.
+        // IPv4-mapped client addresses are converted to IPv4, so a network within ::ffff:0:0/96 would never match
+        // either.
         let is_mapped = network.is_some_and(|it| it.network().to_canonical() != it.network());
         (!is_mapped).then(|| Self { text: text.into(), network })
     }
@@ -168,7 +169,7 @@ impl Acls {
         decision
     }
 
-    /// Whether a rule names exactly this user as a super user. Wildcards and prefixes make nobody one.
+    /// Whether a rule names exactly this user as a super user. Wildcards and prefixes do not count.
     pub fn is_super(&self, subject: Subject<'_>) -> bool {
         let by_user = self.rules.get(&(Resource::Cluster, Pattern::Literal)).and_then(|it| it.get(SUPER_USERS_NAME));
         let entries = by_user.and_then(|by_user| by_user.get(subject.user)).filter(|_| subject.user != WILDCARD);
@@ -208,7 +209,7 @@ impl Acls {
         all.map(|(pattern, (name, by_user))| (pattern, &**name, &**by_user))
     }
 
-    /// Returns whether it is new.
+    /// Returns whether the rule is new.
     pub(super) fn insert(&mut self, acl: &Acl) -> bool {
         let by_user =
             self.rules.entry((acl.resource, acl.pattern)).or_default().entry(Arc::clone(&acl.name)).or_default();
@@ -220,7 +221,7 @@ impl Acls {
         is_new
     }
 
-    /// Returns whether it was there.
+    /// Returns whether the rule existed.
     pub(super) fn remove(&mut self, acl: &Acl) -> bool {
         let Some(by_name) = self.rules.get_mut(&(acl.resource, acl.pattern)) else { return false };
         let Some(by_user) = by_name.get_mut(&acl.name).map(Arc::make_mut) else { return false };

@@ -1,7 +1,8 @@
 //! The replicated part of security: access rules, users and quotas.
 //!
-//! Invariant: their number and their size in the image stay within the limits, and applying a [`Change`] twice is the same as
-//! applying it once. Knows no connections: the session layer logs clients in, and the broker enforces the rules.
+//! Invariant: their number and their size in the image stay within the limits, and applying a [`Change`] twice is the
+//! same as applying it once. Knows no connections: the session layer logs clients in, and the broker enforces the
+//! rules.
 
 mod acls;
 mod quotas;
@@ -26,7 +27,7 @@ pub use self::{
 };
 use super::refusal::Refusal;
 
-/// See the module head. A clone shares the parts that do not change.
+/// The ACLs, SCRAM users and quotas. A clone shares the parts that do not change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SecurityState {
     acls: Arc<Acls>,
@@ -38,13 +39,13 @@ pub struct SecurityState {
 /// The credentials of a user; at least one.
 pub type User = Arc<BTreeMap<Hash, Credential>>;
 
-/// What is stored of one password for one SCRAM mechanism.
+/// The stored form of a password for one SCRAM mechanism.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     pub salt: Vec<u8>,
     pub iterations: u32,
     pub keys: Keys,
-    /// When the user got this mechanism. A new password keeps it, so it tells a user from an earlier one of the same name.
+    /// When the credential was created. A password change keeps it, so it distinguishes a re-created user.
     pub since: ImageVersion,
 }
 
@@ -52,13 +53,13 @@ pub struct Credential {
 pub enum Change {
     AddAcl(Acl),
     RemoveAcl(Acl),
-    /// `None` removes it. Apply sets [`Credential::since`].
+    /// Sets or, with `None`, removes a credential. Apply sets [`Credential::since`].
     Credential {
         user: Arc<str>,
         hash: Hash,
         credential: Option<Credential>,
     },
-    /// `None` removes it.
+    /// Sets or, with `None`, removes a quota.
     Quota {
         entity: Entity,
         key: QuotaKey,
@@ -153,7 +154,7 @@ impl SecurityState {
 }
 
 impl Change {
-    /// What it adds to an image.
+    /// The bytes that the change adds to an image.
     fn bytes(&self) -> usize {
         match self {
             Self::RemoveAcl(_) | Self::Credential { credential: None, .. } | Self::Quota { quota: None, .. } => 0,

@@ -6,7 +6,7 @@ use core::net::IpAddr;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 record! {
-    /// What a quota limits, per second and node.
+    /// The rate that a quota limits, per second and node.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum QuotaKey {
         ProducerBytes = 1,
@@ -23,7 +23,7 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Quota(u64) where Self::check;
 
-    /// Whom a quota is set for. At least one part is not [`Name::Any`].
+    /// The clients that a quota applies to. At least one part is not [`Name::Any`].
     #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct Entity {
         pub user: Name,
@@ -35,7 +35,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum Name {
         Exact(Arc<str>) = 2,
-        /// Each name that has no quota of its own, one by one.
+        /// Applies separately to each name that has no quota of its own.
         Default = 1,
         /// The entity does not have this part: all names share the quota.
         Any = 0,
@@ -122,7 +122,7 @@ impl Quotas {
         })
     }
 
-    /// Returns the quota that was there.
+    /// Returns the previous quota.
     pub(super) fn set(&mut self, entity: &Entity, key: QuotaKey, quota: Option<Quota>) -> Option<Quota> {
         let own = self.0.entry(entity.clone()).or_default();
         let before = own.remove(&key);

@@ -38,7 +38,7 @@ fn after(state: &SecurityState, changes: impl IntoIterator<Item = Change>, versi
 
 proptest! {
     #[test]
-    fn decisions_are_those_of_a_list(all in prop::collection::vec(any_acl(), 0..60), removed in 0..20usize, name in "[aéè*]{0,4}") {
+    fn decisions_match_a_linear_scan(all in prop::collection::vec(any_acl(), 0..60), removed in 0..20usize, name in "[aéè*]{0,4}") {
         let removed = &all[..removed.min(all.len())];
         let changes = all.iter().cloned().map(Change::AddAcl).chain(removed.iter().cloned().map(Change::RemoveAcl));
         let state = after(&SecurityState::default(), changes, 1);
@@ -78,7 +78,7 @@ fn everything(resource: Resource, name: &str, user: &str) -> Change {
 }
 
 #[test]
-fn only_a_rule_that_names_both_exactly_makes_a_super_user() {
+fn only_an_exact_rule_makes_a_super_user() {
     let rules = [("*", "eve"), (SUPER_USERS_NAME, "*"), (SUPER_USERS_NAME, "bob")];
     let state =
         after(&SecurityState::default(), rules.map(|(name, user)| everything(Resource::Cluster, name, user)), 1);

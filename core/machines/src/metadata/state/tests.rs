@@ -1,4 +1,4 @@
-//! Stories of a metadata group, and two replicas that apply the same log.
+//! Scenarios for a metadata group, and two replicas that apply the same log.
 
 use kauri_base::{
     config::Endpoint,
@@ -138,7 +138,7 @@ impl Replica {
 }
 
 #[test]
-fn nothing_but_forming_comes_before_the_cluster() {
+fn commands_are_refused_before_the_cluster_is_formed() {
     let mut replica = Replica::new();
     assert_eq!(replica.apply(register(1, 1)), Err(Refusal::NotFormed));
     assert_eq!(replica.apply(create("t", 1, &[&[1]])), Err(Refusal::NotFormed));
@@ -151,7 +151,7 @@ fn nothing_but_forming_comes_before_the_cluster() {
 }
 
 #[test]
-fn members_that_contradict_each_other_form_nothing() {
+fn inconsistent_members_form_no_cluster() {
     let member = |replica, node, directory_of| GroupMember {
         replica: ReplicaId(replica),
         node: NodeId(node),
@@ -237,7 +237,7 @@ fn a_wiped_node_gets_new_replicas_and_its_old_directory_never_comes_back() {
     assert_eq!(replica.apply(replace(2, 12)), Ok(outcome), "the same again is a registration");
     assert_eq!(ids(&replica.image().topic(topic_id(1)).unwrap().partitions[0].replicas), [4, 11]);
 
-    // Wiped once more: the group was created with the same replicas as ever.
+    // A second wipe leaves the group's initial replicas unchanged.
     replica.apply(down(2, 1)).unwrap();
     replica.apply(replace(2, 22)).unwrap();
     let partition = replica.image().topic(topic_id(1)).unwrap().partitions[0].clone();
@@ -266,7 +266,7 @@ fn a_node_that_joins_takes_the_place_of_a_member_only_at_its_address() {
 }
 
 #[test]
-fn a_node_is_not_replaced_without_end() {
+fn directory_replacements_are_bounded() {
     let mut replica = Replica::formed(1);
     let nodes = Arc::make_mut(&mut replica.state.image.nodes);
     let node = Arc::make_mut(nodes.get_mut(&NodeId(1)).unwrap());
@@ -275,7 +275,7 @@ fn a_node_is_not_replaced_without_end() {
 }
 
 #[test]
-fn liveness_belongs_to_one_start_of_a_node() {
+fn liveness_applies_to_one_boot() {
     let mut replica = Replica::formed(3);
     let set =
         |boot, up| MetadataCommand::SetNodeLiveness(SetNodeLiveness { node: NodeId(2), boot: BootNumber(boot), up });
@@ -293,7 +293,7 @@ fn liveness_belongs_to_one_start_of_a_node() {
 }
 
 #[test]
-fn a_topic_gets_groups_and_replicas_that_nobody_had() {
+fn group_and_replica_ids_are_never_reused() {
     let mut replica = Replica::formed(3);
     replica.apply(create("a", 1, &[&[1, 2], &[2, 3]])).unwrap();
     replica.apply(delete(1)).unwrap();
@@ -313,7 +313,7 @@ fn a_topic_gets_groups_and_replicas_that_nobody_had() {
 }
 
 #[test]
-fn what_is_wrong_with_a_topic_is_named() {
+fn invalid_topics_get_specific_refusals() {
     let mut replica = Replica::formed(3);
     replica.apply(create("a.b", 1, &[&[1]])).unwrap();
     assert_eq!(replica.apply(create("a.b", 2, &[&[1]])), Err(Refusal::TopicExists));
@@ -352,7 +352,7 @@ fn producer_ids_are_handed_out_once() {
 }
 
 #[test]
-fn a_node_learns_what_to_host_and_what_is_gone() {
+fn the_delta_lists_created_and_deleted_groups() {
     let mut replica = Replica::formed(3);
     let empty = replica.image();
     replica.apply(create("a", 1, &[&[1, 2], &[2, 3], &[3, 1]])).unwrap();
@@ -432,7 +432,7 @@ fn a_new_leader_forms_the_cluster_unless_it_is_formed() {
 }
 
 #[test]
-fn the_topics_of_one_user_take_at_most_half_of_what_the_nodes_and_the_metadata_hold() {
+fn one_users_topics_take_at_most_half_of_the_capacity() {
     topics_of_one_user(3, 2);
     topics_of_one_user(14, 9);
 }
@@ -550,7 +550,7 @@ fn any_command() -> impl Strategy<Value = MetadataCommand> {
 }
 
 #[test]
-fn what_a_lost_log_gave_out_is_not_given_out_again() {
+fn ids_allocated_by_a_lost_log_are_not_reused() {
     let ask = || MetadataCommand::AllocateProducerIds(AllocateProducerIds { node: NodeId(1), count: 1000 });
     let first = |outcome| match outcome {
         Ok(MetadataOutcome::ProducerIds { first, .. }) => first,
@@ -621,7 +621,7 @@ proptest! {
         prop_assert!(MetadataState::restore_image(&image[..cut.index(image.len())]).is_err());
         let at = flip.index(image.len());
         image[at] ^= 1 << bit;
-        // A checksum is the business of whoever keeps the image; here it is enough that nothing panics.
+        // The storage layer's checksums detect bit flips; the decoder only must not panic.
         let _ = MetadataState::restore_image(&image);
     }
 }

@@ -49,7 +49,7 @@ pub(crate) fn write_struct(out: &mut Vec<u8>, structure: &Struct, version: i16, 
     }
     if flexible {
         if random.once_in(8) {
-            // A tag from the future.
+            // An unknown tag, as a newer peer would send.
             tagged.push((1000 + random.below(100_000) as u32, random.bytes(3)));
         }
         put_varint(out, tagged.len() as u32);
@@ -69,7 +69,7 @@ fn write_value(out: &mut Vec<u8>, type_: &Type, nulls: bool, version: i16, flexi
         Type::Int16 | Type::Uint16 => write_number(out, 2, random),
         Type::Int32 | Type::Uint32 => write_number(out, 4, random),
         Type::Int64 => write_number(out, 8, random),
-        // Messages are compared, and a number that is none does not equal itself.
+        // Avoid NaN, because messages are compared for equality.
         Type::Float64 => out.extend((random.number() as i64 as f64).to_be_bytes()),
         Type::Uuid => out.extend(random.bytes(16)),
         Type::String { nullable } => {

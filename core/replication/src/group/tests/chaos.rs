@@ -1,5 +1,5 @@
-//! Everything at once: elections, lost, repeated and reordered messages, slow disks, crashes that keep a prefix of what
-//! was not synced, checkpoints, state transfers, changes of membership. From one seed, twice, with the same trace.
+//! A randomized test with elections, message loss, duplication and reordering, slow disks, crashes, checkpoints,
+//! snapshots and membership changes. Each seed runs twice and must give the same trace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +51,7 @@ struct World {
     tally: Tally,
 }
 
-/// What a run met, so that a test of everything really tests it.
+/// Counts events, to check that the runs cover every kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Tally {
     applied: u64,
@@ -142,7 +142,7 @@ impl World {
             Event::Deliver(message) => {
                 let id = message.to;
                 if let Some(member) = self.running(id) {
-                    // Refusals are part of life here: strangers, full followers.
+                    // Refusals are expected: senders may be unknown, and followers full.
                     let _ = member.group().step(message);
                     self.pump(id);
                 }
@@ -212,7 +212,7 @@ impl World {
             data.resize(8 + self.random.below(40_000) as usize, 0);
             commands.push(command(data));
         }
-        // Busy and handing over are answers too.
+        // The leader may refuse because it is busy or transfers leadership.
         let _ = self.members.get_mut(&leader).unwrap().group().propose(commands);
         self.pump(leader);
     }
@@ -244,7 +244,7 @@ impl World {
             self.boots.insert(id, 0);
             self.at(1, Event::Tick(id));
             steps.push(MembershipStep::AddLearner(ReplicaId(id)));
-            // As the metadata image would.
+            // In a broker, the metadata image introduces new replicas.
             for member in self.members.values_mut().filter(|member| member.is_running()) {
                 member.group().introduce(ReplicaId(id));
             }
@@ -301,7 +301,7 @@ impl World {
                 }
             }
             _ => {
-                // The failure detector believes that somebody is down.
+                // Simulates a false alarm of the failure detector.
                 let group = self.members.get_mut(&id).unwrap().group();
                 group.ignore_lease(true);
                 group.campaign();
@@ -326,7 +326,7 @@ impl World {
         self.at(delay, Event::Restart(id));
     }
 
-    /// Takes everything `id` has to do and turns it into events.
+    /// Turns the pending work of replica `id` into events.
     fn pump(&mut self, id: u64) {
         let boot = self.boots[&id];
         let Some(member) = self.members.get_mut(&id).filter(|member| member.is_running()) else { return };
@@ -395,7 +395,7 @@ impl World {
         }
     }
 
-    /// Whoever applies an index applies the same there, and reaches the same state.
+    /// Checks that all replicas apply the same entry at an index and reach the same state.
     fn check_applied(&mut self, id: u64, entry: AppliedEntry) {
         self.note(&[id, entry.index.0, entry.term.0, entry.state.hash]);
         self.tally.applied += 1;
@@ -416,7 +416,7 @@ fn run(seed: u64) -> (u64, Tally) {
     let mut world = World::new(seed);
     world.run(60_000);
 
-    // Peace: everybody that belongs to the group comes to the same state.
+    // Without faults, all members must converge.
     world.faults = false;
     world.cut.clear();
     for member in world.members.values_mut().filter(|member| member.is_running()) {

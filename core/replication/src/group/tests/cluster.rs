@@ -1,4 +1,4 @@
-//! Several replicas and a network that delivers at once, for stories with few steps.
+//! Several replicas and a network that delivers at once, for short scripted tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +56,7 @@ impl Cluster {
         self.member(id).group()
     }
 
-    /// No link between `id` and anybody.
+    /// Cuts all links of replica `id`.
     pub(super) fn isolate(&mut self, id: u64) {
         for other in self.members.keys().copied().filter(|&other| other != id) {
             self.cut.insert((id, other));
@@ -113,7 +113,7 @@ impl Cluster {
         if self.cut.contains(&(message.from, message.to)) || self.lost.contains(&message.get_msg_type()) {
             return;
         }
-        // As from a frame.
+        // Encode and decode, as the network does.
         let message = Message::decode(Bytes::from(message.encode_to_vec())).expect("what was encoded");
         self.delivered.push(message.clone());
         if let Some(member) = self.members.get_mut(&message.to)
@@ -133,7 +133,7 @@ impl Cluster {
         }
     }
 
-    /// Makes `id` leader, at rest: by a transfer if somebody leads that it can reach.
+    /// Makes `id` the leader and settles. Uses a leadership transfer if a leader can reach it.
     pub(super) fn elect(&mut self, id: u64) {
         match self.leader().filter(|&leader| leader != id && !self.cut.contains(&(leader, id))) {
             Some(leader) => {
@@ -181,7 +181,7 @@ impl Cluster {
         self.delivered.iter().filter(|message| message.get_msg_type() == message_type).count()
     }
 
-    /// Long enough for any election.
+    /// Ticks long enough for any election to finish.
     pub(super) fn tick_elections(&mut self) {
         self.tick(4 * limits::ELECTION_TICKS);
     }

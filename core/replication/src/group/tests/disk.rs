@@ -14,7 +14,7 @@ use super::{
     member::State,
 };
 
-/// Small state of a replica as of an applied index, from where its log goes on.
+/// A replica's state at an applied index, and the start of its log.
 #[derive(Clone, Debug)]
 pub(super) struct Image {
     pub(super) applied: LogIndex,
@@ -32,18 +32,18 @@ enum Item {
     Records(Vec<(WalRecord, Option<EntryLocation>)>),
     /// The log before `truncated` may be forgotten.
     Checkpoint(Image),
-    /// The log before is void.
+    /// An installed snapshot, which replaces the earlier log.
     Switch(Image),
 }
 
 #[derive(Debug)]
 pub(super) struct Disk {
     replica: ReplicaId,
-    /// Written, durable up to `durable`.
+    /// All writes. The first `durable` of them are synced.
     items: Vec<Item>,
     durable: usize,
     payloads: BTreeMap<u64, Payload>,
-    /// Places whose bytes are not what was written any more.
+    /// The offsets of damaged payloads.
     damaged: BTreeSet<u64>,
     next_offset: u64,
 }
@@ -61,7 +61,7 @@ impl Disk {
         }
     }
 
-    /// Queues a write; returns its number and where its entries lie.
+    /// Queues a write; returns its number and the locations of its entries.
     pub(super) fn append(&mut self, records: Vec<WalRecord>) -> (WriteNumber, Vec<(LogIndex, Term, EntryLocation)>) {
         let mut placed = Vec::new();
         let records = records
@@ -122,7 +122,7 @@ impl Disk {
         (!self.damaged.contains(&location.offset)).then(|| self.payloads[&location.offset].clone())
     }
 
-    /// Damages all places of an entry.
+    /// Damages all stored copies of an entry.
     pub(super) fn damage(&mut self, index: LogIndex) {
         for item in &self.items {
             if let Item::Records(records) = item {
@@ -137,7 +137,7 @@ impl Disk {
         }
     }
 
-    /// What a restart finds.
+    /// Recovers the replica as a restart does.
     pub(super) fn recover(&self, group: GroupId) -> (GroupStart, State) {
         let mut image = None;
         let mut hard_state = HardState::default();
@@ -174,12 +174,12 @@ impl Disk {
         (start, image.state)
     }
 
-    /// All of it, from the last switch on.
+    /// Recovers the whole log since the last snapshot.
     fn recover_log(&self) -> LogView {
         let mut log: Option<LogView> = None;
         for item in &self.items {
             match item {
-                // What lies behind it in the log before is kept.
+                // Entries after the snapshot are kept.
                 Item::Switch(image) => {
                     let (index, term) = (image.truncated, image.truncated_term);
                     log = log
@@ -213,7 +213,7 @@ impl Disk {
     }
 }
 
-/// Images travel in snapshots.
+/// The encoding of an image in a snapshot.
 impl Image {
     pub(super) fn to_bytes(&self) -> Bytes {
         let mut bytes = Vec::new();

@@ -1,4 +1,4 @@
-//! Elections: our timeouts, the lease, the only voter.
+//! Elections: seeded timeouts, the leader lease, single voters.
 
 use kauri_base::{
     ids::{ReplicaId, Term},
@@ -34,7 +34,7 @@ fn a_cluster_elects_a_leader_and_replicates() {
 /// The timeout is drawn from the group's stream alone: raft-rs draws its own from the operating system at every
 /// change of role, which must never show.
 #[test]
-fn rule_3_election_timeouts_come_from_the_stream() {
+fn election_timeouts_come_from_the_seeded_stream() {
     let ticks_to_campaign = |seed| {
         let mut member = Member::created(1, &Membership::new([1, 2, 3].map(ReplicaId), []), seed);
         let mut ticks = Vec::new();
@@ -76,7 +76,7 @@ fn a_vote_is_refused_while_a_leader_was_heard_of_unless_the_lease_is_ignored() {
     cluster.settle();
     assert_ne!(cluster.group(2).role(), Role::Leader, "3 heard of 1 just now");
 
-    // Only for the requests stepped while it is set, and each of them: a first one that was ignored changes nothing.
+    // The flag applies to later requests, even if an earlier one was ignored.
     cluster.group(3).ignore_lease(true);
     cluster.group(2).campaign();
     cluster.settle();
@@ -92,7 +92,7 @@ fn ignoring_a_lease_does_not_make_the_voter_campaign() {
     cluster.group(3).ignore_lease(true);
     cluster.group(2).campaign();
     cluster.settle();
-    // The candidate never hears the answer; the voter waits for its own timeout as before.
+    // The candidate never gets the response; the voter waits for its own timeout as before.
     for _ in 0..limits::ELECTION_TICKS - 1 {
         cluster.group(3).tick();
         cluster.settle();
@@ -120,7 +120,7 @@ fn a_leader_without_a_majority_steps_down() {
     assert_ne!(cluster.group(1).role(), Role::Leader);
 }
 
-/// Followers heard of it a moment ago; but a leader that asks for votes is none any more.
+/// A vote request from the leader itself ends its lease on the followers.
 #[test]
 fn a_leader_that_stepped_down_may_be_elected_again_at_once() {
     let mut cluster = Cluster::new(3);
@@ -148,7 +148,7 @@ fn the_only_voter_does_not_step_down() {
 }
 
 #[test]
-fn rule_17_the_only_voter_leads_from_its_first_tick_on() {
+fn a_single_voter_leads_from_its_first_tick() {
     let mut cluster = Cluster::new(1);
     cluster.tick(1);
     assert_eq!(cluster.group(1).role(), Role::Leader);
@@ -162,7 +162,7 @@ fn rule_17_the_only_voter_leads_from_its_first_tick_on() {
     assert_eq!(cluster.applied(1), ["a"]);
 }
 
-/// A newcomer knows no members: it must neither win an election of its own nor take part in one it was not told of.
+/// A new replica knows no members, so it must not elect itself.
 #[test]
 fn a_newcomer_cannot_campaign() {
     let mut member = Member::newcomer(9, [1], 1);
@@ -188,9 +188,9 @@ fn all_first_members_start_alike() {
     assert_eq!(starts[0], starts[2]);
 }
 
-/// raft-rs walks over hash maps, whose order is no promise of anybody.
+/// raft-rs iterates over hash maps, whose order is not deterministic.
 #[test]
-fn rule_6_messages_are_ordered_by_receiver() {
+fn messages_are_ordered_by_receiver() {
     let mut cluster = Cluster::with(Membership::new([31, 2, 17, 5, 23].map(ReplicaId), []));
     cluster.elect(2);
     let mut out = super::super::GroupOutput::default();

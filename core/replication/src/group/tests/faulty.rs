@@ -35,7 +35,7 @@ impl Cluster {
         self.member(id).start();
     }
 
-    /// What a member can give.
+    /// A member's intact copy of an entry.
     fn copy(&mut self, from: u64, index: LogIndex, term: Term, crc: u32) -> Option<Payload> {
         match self.group(from).copy_of(index, term, crc) {
             Copy::Payload(payload) => Some(payload),
@@ -44,7 +44,7 @@ impl Cluster {
         }
     }
 
-    /// Writes what others have of the first lost entry; whether anybody has it.
+    /// Repairs the first faulty entry from another member. Returns false if none has it.
     fn repair(&mut self, id: u64) -> bool {
         let entry = self.group(id).faulty().next().expect("something is lost");
         for other in self.members.keys().copied().collect::<Vec<_>>() {
@@ -104,11 +104,11 @@ fn a_commit_counts_intact_copies() {
 }
 
 #[test]
-fn of_several_repairs_each_lets_go_as_much_as_it_may() {
+fn each_repair_releases_acknowledgements_up_to_the_next_faulty_entry() {
     let mut cluster = Cluster::with_commands(&["a", "b", "c", "d"]);
     cluster.restart(2, &[FIRST, LogIndex(FIRST.0 + 2)]);
     cluster.delivered.clear();
-    // Another leader has to find out how far it goes.
+    // A new leader has to probe the log of replica 2.
     cluster.elect(3);
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
     assert_eq!(cluster.acknowledged(2), FIRST.0 - 1);
@@ -125,7 +125,7 @@ fn of_several_repairs_each_lets_go_as_much_as_it_may() {
 }
 
 #[test]
-fn it_votes_by_the_true_end_of_its_log_and_never_leads() {
+fn a_faulty_replica_votes_with_its_whole_log_and_never_leads() {
     let mut cluster = Cluster::with_commands(&["a"]);
     cluster.isolate(3);
     cluster.cut.remove(&(1, 2));
@@ -136,7 +136,7 @@ fn it_votes_by_the_true_end_of_its_log_and_never_leads() {
     cluster.heal();
     cluster.isolate(1);
     cluster.ignore_leases(true);
-    // 3 misses what 1 and 2 committed, and 2 must not lead before it is whole.
+    // Replica 3 lacks a committed entry, and replica 2 must not lead before its repair.
     cluster.tick_elections();
     cluster.group(2).campaign();
     cluster.settle();
@@ -159,7 +159,7 @@ fn it_votes_by_the_true_end_of_its_log_and_never_leads() {
 }
 
 #[test]
-fn it_grants_votes_after_a_leader_was_silent() {
+fn a_faulty_replica_votes_after_the_lease_expires() {
     let mut cluster = Cluster::with_commands(&["a"]);
     cluster.restart(2, &[FIRST]);
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -169,7 +169,7 @@ fn it_grants_votes_after_a_leader_was_silent() {
 }
 
 #[test]
-fn a_leader_that_truncates_ends_it() {
+fn truncation_removes_a_faulty_entry() {
     let mut cluster = Cluster::with_commands(&["a"]);
     cluster.isolate(1);
     let (_, index) = cluster.propose(1, "never committed");
@@ -186,7 +186,7 @@ fn a_leader_that_truncates_ends_it() {
 }
 
 #[test]
-fn only_the_entry_that_is_missing_is_taken() {
+fn repair_accepts_only_the_matching_payload() {
     let mut cluster = Cluster::with_commands(&["a", "b"]);
     cluster.restart(2, &[FIRST]);
     let entry = cluster.group(2).faulty().next().unwrap();
@@ -205,7 +205,7 @@ fn only_the_entry_that_is_missing_is_taken() {
 }
 
 #[test]
-fn damage_that_a_read_finds_never_ends_the_replica() {
+fn damage_found_by_a_read_is_repaired() {
     let mut cluster = Cluster::with_commands(&["a", "b", "c"]);
     for id in 1..=3 {
         cluster.restart(id, &[]);
@@ -240,7 +240,7 @@ fn an_applied_entry_that_turns_out_to_be_damaged_is_not_needed_again() {
 }
 
 #[test]
-fn a_leader_that_has_to_apply_what_it_lost_steps_down() {
+fn a_leader_with_a_damaged_unapplied_entry_steps_down() {
     let mut cluster = Cluster::with_commands(&["a", "b"]);
     for id in 1..=3 {
         cluster.restart(id, &[]);
@@ -261,7 +261,7 @@ fn a_leader_that_has_to_apply_what_it_lost_steps_down() {
 }
 
 #[test]
-fn what_is_in_the_state_already_only_shortens_the_log() {
+fn a_damaged_entry_before_the_checkpoint_is_compacted() {
     let mut cluster = Cluster::with_commands(&["a", "b", "c"]);
     cluster.member(2).checkpoint(3);
     cluster.member(2).sync_all();
@@ -273,10 +273,9 @@ fn what_is_in_the_state_already_only_shortens_the_log() {
     assert_eq!(cluster.state(2), cluster.state(1));
 }
 
-/// Others have applied the lost entry and forgotten it: the state comes instead. What lies behind it in the log was
-/// acknowledged, and stays.
+/// The others have compacted the damaged entry. Entries after the snapshot were acknowledged, and must be kept.
 #[test]
-fn a_state_takes_the_place_of_what_no_log_holds_any_more() {
+fn a_snapshot_replaces_a_faulty_entry() {
     let mut cluster = Cluster::with_commands(&["a", "b"]);
     let position = cluster.group(1).applied();
     cluster.isolate(3);
@@ -309,7 +308,7 @@ fn a_state_takes_the_place_of_what_no_log_holds_any_more() {
 }
 
 #[test]
-fn an_only_voter_stands_still_before_what_it_lost() {
+fn a_single_voter_with_a_faulty_entry_does_not_lead() {
     let mut cluster = Cluster::new(1);
     cluster.elect(1);
     cluster.propose(1, "a");

@@ -5,8 +5,8 @@ use raft::prelude::MessageType;
 
 use super::cluster::Cluster;
 
-/// Replica 1 leads and has committed `new`. Replica 3 comes from a run in which it got another entry in the same term, and never
-/// heard that it is committed.
+/// Replica 1 leads and has committed `new`. Replica 3 comes from a run in which it got another entry in the same term,
+/// and never heard that it is committed.
 fn with_namesake(new: &[&'static str]) -> Cluster {
     let mut before = Cluster::new(3);
     before.elect(1);
@@ -28,7 +28,7 @@ fn with_namesake(new: &[&'static str]) -> Cluster {
 }
 
 #[test]
-fn an_uncommitted_entry_is_not_taken_for_the_leaders_entry_of_the_same_name() {
+fn an_uncommitted_entry_with_equal_index_and_term_is_detected() {
     let mut cluster = with_namesake(&["new", "next"]);
     cluster.tick(3 * HEARTBEAT_TICKS);
     assert_eq!(cluster.applied(3), [""; 0]);

@@ -66,7 +66,7 @@ fn entries_are_applied_from_disk_after_a_restart() {
     }
 }
 
-/// The entries that are being read are replaced meanwhile: what comes back belongs to nobody.
+/// The entries are overwritten while they are being read.
 #[test]
 fn a_read_that_comes_back_too_late_is_ignored() {
     let mut cluster = Cluster::new(3);
@@ -76,7 +76,7 @@ fn a_read_that_comes_back_too_late_is_ignored() {
         cluster.propose(1, data);
     }
     cluster.settle();
-    // After a restart, 1 has the entries on disk only; it leads again, while nobody knows them, and reads them.
+    // After a restart, only the disk of replica 1 has the entries. It leads again and starts to read them.
     cluster.member(1).crash(0);
     cluster.member(1).start();
     cluster.member(1).holds_fetches = true;
@@ -102,7 +102,7 @@ fn a_read_that_comes_back_too_late_is_ignored() {
 }
 
 #[test]
-fn what_is_not_applied_stays_in_memory() {
+fn unapplied_payloads_are_not_evicted() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.member(1).holds_apply = true;
@@ -114,7 +114,7 @@ fn what_is_not_applied_stays_in_memory() {
 
 /// raft-rs lists everything committed when it campaigns; payloads on disk must not matter to it.
 #[test]
-fn rule_18_raft_never_waits_for_a_payload_itself() {
+fn raft_never_waits_for_a_payload() {
     let mut cluster = lagging();
     cluster.member(1).crash(0);
     cluster.member(1).holds_fetches = true;

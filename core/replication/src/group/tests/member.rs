@@ -23,7 +23,7 @@ use crate::command::{CommandHeader, WaiterToken};
 
 pub(super) const GROUP: GroupId = GroupId(7);
 
-/// A state machine whose state is what was applied, as a hash.
+/// A state machine that hashes the applied commands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct State {
     pub(super) hash: u64,
@@ -66,9 +66,9 @@ pub(super) struct Member {
     pub(super) applied: Vec<AppliedEntry>,
     pub(super) outbox: VecDeque<Message>,
     pub(super) fetches: VecDeque<Fetch>,
-    /// Reads are answered at once, unless a test wants to see them wait.
+    /// If set, disk reads wait until the test completes them.
     pub(super) holds_fetches: bool,
-    /// Whether committed entries are left alone.
+    /// If set, committed entries are not applied.
     pub(super) holds_apply: bool,
     pub(super) reads_ready: Vec<(ReadToken, LogIndex)>,
     pub(super) reads_failed: Vec<ReadToken>,
@@ -159,7 +159,7 @@ impl Member {
 
     fn start_from(&mut self, start: GroupStart, state: State) {
         self.boots += 1;
-        // A node's stream would start anew too: what differs between boots is the history.
+        // A real node also restarts its random stream at each boot.
         let stream = Stream::new(self.seed, NodeId(self.id.0 as i32), "election", GROUP.0);
         let logger = Logger::root(Discard, slog::o!());
         self.group = Some(Group::new(start, stream, &logger).expect("what the disk holds is consistent"));
@@ -188,8 +188,8 @@ impl Member {
         self.group.as_ref().is_some_and(Group::is_leader)
     }
 
-    /// Takes what the group has to do, until nothing is left: writes are queued, not synced; messages wait in the
-    /// outbox; committed entries are applied.
+    /// Polls the group until it is idle: writes are queued, not synced; messages wait in the outbox; committed entries
+    /// are applied.
     pub(super) fn pump(&mut self) {
         let mut out = GroupOutput::default();
         loop {
@@ -289,7 +289,7 @@ impl Member {
         }
     }
 
-    /// A checkpoint, and a shorter log.
+    /// Takes a checkpoint and compacts the log.
     pub(super) fn checkpoint(&mut self, kept: u64) {
         let image = self.image(kept);
         let truncated = image.truncated;
@@ -300,12 +300,12 @@ impl Member {
     pub(super) fn provide_snapshots(&mut self) {
         while let Some(to) = self.snapshots_wanted.pop_first() {
             let data = self.image(0).to_bytes();
-            // The role may have changed since it was wanted, and so may the members.
+            // Role or membership may have changed since the snapshot was requested.
             let _ = self.group().provide_snapshot(to, data);
         }
     }
 
-    /// Switches to the state that was offered; the transfer itself is nothing here. Whether it was still of use.
+    /// Installs an offered snapshot at once. Returns false if the group may not switch to it.
     pub(super) fn install(&mut self, offer: &SnapshotOffer) -> bool {
         self.pump();
         if !self.group().may_switch(offer.position) {
@@ -329,7 +329,7 @@ impl Member {
         });
         self.fetches.clear();
         self.outbox.clear();
-        // The group stands still until the switch is durable.
+        // The group is paused until the switch is durable.
         self.disk.sync(usize::MAX >> 1);
         self.start_from(start, state);
         if let Some(leader) = leader {

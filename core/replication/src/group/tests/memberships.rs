@@ -67,7 +67,7 @@ fn several_replicas_are_swapped_in_one_joint_change() {
     let reported: Vec<_> = cluster.member(1).memberships.iter().map(|change| change.membership.is_joint()).collect();
     assert_eq!(reported, [false, false, true, false], "two learners, the joint membership and its end");
     assert_eq!(cluster.group(1).removed(), &ids(&[2, 3]));
-    // A removed replica hears of it as far as it was still sent entries; nobody listens to it any more.
+    // The members ignore messages of a removed replica.
     let strangers = cluster.refused.len();
     cluster.group(2).campaign();
     cluster.settle();
@@ -78,9 +78,9 @@ fn several_replicas_are_swapped_in_one_joint_change() {
     assert_eq!(cluster.state(5), cluster.state(1));
 }
 
-/// Found by experiment: raft-rs keeps a leader that was removed in office and panics when it next counts itself.
+/// raft-rs lets a removed leader keep leading, and panics when it next counts itself.
 #[test]
-fn p9_a_leader_that_was_removed_steps_down() {
+fn a_removed_leader_steps_down() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     // 1 proposes to remove 2; before that is committed, 2 becomes leader with the entry in its log and commits it.
@@ -109,7 +109,7 @@ fn p9_a_leader_that_was_removed_steps_down() {
 }
 
 #[test]
-fn rule_20_what_is_no_safe_change_is_not_proposed() {
+fn unsafe_membership_changes_are_refused() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let refuse = |cluster: &mut Cluster, steps: &[MembershipStep], because| {
@@ -138,7 +138,6 @@ fn rule_20_what_is_no_safe_change_is_not_proposed() {
     assert_eq!(refused, Err(MembershipError::NotLeader { leader: Some(ReplicaId(1)) }));
 }
 
-/// An id that was removed stays known as such after a restart.
 #[test]
 fn ids_of_removed_replicas_do_not_come_back_after_a_restart() {
     let mut cluster = Cluster::new(3);
@@ -156,9 +155,9 @@ fn ids_of_removed_replicas_do_not_come_back_after_a_restart() {
     assert!(!cluster.group(1).known.contains(&ReplicaId(3)), "nor is it listened to");
 }
 
-/// raft-rs may forget to leave a joint membership when the leader that entered it is gone.
+/// raft-rs may fail to leave a joint membership when the leader that entered it is gone.
 #[test]
-fn rule_21_a_joint_membership_is_left_by_the_next_leader() {
+fn the_next_leader_leaves_a_joint_configuration() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.add_learner(1, 4);

@@ -47,14 +47,14 @@ fn refuse(cluster: &mut Cluster, message: Message, because: Invalid) {
 }
 
 #[test]
-fn p6a_unknown_message_types() {
+fn unknown_message_types_are_refused() {
     let mut cluster = follower();
     let unknown = Message { msg_type: 77, ..message(MessageType::MsgAppend, 2) };
     refuse(&mut cluster, unknown, Invalid::Type(77));
 }
 
 #[test]
-fn p6b_unknown_entry_types() {
+fn unknown_entry_types_are_refused() {
     let mut cluster = follower();
     let (term, next) = (cluster.group(2).term().0, cluster.group(2).last_index().next().0);
     let mut unknown = append(&mut cluster, vec![(next, term)]);
@@ -72,10 +72,9 @@ fn p6b_unknown_entry_types() {
     refuse(&mut cluster, unknown_step, Invalid::EntryChange);
 }
 
-/// Proposals, reads and the steps of a replica with itself do not travel. Empty ones would panic, forwarded ones would
-/// bypass every check.
+/// Local message types must not come from peers. Empty ones would panic, and forwarded ones would bypass every check.
 #[test]
-fn p6c_types_that_do_not_travel() {
+fn local_message_types_are_refused() {
     let mut cluster = follower();
     for message_type in [
         MessageType::MsgHup,
@@ -94,7 +93,7 @@ fn p6c_types_that_do_not_travel() {
 }
 
 #[test]
-fn p6e_entries_that_are_not_contiguous() {
+fn non_contiguous_entries_are_refused() {
     let mut cluster = follower();
     let (term, next) = (cluster.group(2).term().0, cluster.group(2).last_index().next().0);
     let gap = append(&mut cluster, vec![(next, term), (next + 2, term)]);
@@ -109,7 +108,7 @@ fn p6e_entries_that_are_not_contiguous() {
 
 /// raft-rs takes term, leader and log from a replica that was never a member.
 #[test]
-fn p6f_strangers_are_not_obeyed() {
+fn messages_of_unknown_replicas_are_refused() {
     let mut cluster = follower();
     for message_type in [
         MessageType::MsgAppend,
@@ -126,7 +125,7 @@ fn p6f_strangers_are_not_obeyed() {
     let misdirected = Message { to: 3, ..message(MessageType::MsgHeartbeat, 99) };
     refuse(&mut cluster, misdirected, Invalid::Receiver(ReplicaId(3)));
 
-    // One that the group is about to add may lead before this replica applies the change.
+    // A replica that is being added may lead before this replica applies the change.
     cluster.group(2).introduce(ReplicaId(66));
     let introduced = Message { from: 66, ..message(MessageType::MsgHeartbeat, 99) };
     cluster.group(2).step(introduced).unwrap();
@@ -134,7 +133,7 @@ fn p6f_strangers_are_not_obeyed() {
 }
 
 #[test]
-fn answers_of_replicas_that_are_not_members_are_refused() {
+fn responses_of_non_members_are_refused() {
     let mut cluster = follower();
     cluster.group(1).introduce(ReplicaId(66));
     let term = cluster.group(1).term().0;
@@ -143,7 +142,7 @@ fn answers_of_replicas_that_are_not_members_are_refused() {
 }
 
 #[test]
-fn numbers_that_would_overflow() {
+fn numbers_that_would_overflow_are_refused() {
     let mut cluster = follower();
     let term = cluster.group(2).term().0;
     refuse(&mut cluster, message(MessageType::MsgRequestVote, u64::MAX), Invalid::Term(u64::MAX));
@@ -157,7 +156,7 @@ fn numbers_that_would_overflow() {
 }
 
 #[test]
-fn a_leader_believes_no_acknowledgement_of_what_it_never_sent() {
+fn an_acknowledgement_beyond_the_log_is_refused() {
     let mut cluster = follower();
     let (term, beyond) = (cluster.group(1).term().0, cluster.group(1).last_index().0 + 5);
     let answer = Message { from: 2, to: 1, index: beyond, ..message(MessageType::MsgAppendResponse, term) };
@@ -166,7 +165,7 @@ fn a_leader_believes_no_acknowledgement_of_what_it_never_sent() {
 }
 
 #[test]
-fn parts_that_a_type_does_not_have() {
+fn unexpected_fields_are_refused() {
     let mut cluster = follower();
     let term = cluster.group(2).term().0;
     let with_entries = Message { entries: vec![Entry::default()], ..message(MessageType::MsgHeartbeat, term) };
@@ -180,7 +179,7 @@ fn parts_that_a_type_does_not_have() {
 }
 
 #[test]
-fn snapshots_without_a_place_or_without_us() {
+fn snapshots_with_a_bad_position_or_membership_are_refused() {
     let mut cluster = follower();
     let term = cluster.group(2).term().0;
     let snapshot = |voters: Vec<u64>, index, snapshot_term| Message {
@@ -315,7 +314,6 @@ prop_compose! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(400)))]
 
-    /// Whatever arrives, in whatever order and role: an error or nothing, never a panic.
     #[test]
     fn no_message_makes_a_group_panic(
         messages in prop::collection::vec((any_message(), 0u8..12), 1..60),

@@ -1,7 +1,6 @@
-//! The group against memory disks and a memory network.
+//! Tests of [`Group`](super::Group) with in-memory disks and network.
 //!
-//! Tests whose names start with a `p` and a number are regressions of pitfalls of raft-rs 0.7.0: each panics, loses
-//! data or hangs when the part of the wrapper that it is about is taken out.
+//! Many are regression tests for pitfalls of raft-rs 0.7.0: without the wrapper, it panics, loses data or hangs.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,4 @@
-//! What may be sent, committed and applied before which write is durable.
+//! The ordering of sends, commits and applies relative to WAL syncs.
 
 use kauri_base::{
     ids::{AssignmentNumber, FileSequence, LogIndex, ReplicaId, Term},
@@ -14,7 +14,7 @@ use super::{
 };
 
 #[test]
-fn p2b_a_single_voter_commits_only_what_is_durable() {
+fn a_single_voter_commits_only_durable_entries() {
     let mut cluster = Cluster::new(1);
     cluster.tick(1);
     cluster.slow_disks.insert(1);
@@ -30,14 +30,14 @@ fn p2b_a_single_voter_commits_only_what_is_durable() {
 /// leader's messages may be sent at once. After a crash the voter would lead the same term again, with other entries,
 /// while the learner keeps the first ones.
 #[test]
-fn p2c_nothing_is_sent_in_a_term_that_is_not_durable() {
+fn nothing_is_sent_before_the_term_is_durable() {
     let mut cluster = Cluster::with(Membership::new([ReplicaId(1)], [ReplicaId(2)]));
     cluster.slow_disks.insert(1);
     cluster.group(1).campaign();
     cluster.settle();
     assert_eq!(cluster.group(1).role(), Role::Leader);
     assert_eq!(cluster.delivered.len(), 0, "the election itself");
-    // What is proposed and sent later falls into the same undurable term.
+    // Later proposals and heartbeats are in the same unsynced term.
     cluster.propose(1, "lost");
     cluster.group(1).beat();
     cluster.settle();
@@ -71,7 +71,7 @@ fn a_durable_leader_sends_entries_before_they_are_durable() {
 /// The voters shrink to one follower whose last append is not durable. As the only voter it would win an election
 /// within one call, and raft-rs asserts that a leader's log is durable.
 #[test]
-fn p3_the_last_voter_waits_for_its_disk_before_it_campaigns() {
+fn the_last_voter_waits_for_its_disk_before_it_campaigns() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
     // 1 proposes to remove 2, which has the entry but does not hear that it is committed; then 2 leads and commits it.
@@ -105,10 +105,10 @@ fn p3_the_last_voter_waits_for_its_disk_before_it_campaigns() {
     assert_eq!(cluster.group(1).role(), Role::Leader);
 }
 
-/// Found by experiment: a repeated append is acknowledged in a step without records. Sent at once, it would
-/// acknowledge entries that are only in memory, and after a crash the commit index points behind the log.
+/// Found by experiment: a repeated append is acknowledged in a step without records. Sent at once, it would acknowledge
+/// entries that are only in memory, and after a crash the commit index points beyond the log.
 #[test]
-fn rule_11_a_repeated_append_is_acknowledged_only_when_it_is_durable() {
+fn a_repeated_append_is_acknowledged_only_when_durable() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
     cluster.slow_disks.insert(2);
@@ -145,7 +145,7 @@ fn a_vote_is_sent_only_when_it_is_durable() {
 
 /// raft-rs must be able to read entries back before they are durable.
 #[test]
-fn p4b_entries_in_flight_can_be_read_and_overwritten() {
+fn entries_in_flight_can_be_read_and_overwritten() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     // 1 appends alone, slowly; then it follows 2, whose entries replace its own while all are still in flight.
@@ -170,7 +170,7 @@ fn p4b_entries_in_flight_can_be_read_and_overwritten() {
 
 /// A replica whose durable log got lost must not be taken back under its id; raft-rs panics at the next heartbeat.
 #[test]
-fn p5_a_commit_index_behind_the_log_is_refused() {
+fn a_commit_index_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.propose(1, "a");
@@ -213,13 +213,13 @@ fn start(hard_state: HardState, applied: u64, entries: &[(u64, u64)]) -> Result<
 }
 
 #[test]
-fn p11_a_checkpoint_may_have_applied_more_than_the_hard_state_says() {
+fn the_applied_index_may_exceed_the_stored_commit_index() {
     let hard_state = HardState { term: Term(2), vote: None, commit: LogIndex(2) };
     assert_eq!(start(hard_state, 4, &[(2, 2), (3, 2), (4, 2), (5, 2)]), Ok(()));
 }
 
 #[test]
-fn p11b_a_start_that_raft_would_panic_on_is_an_error() {
+fn a_start_that_would_panic_raft_is_an_error() {
     let hard_state = |term, commit| HardState { term: Term(term), vote: None, commit: LogIndex(commit) };
     let last = LogIndex(3);
     let entries = [(2, 2), (3, 2)];
@@ -243,7 +243,7 @@ fn p11b_a_start_that_raft_would_panic_on_is_an_error() {
     );
 }
 
-/// An entry found again at an index replaces what stood there and behind, as when it was written.
+/// A second entry at an index replaces all entries from there on.
 #[test]
 fn recovery_truncates_as_the_wal_did() {
     let mut log = LogView::at_creation();
@@ -257,9 +257,9 @@ fn recovery_truncates_as_the_wal_did() {
     assert_eq!(log.last_log_index(), LogIndex(3));
 }
 
-/// Records come as raft thinks of them: entries first, and never a commit index that leads them.
+/// Entries precede the hard state, so a stored commit index never exceeds the stored log.
 #[test]
-fn rule_13_a_commit_index_is_written_along_with_entries_only() {
+fn the_commit_index_is_written_only_with_entries() {
     let mut member = Member::created(1, &Membership::new([ReplicaId(1)], []), 1);
     member.group().campaign();
     let mut out = super::super::GroupOutput::default();

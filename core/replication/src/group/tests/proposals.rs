@@ -1,4 +1,4 @@
-//! Proposals: who takes them, how much, and when they fail.
+//! Proposals: limits, ordering and failures.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -16,7 +16,7 @@ use super::{
 
 /// raft-rs's own batching merges appends past the size limit; several commands in one step are split by it instead.
 #[test]
-fn p7_messages_keep_their_size_limit() {
+fn messages_keep_their_size_limit() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
     let batch = Bytes::from(vec![0; 200 << 10]);
@@ -36,7 +36,7 @@ fn p7_messages_keep_their_size_limit() {
 
 /// raft-rs forwards a follower's proposal to the leader, silently.
 #[test]
-fn p10_a_follower_takes_no_proposal() {
+fn a_follower_refuses_proposals() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let delivered = cluster.delivered.len();
@@ -46,9 +46,9 @@ fn p10_a_follower_takes_no_proposal() {
     assert_eq!(cluster.delivered.len(), delivered, "nothing is forwarded");
 }
 
-/// raft-rs's own limit counts payloads of committed entries, which it is only shown without: it would never drain.
+/// The limit of raft-rs would never be freed, because it sees committed entries without their payloads.
 #[test]
-fn p12_the_budget_for_proposals_drains_as_entries_are_applied() {
+fn applying_entries_frees_the_proposal_budget() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let batch = Bytes::from(vec![0; 1 << 20]);
@@ -69,7 +69,7 @@ fn p12_the_budget_for_proposals_drains_as_entries_are_applied() {
 }
 
 #[test]
-fn the_largest_command_is_taken_by_an_idle_group_and_a_larger_one_by_none() {
+fn an_idle_group_accepts_the_largest_command_and_no_larger_one() {
     let mut cluster = Cluster::new(1);
     cluster.tick(1);
     let largest = Bytes::from(vec![0; limits::BATCH_BYTES_MAX]);
@@ -81,7 +81,7 @@ fn the_largest_command_is_taken_by_an_idle_group_and_a_larger_one_by_none() {
 }
 
 #[test]
-fn commands_of_one_proposal_stand_in_the_log_in_order() {
+fn commands_of_one_proposal_keep_their_order() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let commands = ["a", "b", "c"].map(command).to_vec();
@@ -125,9 +125,9 @@ fn a_transfer_that_fails_ends_after_an_election_timeout() {
     assert_eq!(cluster.applied(1), ["a"]);
 }
 
-/// Whoever waits learns that its entry may have been replaced.
+/// Proposers must learn that their entries may have been overwritten.
 #[test]
-fn rule_23_the_end_of_a_leadership_is_reported() {
+fn the_end_of_a_leadership_is_reported() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.isolate(1);
@@ -147,7 +147,7 @@ fn rule_23_the_end_of_a_leadership_is_reported() {
 
 /// A new leader knows what is committed only after an entry of its own term is.
 #[test]
-fn rule_24_a_new_leader_does_not_know_the_commit_index_yet() {
+fn a_new_leader_does_not_know_the_commit_index_yet() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let (_, index) = cluster.propose(1, "a");
@@ -163,7 +163,7 @@ fn rule_24_a_new_leader_does_not_know_the_commit_index_yet() {
 }
 
 #[test]
-fn every_node_hears_at_once_what_the_metadata_group_committed() {
+fn metadata_commits_are_broadcast_at_once() {
     for (group, hears) in [(GROUP, false), (GroupId::METADATA, true)] {
         let mut cluster = Cluster::new(3);
         for member in cluster.members.values_mut() {
@@ -201,7 +201,7 @@ fn a_large_payload_is_never_copied() {
 }
 
 #[test]
-fn how_much_a_member_lacks_is_counted_in_entries_and_in_bytes() {
+fn lag_is_counted_in_entries_and_bytes() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     let before = cluster.group(1).last_index();

@@ -23,9 +23,9 @@ fn a_read_is_confirmed_by_a_majority_and_waits_for_apply() {
     assert_eq!(cluster.member(1).reads_ready, [(ReadToken(1), index)]);
 }
 
-/// With leases, raft-rs let a former leader answer beside a new one, without any clock being wrong.
+/// With lease-based reads, raft-rs let a deposed leader serve reads, even with correct clocks.
 #[test]
-fn p8_a_former_leader_answers_no_read() {
+fn a_deposed_leader_serves_no_read() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.isolate(1);

@@ -12,7 +12,7 @@ use super::{
     member::Member,
 };
 
-/// Member 3 is behind the log that 1 and 2 kept.
+/// Member 3 needs entries that 1 and 2 have compacted.
 fn behind() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.transfers = false;
@@ -34,7 +34,7 @@ fn behind() -> Cluster {
 }
 
 #[test]
-fn a_member_behind_the_log_is_offered_the_state() {
+fn a_member_that_needs_compacted_entries_is_offered_a_snapshot() {
     let mut cluster = behind();
     assert_eq!(cluster.member(1).snapshots_wanted, [ReplicaId(3)].into());
     assert_eq!(cluster.sent(MessageType::MsgSnapshot), 0, "nothing is made up");
@@ -51,7 +51,7 @@ fn a_member_behind_the_log_is_offered_the_state() {
     assert_eq!(cluster.applied(3), ["e"]);
     assert_eq!(cluster.state(3), cluster.state(1));
 
-    // The switch is what a restart finds.
+    // A restart recovers the installed snapshot.
     cluster.member(3).crash(0);
     cluster.member(3).start();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -59,9 +59,9 @@ fn a_member_behind_the_log_is_offered_the_state() {
     assert_eq!(cluster.state(3), cluster.state(1));
 }
 
-/// With a snapshot half installed, raft-rs panics when it campaigns. Ours takes part on its old state meanwhile.
+/// With a snapshot half installed, raft-rs panics when it campaigns. A `Group` uses its old state until the switch.
 #[test]
-fn p1_a_replica_votes_and_campaigns_while_a_snapshot_is_under_way() {
+fn a_replica_votes_and_campaigns_during_a_transfer() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -77,7 +77,7 @@ fn p1_a_replica_votes_and_campaigns_while_a_snapshot_is_under_way() {
         cluster.settle();
     }
     cluster.elect(2);
-    // The offer of the former leader is still good: what it holds was committed.
+    // The former leader's snapshot is still valid, because its entries were committed.
     let offer = cluster.member(3).offers.pop_front().unwrap();
     assert!(cluster.member(3).install(&offer));
     cluster.tick(4 * limits::HEARTBEAT_TICKS);
@@ -88,7 +88,7 @@ fn p1_a_replica_votes_and_campaigns_while_a_snapshot_is_under_way() {
 
 /// Until it is told how a transfer ended, raft-rs sends nothing at all to that member.
 #[test]
-fn p13_a_transfer_that_failed_is_reported_and_repeated() {
+fn a_failed_transfer_is_reported_and_repeated() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -126,9 +126,9 @@ fn a_snapshot_names_its_receiver() {
     assert!(cluster.group(3).membership().contains(ReplicaId(3)));
 }
 
-/// While a state is fetched its leader goes on, and may forget what follows the announced place.
+/// During a transfer, the leader may compact the entries after the announced snapshot.
 #[test]
-fn a_later_state_than_the_announced_one_is_followed_by_entries() {
+fn replication_continues_after_a_newer_snapshot_than_announced() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -164,9 +164,9 @@ fn a_later_state_than_the_announced_one_is_followed_by_entries() {
     assert_eq!(cluster.state(3), cluster.state(1), "a report that comes twice changes nothing");
 }
 
-/// The first entry behind the new state may be asked of it at once.
+/// The leader can then send the next entries at once.
 #[test]
-fn a_replica_that_switched_says_so_itself() {
+fn a_replica_acknowledges_an_installed_snapshot() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);
@@ -177,7 +177,7 @@ fn a_replica_that_switched_says_so_itself() {
 }
 
 #[test]
-fn only_a_newer_state_of_a_known_term_is_switched_to() {
+fn only_a_newer_snapshot_of_a_known_term_is_installed() {
     let mut cluster = behind();
     let term = cluster.group(1).term();
     let last = cluster.group(1).last_index();
@@ -203,9 +203,9 @@ fn a_group_is_not_replaced_before_its_new_term_is_written() {
     assert_eq!(cluster.group(3).restart().unwrap().1.hard_state.term.0, position.term.0 + 1);
 }
 
-/// What this replica has already needs no transfer: raft-rs answers with what is committed.
+/// raft-rs responds with its commit index instead.
 #[test]
-fn a_snapshot_of_what_is_there_is_no_offer() {
+fn a_snapshot_that_the_log_covers_is_not_offered() {
     let mut cluster = behind();
     cluster.member(1).provide_snapshots();
     cluster.tick(2 * limits::HEARTBEAT_TICKS);

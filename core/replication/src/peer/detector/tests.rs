@@ -173,7 +173,7 @@ fn a_pair_is_up_only_if_both_directions_are() {
     world.cut.insert((A, B));
     let since = world.now;
     world.run_for(1000);
-    // B hears nothing; A hears B very well, but no echo of what it says itself.
+    // B receives nothing. A receives the frames of B, but no new echo.
     let (a, b) = (world.down_after(A, B, since), world.down_after(B, A, since));
     assert!(milliseconds(a) <= 700 && milliseconds(b) <= 600, "{a:?} {b:?}");
     world.run_for(10_000);
@@ -184,7 +184,7 @@ fn a_pair_is_up_only_if_both_directions_are() {
 }
 
 #[test]
-fn a_bridge_sees_both_sides_and_they_do_not_see_each_other() {
+fn a_partial_partition_affects_only_the_cut_pair() {
     let mut world = World::new(&[A, B, C]);
     world.run_for(1000);
     world.cut_both(A, C);
@@ -207,7 +207,7 @@ fn a_pause_of_300_milliseconds_is_no_alarm() {
 }
 
 #[test]
-fn a_long_pause_is_an_alarm_for_the_other_and_not_for_the_one_who_slept() {
+fn a_paused_node_is_declared_down_and_declares_no_peer_down() {
     let mut world = World::new(&[A, B]);
     world.run_for(1000);
     world.verdicts(A);
@@ -237,7 +237,7 @@ fn slow_turns_do_not_hide_a_dead_peer() {
 }
 
 #[test]
-fn a_lost_connection_that_nobody_answers_is_down_at_once() {
+fn a_failed_redial_marks_the_peer_down_at_once() {
     let mut world = World::new(&[A, B]);
     world.run_for(1000);
     world.kill(B);
@@ -250,7 +250,7 @@ fn a_lost_connection_that_nobody_answers_is_down_at_once() {
 }
 
 #[test]
-fn a_lost_connection_without_any_answer_is_down_after_a_short_wait() {
+fn a_lost_connection_marks_the_peer_down_after_a_short_wait() {
     let mut world = World::new(&[A, B]);
     world.run_for(1000);
     world.kill(B);
@@ -373,7 +373,7 @@ fn false_alarms_double_the_limit_up_to_the_election_timeout_and_it_decays() {
     for (wait, expected) in waits.iter().zip(expected) {
         assert!(wait.abs_diff(expected) <= 110, "{waits:?}");
     }
-    // Four calm periods later the limit is what it was.
+    // After four decay periods the timeout is back at its base value.
     world.run_for(4 * limits::PEER_ALARM_DECAY.as_millis() as u64 + 1000);
     world.verdicts(A);
     world.kill(B);
@@ -422,7 +422,7 @@ fn frames_that_waited_in_a_cut_do_not_revive_a_dead_node() {
 }
 
 #[test]
-fn a_peer_that_held_a_ping_for_long_did_not_hear_later_ones() {
+fn a_long_hold_time_does_not_extend_liveness() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
     let heard = |turn: u64, ping, hold| Heard {
@@ -439,7 +439,7 @@ fn a_peer_that_held_a_ping_for_long_did_not_hear_later_ones() {
         }
         detector.poll(now).for_each(drop);
     }
-    // The peer's frames got lost for a while as well; the first to arrive says that ours were gone all along.
+    // The peer's frames were lost too. The first one that arrives shows that it got none of our later pings.
     detector.handle_frame(at(600), B, &heard(60, pings[21], Duration::from_millis(390)));
     let mut verdicts = Vec::new();
     for turn in 60..100 {

@@ -1,4 +1,4 @@
-//! Frames survive the way, hostile ones change nothing, and the bytes of the format never change by accident.
+//! Tests of the frame codec: round trips, malformed input and golden bytes.
 
 use kauri_base::{
     config::Endpoint,
@@ -96,7 +96,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn what_a_replica_says_to_hold_can_be_read_off_a_frame() {
+fn acknowledgements_can_be_extracted_from_a_frame() {
     let response = |index, reject| Message {
         msg_type: MessageType::MsgAppendResponse as i32,
         from: 11,
@@ -115,7 +115,7 @@ fn what_a_replica_says_to_hold_can_be_read_off_a_frame() {
 }
 
 #[test]
-fn the_bytes_of_version_1_are_these() {
+fn golden_bytes() {
     let mut frame = FrameBuilder::new();
     hello().encode(&mut frame);
     raft(&mut frame, append(&[Bytes::from_static(b"abc")]));
@@ -289,7 +289,7 @@ fn each_kind_of_malformed_section_has_its_error() {
 }
 
 #[test]
-fn entries_that_nobody_paid_for_are_not_allocated() {
+fn undeclared_entries_are_rejected_before_allocation() {
     // A mebibyte of two-byte entries is 50 MiB decoded; it is refused by counting.
     let body: Vec<u8> = [0x3a, 0x00].repeat(512 << 10);
     let mut section = Vec::new();
@@ -302,7 +302,7 @@ fn entries_that_nobody_paid_for_are_not_allocated() {
 }
 
 #[test]
-fn what_fits_into_no_frame_is_not_built() {
+fn an_oversized_message_is_not_encoded() {
     let many = vec![Bytes::new(); limits::RAFT_MESSAGE_ENTRIES_MAX + 1];
     assert!(RaftSection::new(envelope(), append(&many)).is_none());
     let large = Bytes::from(vec![0; 1 << 20]);
@@ -410,16 +410,16 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(200)))]
 
     #[test]
-    fn what_was_built_is_what_is_decoded(all in vec(any_section(), 0..6), header in any_header()) {
+    fn frames_round_trip(all in vec(any_section(), 0..6), header in any_header()) {
         let frame = Frame::decode(build(all.clone(), &header)).unwrap();
         prop_assert_eq!(frame.header, header);
         prop_assert_eq!(sections(&frame).unwrap(), all);
     }
 
     #[test]
-    fn any_bytes_are_a_frame_or_an_error(bytes in vec(any::<u8>(), 0..400)) {
+    fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..400)) {
         let _ = Frame::decode(bytes.clone().into()).map(|frame| sections(&frame));
-        // Behind a good header and checksum as well.
+        // Also with a valid header and checksum.
         let _ = sections(&forged(&bytes));
         for kind in 1..=3 {
             let _ = forged_section(kind, &bytes);
@@ -427,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn a_body_that_was_tampered_with_is_sections_or_an_error(
+    fn a_corrupted_body_never_panics(
         all in vec(any_section(), 1..4),
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {

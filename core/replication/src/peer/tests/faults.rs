@@ -141,7 +141,7 @@ fn a_reset_in_the_middle_of_a_frame_loses_that_frame_and_nothing_else() {
 }
 
 #[test]
-fn resets_again_and_again_are_no_alarm_while_the_peer_answers_at_once() {
+fn repeated_resets_are_no_alarm_if_the_peer_reconnects_at_once() {
     let mut world = World::connected(&[A, B]);
     for _ in 0..100 {
         world.run_for(150);
@@ -166,7 +166,7 @@ fn a_slow_network_has_time_to_connect_again() {
 }
 
 #[test]
-fn a_link_that_was_silent_from_the_start_is_not_waited_for() {
+fn a_link_that_never_delivers_is_redialled() {
     let mut world = World::empty(1);
     world.lost = 100;
     world.start(identity(A, 1), &[A, B]);
@@ -191,7 +191,7 @@ fn a_restart_is_a_down_and_an_up_however_fast_it_is() {
 }
 
 #[test]
-fn a_bridge_keeps_both_sides() {
+fn a_partial_partition_affects_only_the_cut_pair() {
     let mut world = World::connected(&[A, B, C]);
     world.cut_both(A, C);
     world.run_for(3000);
@@ -200,7 +200,7 @@ fn a_bridge_keeps_both_sides() {
 }
 
 #[test]
-fn a_peer_that_is_forgotten_is_left_alone_and_one_that_moved_is_dialled_again() {
+fn a_removed_peer_is_not_dialled_until_it_is_added_again() {
     let mut world = World::connected(&[A, B, C]);
     let now = world.now_at(A);
     world.node(A).peers.set_peers(now, &addresses(&[A, C]));
@@ -241,7 +241,7 @@ fn after_any_chaos_everything_works_again() {
             for _ in 0..5 {
                 index += 1;
                 for (from, to) in [(A, B), (B, A), (A, C), (B, C)] {
-                    // Refused or lost: both happen, and both are right.
+                    // A send may be refused or lost during the faults.
                     let size = if index % 3 == 0 { 1 << 20 } else { 100 };
                     world.send(from, to, index % 4, append(index, size)).ok();
                     world.turn(from);
@@ -254,7 +254,7 @@ fn after_any_chaos_everything_works_again() {
         if !world.nodes.contains_key(&C) {
             world.restart(C, &[A, B, C]);
         }
-        // Silence that was given more time by false alarms may take an election timeout, a stuck bulk link longer.
+        // After false alarms, detection may take an election timeout. A stalled bulk link takes longer.
         world.run_for(limits::PEER_BULK_STALL.as_millis() as u64 + 8000);
         for (from, to) in [(A, B), (B, A), (A, C), (C, A), (B, C), (C, B)] {
             assert!(world.is_up(from, to), "seed {seed}: {from} {to}");

@@ -1,4 +1,4 @@
-//! How messages travel: together, in order where it matters, and never more than the windows allow.
+//! Batching, ordering and flow control of peer messages.
 
 use bytes::Bytes;
 use kauri_base::limits;
@@ -9,7 +9,7 @@ use crate::peer::{ControlKind, NotSent, PeerEvent};
 const MIB: usize = 1 << 20;
 
 #[test]
-fn everything_of_a_turn_is_one_frame() {
+fn the_messages_of_a_turn_share_one_frame() {
     let mut world = World::connected(&[A, B]);
     let before = world.node(A).frames;
     for index in 0..1000 {
@@ -22,7 +22,7 @@ fn everything_of_a_turn_is_one_frame() {
 }
 
 #[test]
-fn a_turn_with_more_than_a_frame_becomes_several() {
+fn a_large_turn_is_split_into_frames() {
     let mut world = World::connected(&[A, B]);
     let before = world.node(A).frames;
     for index in 0..60 {
@@ -206,7 +206,7 @@ fn the_median_of_the_clocks_needs_a_majority() {
 }
 
 #[test]
-fn without_a_majority_time_goes_on_from_what_one_said_last_or_is_the_latest_of_all() {
+fn without_a_majority_time_is_extrapolated_or_taken_from_the_latest_clock() {
     let year = 365 * 24 * 3600 * 1000;
     let ahead = |world: &World, node| {
         let now = world.now_at(node);

@@ -1,4 +1,4 @@
-//! Who is let in: forged, stale and misdirected links are closed with the right reason and change nothing.
+//! The handshake: forged, stale and misdirected links are closed with the right reason and change nothing.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::peer::{
     section::RaftSection,
 };
 
-/// One node alone, and a stranger who may send it anything.
+/// A single node, to which a test sends arbitrary frames.
 struct Door {
     peers: Peers,
     now: Now,
@@ -117,7 +117,7 @@ fn with_raft(mut frame: FrameBuilder) -> FrameBuilder {
 }
 
 #[test]
-fn a_peer_is_let_in_and_heard() {
+fn a_valid_hello_opens_the_link() {
     let mut door = Door::new();
     door.frame(LINK, with_raft(greeting(&hello(1))), &header(1));
     door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
@@ -132,7 +132,7 @@ fn a_peer_is_let_in_and_heard() {
 }
 
 #[test]
-fn whoever_is_not_meant_or_not_known_is_refused() {
+fn a_wrong_receiver_sender_or_cluster_is_refused() {
     let greet = || greeting(&hello(1));
     let one = |header| Door::new().refused(vec![(greet(), header)]);
     assert_eq!(one(Header { to: C, ..header(1) }), Rejection::WrongReceiver(C));
@@ -152,7 +152,7 @@ fn a_link_starts_with_exactly_one_hello() {
 }
 
 #[test]
-fn nobody_changes_who_he_is() {
+fn a_link_cannot_change_its_sender_boot_or_lane() {
     let then =
         |header| Door::new().refused(vec![(greeting(&hello(1)), self::header(1)), (FrameBuilder::new(), header)]);
     assert_eq!(then(Header { from: C, ..header(2) }), Rejection::Changed);
@@ -178,7 +178,7 @@ fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
     // An older link that comes later.
     door.frame(third, with_raft(greeting(&hello(6))), &header(1));
     assert_eq!(door.closes, [LINK, third]);
-    // A new process of the peer, whose links count anew.
+    // A new process of the peer starts its link numbers again.
     let boot = BootNumber(6);
     door.frame(fourth, with_raft(greeting(&hello(1))), &Header { boot, ..header(1) });
     assert_eq!(door.closes, [LINK, third, second]);
@@ -188,7 +188,7 @@ fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
 }
 
 #[test]
-fn a_process_that_does_not_hear_this_node_leaves_no_trace() {
+fn a_process_that_echoes_no_ping_has_no_effect() {
     let mut door = Door::new();
     let mut frame = with_raft(greeting(&Hello { process: 2, ..hello(9) }));
     section::encode_control(ControlKind(3), [Bytes::from_static(b"members")], &mut frame);
@@ -213,7 +213,7 @@ fn garbage_closes_the_link_and_says_why() {
 }
 
 #[test]
-fn whoever_says_nothing_is_closed_in_time() {
+fn a_link_without_a_hello_times_out() {
     let mut door = Door::new();
     let deadline = door.now.monotonic + limits::PEER_HELLO_TIMEOUT;
     while door.closes.is_empty() {
@@ -222,14 +222,14 @@ fn whoever_says_nothing_is_closed_in_time() {
         door.now.monotonic = next;
         let mut effects = Effects::default();
         door.peers.poll(door.now, 0, &mut effects, &mut door.events);
-        // Dials of the node itself are never answered here, and given up each second.
+        // Ignore the node's own dials, which time out every second.
         door.closes.extend(effects.peer_closes.into_iter().filter(|&link| link == LINK));
     }
     assert_eq!(door.now.monotonic, deadline);
 }
 
 #[test]
-fn strangers_cannot_hold_links_without_bound() {
+fn accepted_links_are_bounded() {
     let mut door = Door::new();
     for link in 2..=1000 {
         door.input(Input::LinkAccepted { link: LinkId(link) });
@@ -240,7 +240,7 @@ fn strangers_cannot_hold_links_without_bound() {
 }
 
 #[test]
-fn a_disk_that_went_back_in_time_is_noticed_before_any_message() {
+fn a_rolled_back_disk_is_detected_before_any_message() {
     let seen = Some(Seen { directory: identity(A, 1).directory, durable: WriteNumber(11) });
     let frames = vec![(with_raft(greeting(&Hello { seen, ..hello(1) })), header(1))];
     let reason = Door::new().refused(frames);
@@ -256,13 +256,13 @@ fn a_disk_that_went_back_in_time_is_noticed_before_any_message() {
 }
 
 #[test]
-fn a_restarted_node_hears_how_far_it_was() {
+fn a_restarted_node_learns_its_last_reported_wal_position() {
     let mut world = World::connected(&[A, B]);
     world.node(B).peers.set_durable(WriteNumber(500));
     world.run_for(300);
     world.kill(B, Death::Refused);
     world.run_for(1000);
-    // Its disk lost what it had told to be durable.
+    // Its disk has lost a write that it had reported as durable.
     world.start_with(identity(B, 2), &[A, B], WriteNumber(499));
     world.run_for(3000);
     let lost = world.take_events(B).into_iter().find_map(|(_, event)| match event {
@@ -300,7 +300,7 @@ fn a_node_with_a_new_disk_is_let_in_although_its_boot_numbers_begin_again() {
 }
 
 #[test]
-fn a_directory_that_was_replaced_is_not_heard() {
+fn a_replaced_directory_is_refused() {
     let mut world = World::connected(&[A, B]);
     let old = identity(B, 1).directory;
     let now = world.now_at(A);
@@ -319,7 +319,7 @@ fn a_directory_that_was_replaced_is_not_heard() {
 }
 
 #[test]
-fn of_two_processes_with_one_node_id_the_one_that_runs_stays_until_the_metadata_say_otherwise() {
+fn a_second_directory_for_a_running_node_is_refused_until_registered() {
     let mut world = World::connected(&[A, B]);
     let known = identity(B, 1).directory;
     let theirs = wiped(B, 1).directory;
@@ -360,7 +360,7 @@ fn before_a_cluster_is_formed_only_control_messages_pass() {
 }
 
 #[test]
-fn two_clusters_by_mistake_do_not_dial_each_other_to_death() {
+fn nodes_of_different_clusters_back_off() {
     let mut world = World::empty(1);
     world.start(identity(A, 1), &[A, B]);
     world.start(Identity { cluster: Some(ClusterId(Uuid([8; 16]))), ..identity(B, 1) }, &[A, B]);
@@ -370,7 +370,7 @@ fn two_clusters_by_mistake_do_not_dial_each_other_to_death() {
 }
 
 #[test]
-fn a_hello_travels_alone_so_that_it_is_small() {
+fn the_first_frame_holds_only_the_hello() {
     let mut door = Door::new();
     let mut effects = Effects::default();
     let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
@@ -426,7 +426,7 @@ fn inputs_for_links_that_are_gone_change_nothing() {
 }
 
 #[test]
-fn an_absurd_header_is_survived() {
+fn extreme_header_values_do_not_panic() {
     let mut door = Door::new();
     let echo = Some(Echo { boot: BootNumber(1), ping: Ping(u64::MAX), hold: Duration::MAX });
     let absurd = Header {

@@ -24,14 +24,14 @@ pub(super) const B: NodeId = NodeId(2);
 pub(super) const C: NodeId = NodeId(3);
 pub(super) const CLUSTER: ClusterId = ClusterId(Uuid([7; 16]));
 
-/// How the world answers who wants to reach a process that is not there.
+/// How connections to a dead process behave.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Death {
-    /// The host lives: its connections are reset, new ones refused.
+    /// The host is up: it resets existing connections and refuses new ones.
     Refused,
-    /// The host lives but answers no new connection; the old ones are reset.
+    /// Existing connections are reset, and new ones time out.
     Reset,
-    /// The host is gone: nothing answers.
+    /// The host is down: all connections time out.
     Silent,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Node {
 #[derive(Clone, Copy)]
 struct Connection {
     from: NodeId,
-    /// The dialler's process: what comes back for another one is lost.
+    /// The dialler's boot number. Events for an earlier process are dropped.
     from_boot: BootNumber,
     to: NodeId,
     link: LinkId,
@@ -85,10 +85,10 @@ pub(super) struct World {
     heap: BinaryHeap<Reverse<(Monotonic, u64)>>,
     happenings: BTreeMap<u64, (u64, Happening)>,
     counter: u64,
-    /// Directions in which nothing moves; what is under way moves on when they are mended.
+    /// Blocked directions. Frames in flight are delivered after healing.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     pub(super) latency: Duration,
-    /// In 1/100 of all frames: lost, repeated, or followed by a reset.
+    /// The percentages of frames that are lost, repeated, or followed by a reset.
     pub(super) lost: u64,
     pub(super) repeated: u64,
     pub(super) reset: u64,
@@ -126,7 +126,7 @@ impl World {
         world
     }
 
-    /// Nodes that found each other.
+    /// A world whose nodes are already connected.
     pub(super) fn connected(nodes: &[NodeId]) -> Self {
         let mut world = Self::new(nodes);
         world.run_for(1000);
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    /// Resets one connection in both directions: what is under way on it never arrives whole.
+    /// Resets one connection in both directions: frames in flight are lost.
     fn reset_connection(&mut self, id: u64) {
         self.connections.get_mut(&id).expect("it exists").open = false;
         self.happenings.retain(|_, (of, happening)| *of != id || matches!(happening, Happening::Gone { .. }));
@@ -361,13 +361,13 @@ impl World {
         }
     }
 
-    /// By the name of the link at this node.
+    /// Finds a connection by its link id at `node`.
     fn connection_of(&self, node: NodeId, link: LinkId) -> Option<u64> {
         let named = |connection: &Connection| {
             (connection.from == node && connection.link == link)
                 || (connection.to == node && connection.accepted == Some(link))
         };
-        // Numbers of links start anew with each process: the newest connection is meant.
+        // Link ids start again with each process, so take the newest connection.
         self.connections.iter().rev().find(|(_, connection)| named(connection)).map(|(&id, _)| id)
     }
 
@@ -417,7 +417,7 @@ impl World {
         let held =
             self.cut.contains(&path) || (matches!(happening, Happening::Knock) && self.cut.contains(&(to, from)));
         if held && !matches!(happening, Happening::Written(_)) {
-            // Sent again by the transport until the path is mended.
+            // The transport retransmits until the path heals.
             self.counter += 1;
             self.happenings.insert(self.counter, (id, happening));
             self.heap.push(Reverse((self.now + Duration::from_millis(50), self.counter)));

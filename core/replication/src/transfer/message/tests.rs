@@ -1,4 +1,4 @@
-//! The messages as bytes.
+//! Tests of the encoding of transfer messages.
 
 use kauri_base::ids::GroupId;
 use proptest::prelude::*;
@@ -65,9 +65,9 @@ fn bytes_of(answer: PeerResponse) -> Bytes {
     Bytes::from(answer.encode().concat())
 }
 
-/// Nodes of other builds speak these bytes: a change of the format is a new version.
+/// Nodes of other builds exchange these bytes: a change of the format is a new version.
 #[test]
-fn the_encoding_of_version_1_is_this_for_ever() {
+fn golden_bytes() {
     let head_of_all = "0100000000000000a100000000000000b200000000000000c300000000000000d4";
     let bodies = [
         "010000000000000304000000000000070800100000",
@@ -109,7 +109,7 @@ fn the_encoding_of_version_1_is_this_for_ever() {
 }
 
 #[test]
-fn what_was_encoded_is_read_again() {
+fn messages_round_trip() {
     for question in questions() {
         assert_eq!(PeerRequest::decode(&question.encode()), Ok(question));
     }
@@ -121,7 +121,7 @@ fn what_was_encoded_is_read_again() {
 }
 
 #[test]
-fn the_payload_of_an_answer_is_not_copied() {
+fn the_payload_of_a_response_is_not_copied() {
     let payload = Bytes::from(vec![7; 100]);
     let parts =
         answer(Reply::Batches { from: Offset(2), end: END, origin: ORIGIN, batches: vec![payload.clone()] }).encode();
@@ -134,7 +134,7 @@ fn the_payload_of_an_answer_is_not_copied() {
 }
 
 #[test]
-fn what_nobody_could_mean_is_refused() {
+fn values_out_of_range_are_rejected() {
     let with = |change: fn(&mut SnapshotHead)| {
         let mut head = head();
         change(&mut head);
@@ -156,9 +156,8 @@ fn what_nobody_could_mean_is_refused() {
 }
 
 proptest! {
-    /// Whatever comes is a message or an error; and a message has one encoding.
     #[test]
-    fn arbitrary_bytes_are_no_danger(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..7u8) {
+    fn arbitrary_bytes_are_rejected_or_round_trip(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0..7u8) {
         if let Some(version) = bytes.first_mut() {
             *version = 1;
         }
@@ -176,7 +175,7 @@ proptest! {
     }
 
     #[test]
-    fn a_cut_message_is_an_error(which in 0..15usize, keep in 0.0..1.0f64) {
+    fn a_truncated_message_is_an_error(which in 0..15usize, keep in 0.0..1.0f64) {
         let answers: Vec<Bytes> = answers().into_iter().map(bytes_of).collect();
         if let Some(question) = questions().get(which) {
             let bytes = question.encode();

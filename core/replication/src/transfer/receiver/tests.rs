@@ -18,7 +18,7 @@ mod moves;
 
 const GROUP: GroupId = GroupId(7);
 const OWN: ReplicaId = ReplicaId(3);
-/// Where the state stands that was announced first.
+/// The index of the first announced snapshot.
 const TARGET: LogIndex = LogIndex(100);
 const MIB: u64 = 1 << 20;
 
@@ -33,7 +33,7 @@ struct Pair {
     image: Bytes,
     sender: Sender,
     snapshots: u64,
-    /// Questions that were asked, in order.
+    /// All requests sent, in order.
     asked: Vec<PeerRequest>,
 }
 
@@ -126,7 +126,7 @@ impl Pair {
         Some(taken)
     }
 
-    /// One question with its answer, or the time until one is due.
+    /// Runs one request and its response, or advances time until one is due.
     fn step(&mut self) {
         match self.ask() {
             Some(question) => {
@@ -155,7 +155,7 @@ impl Pair {
         panic!("it never ends: {:?}", self.receiver);
     }
 
-    /// Names of the questions, repetitions left out.
+    /// The kinds of the sent requests, without consecutive repetitions.
     fn order(&self) -> Vec<&'static str> {
         let mut names: Vec<_> = self
             .asked
@@ -174,7 +174,7 @@ impl Pair {
 }
 
 #[test]
-fn batches_come_first_then_a_snapshot_then_what_it_names() {
+fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     let mut pair = Pair::new(20, b"the image");
     while pair.order().last() != Some(&"snapshot") {
         pair.step();
@@ -208,7 +208,7 @@ fn a_group_without_segments_fetches_an_image() {
 }
 
 #[test]
-fn a_lost_answer_is_asked_for_again_and_a_late_one_is_not_taken() {
+fn a_lost_response_is_retried_and_a_late_one_ignored() {
     let mut pair = Pair::new(20, b"");
     let lost = pair.ask().unwrap();
     assert_eq!(pair.ask(), None, "one question at a time");
@@ -241,9 +241,9 @@ fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
     assert_eq!(pair.deliver(&slow, reply), None);
 }
 
-/// Otherwise several transfers on a slow path would fill it with answers that come too late, and none would get on.
+/// Otherwise several transfers would fill a slow link with late responses, and none would progress.
 #[test]
-fn answers_that_come_late_are_asked_for_in_smaller_parts() {
+fn timeouts_shrink_the_response_size() {
     let mut pair = Pair::new(2000, b"");
     let size = |question: &PeerRequest| match question.ask {
         Ask::Batches { bytes_max, .. } | Ask::Image { bytes_max, .. } => bytes_max as usize,
@@ -267,7 +267,7 @@ fn answers_that_come_late_are_asked_for_in_smaller_parts() {
 }
 
 #[test]
-fn a_new_leader_goes_on_where_the_old_one_ended() {
+fn a_transfer_resumes_with_a_new_leader() {
     let mut pair = Pair::new(30, b"0123456789");
     for _ in 0..20 {
         pair.step();
@@ -291,7 +291,7 @@ fn a_new_leader_goes_on_where_the_old_one_ended() {
     let reply = pair.reply(next.ask);
     pair.deliver(&next, reply);
 
-    // In the middle of the image the first one is back: the snapshot of the other is worth nothing.
+    // The first leader returns during the image transfer, so the other's snapshot is dropped.
     while pair.order().last() != Some(&"image") {
         pair.step();
     }
@@ -301,7 +301,7 @@ fn a_new_leader_goes_on_where_the_old_one_ended() {
 }
 
 #[test]
-fn refusals_are_followed_by_a_pause_and_a_lost_snapshot_by_another() {
+fn refusals_cause_a_pause_and_a_lost_snapshot_is_requested_again() {
     let mut pair = Pair::new(1, b"0123456789");
     for refusal in [Refusal::NotLeader, Refusal::Busy, Refusal::NotMember, Refusal::Unreadable] {
         let question = pair.ask().unwrap();
@@ -319,7 +319,7 @@ fn refusals_are_followed_by_a_pause_and_a_lost_snapshot_by_another() {
 }
 
 #[test]
-fn an_image_that_came_wrong_is_fetched_again() {
+fn a_corrupt_image_is_fetched_again() {
     let mut pair = Pair::new(1, b"0123456789");
     while pair.order().last() != Some(&"image") {
         pair.step();
@@ -354,7 +354,7 @@ fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
 
 /// The batches came from a leader that had applied more; without this replica the new one cannot apply them.
 #[test]
-fn a_snapshot_may_be_behind_the_batches_that_are_here() {
+fn a_snapshot_may_end_before_the_stored_batches() {
     let mut pair = Pair::new(20, b"");
     pair.local.log = Some(LogEnd { next_offset: Offset(21), bytes: 21 * MIB });
     pair.run_until_complete();
@@ -362,7 +362,7 @@ fn a_snapshot_may_be_behind_the_batches_that_are_here() {
 }
 
 #[test]
-fn a_snapshot_that_is_of_no_use_is_not_taken() {
+fn a_stale_snapshot_or_one_without_this_member_is_ignored() {
     let mut pair = Pair::new(1, b"");
     pair.local.commit = LogIndex(101);
     pair.receiver.announced(LogIndex(500));
@@ -387,7 +387,7 @@ fn a_snapshot_that_is_of_no_use_is_not_taken() {
     assert_ne!(stranger.standing(), Standing::Complete);
 }
 
-/// A new leader has not applied everything that the former one sent us.
+/// The leader's log grows after it has taken the snapshot.
 #[test]
 fn the_log_ends_where_the_snapshot_does() {
     let mut pair = Pair::new(20, b"");
@@ -400,7 +400,7 @@ fn the_log_ends_where_the_snapshot_does() {
 }
 
 #[test]
-fn what_raft_brought_after_all_needs_no_transfer() {
+fn a_transfer_ends_when_replication_catches_up() {
     let mut pair = Pair::new(20, b"");
     pair.step();
     pair.local.commit = LogIndex(99);
@@ -412,7 +412,7 @@ fn what_raft_brought_after_all_needs_no_transfer() {
 }
 
 #[test]
-fn a_transfer_that_does_not_get_on_ends_and_a_report_is_not_repeated_for_ever() {
+fn stalled_transfers_and_unacknowledged_reports_time_out() {
     let mut pair = Pair::new(20, b"");
     pair.step();
     pair.local.source = None;
@@ -433,7 +433,7 @@ fn a_transfer_that_does_not_get_on_ends_and_a_report_is_not_repeated_for_ever() 
     }
     assert_eq!(pair.now.since(start), TRANSFER_REPORT);
 
-    // Whoever sends what follows knows.
+    // A later commit shows that the leader knows of the switch.
     let mut pair = Pair::new(1, b"");
     pair.run_until_complete();
     let position = pair.receiver.complete().head.position;
@@ -470,8 +470,8 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(64)))]
 
-    /// Whatever is lost, doubled, refused or forgotten: once that ends, the transfer is complete, and every batch was
-    /// appended once and in order (the helper asserts that).
+    /// After any sequence of faults the transfer completes. `deliver` asserts that each batch is appended once and in
+    /// order.
     #[test]
     fn faults_delay_a_transfer_and_nothing_else(events in proptest::collection::vec(event(), 0..120)) {
         let mut pair = Pair::new(15, b"0123456789");

@@ -1,4 +1,4 @@
-//! A member of a group with rdkafka; see ../../README.md.
+//! A consumer group member that uses rdkafka; see ../../README.md.
 
 use std::{env, io::Write};
 
@@ -29,5 +29,5 @@ async fn main() {
             }
         }
     }
-    // Dropped, it commits and leaves.
+    // Dropping the consumer commits its offsets and leaves the group.
 }

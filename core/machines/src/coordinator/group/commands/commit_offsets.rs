@@ -1,4 +1,4 @@
-//! A member says up to where it has read; or a client does that is no member of a group that has none.
+//! OffsetCommit: from a member or, if the group is empty, from a client without membership.
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
@@ -11,7 +11,7 @@ use crate::coordinator::group::{
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CommitOffsets {
-        /// Below zero without one.
+        /// Negative if the client is not a member.
         pub generation: i32,
         pub member: Option<MemberId>,
         pub instance: Option<InstanceId>,
@@ -29,7 +29,7 @@ impl CommitOffsets {
         Ok(Some(GroupReply::Done))
     }
 
-    /// Whether it has a partition that the group has no offset for, or longer metadata than the group has.
+    /// Whether the commit adds a partition to the group's offsets, or makes a stored offset larger in bytes.
     pub(super) fn enlarges(&self, group: Option<&ClassicGroup>) -> bool {
         self.topics.iter().any(|(topic, partitions)| {
             partitions.iter().any(|(partition, position)| {
@@ -58,8 +58,8 @@ impl CommitOffsets {
         group.check_generation(self.generation, member, self.instance.as_ref()).inspect_err(|_| {
             sometimes!(StaleCommitRefused);
         })?;
-        // A member that knows the new generation, and not yet what it is assigned there, has nothing to commit. While the
-        // next one forms, the last one's work may still be committed.
+        // A member without its new assignment has nothing to commit. In PreparingRebalance, members may still commit
+        // the work of the last generation.
         if group.phase == Phase::CompletingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
     }
 }

@@ -1,4 +1,4 @@
-//! The next generation is complete: everybody has joined, or had time enough.
+//! Ends the join phase, because all members have joined or the rebalance timeout has passed.
 
 use super::Verdict;
 use crate::coordinator::group::{
@@ -9,7 +9,7 @@ use crate::coordinator::group::{
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CompleteJoin {
-        /// The last one that was formed. If that is no longer so, another command has done this.
+        /// The generation before the rebalance. The command is ignored if the group has moved on.
         pub generation: i32,
     }
 }

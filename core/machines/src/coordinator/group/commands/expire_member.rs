@@ -1,4 +1,4 @@
-//! A member was silent for longer than its session lasts.
+//! Removes a member whose session has timed out.
 
 use kauri_base::ids::LogIndex;
 
@@ -13,7 +13,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ExpireMember {
         pub member: MemberId,
-        /// The last command of the member that the coordinator had seen. A later one is a sign of life.
+        /// The index of the member's last command when the timer fired. A later command cancels the expiry.
         pub active: LogIndex,
     }
 }

@@ -1,4 +1,4 @@
-//! Offsets that nobody needs any more: of a group without members, of a topic that no member reads, of a deleted one.
+//! Expires the offsets of empty groups, unsubscribed topics and deleted topics.
 
 use kauri_base::ids::{LogIndex, PartitionIndex};
 
@@ -11,15 +11,15 @@ use crate::coordinator::group::{
 };
 
 record! {
-    /// Names what the coordinator saw, so that what was committed since stays.
+    /// Names each commit by its log index, so that a newer commit survives.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ExpireOffsets {
         pub seen: Vec<Seen>,
-        /// For what is only old, and would be missed by whoever joins.
+        /// Set for expiry by age: a member that has joined since may need the offsets.
         pub unless_changed: Option<Unchanged>,
     }
 
-    /// How the coordinator saw the group.
+    /// The group's phase and generation when the command was proposed.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Unchanged {
         pub phase: Phase,

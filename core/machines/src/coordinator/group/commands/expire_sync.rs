@@ -1,4 +1,4 @@
-//! Members who were told of their generation have not asked what they are assigned, and had time enough.
+//! Removes members that sent no SyncGroup request within the rebalance timeout.
 
 use super::Verdict;
 use crate::coordinator::group::{

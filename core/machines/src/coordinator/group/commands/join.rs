@@ -13,9 +13,9 @@ use crate::coordinator::group::{
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Join {
-        /// The one that the client gave, or a new one.
+        /// The id from the request, or a newly generated one.
         pub member: MemberId,
-        /// Whether the coordinator minted the id, and nobody has joined with it yet.
+        /// Whether the id is newly generated and has not joined yet.
         pub is_new: bool,
         /// Kafka's `group.max.size`.
         pub members_max: u32,
@@ -72,8 +72,8 @@ impl Join {
         group.members.insert(self.member, member);
     }
 
-    /// A static member is back under a new id, and the old one is fenced. If nothing changes for the others, they do not
-    /// even notice.
+    /// Gives a restarted static member its new id and fences the old one. A stable group does not rebalance unless its
+    /// protocol changes.
     fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let old = group.members.remove(before).expect("the static member was just found");
         if let Some(waiter) = old.waiter() {
@@ -105,8 +105,8 @@ impl Join {
         let member = group.members.get_mut(&self.member).expect("it was checked to be a member");
         member.active = at.index;
         let is_same = member.profile.protocols == self.profile.protocols;
-        // It did not hear the answer, or does not know that it need not ask. A leader that asks in a stable group has seen
-        // that there is something new to assign.
+        // An unchanged member gets the current generation again: it may have lost the response. The leader of a stable
+        // group rejoins in order to trigger a rebalance.
         let is_told = match group.phase {
             Phase::Empty | Phase::PreparingRebalance => false,
             Phase::CompletingRebalance => is_same,
@@ -116,12 +116,12 @@ impl Join {
             if let Place::Asked(waiter) = member.place {
                 waiter.answer(Err(Refusal::RebalanceInProgress), out);
             }
-            // In a stable group nobody waits for it to ask.
+            // A stable group does not wait for this member's SyncGroup request.
             member.place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Told };
             return Ok(Some(GroupReply::Joined(group.joined(&self.member))));
         }
         if let Place::Joined(waiter) = member.place {
-            // The client gave that request up.
+            // The new request supersedes the pending one.
             waiter.answer(Err(Refusal::RebalanceInProgress), out);
         }
         member.profile = self.profile;

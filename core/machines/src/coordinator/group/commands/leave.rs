@@ -1,4 +1,4 @@
-//! Members go, or are sent away by an administrator.
+//! LeaveGroup: members leave, or an administrator removes them.
 
 use super::Verdict;
 use crate::coordinator::group::{
@@ -13,7 +13,7 @@ record! {
         pub members: Vec<Leaving>,
     }
 
-    /// Who goes: by id, or by instance id whatever its id is.
+    /// A leaving member, identified by member id or by instance id alone.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Leaving {
         pub member: Option<MemberId>,

@@ -1,7 +1,7 @@
-//! What can be done to groups: one file per command, with its fields, its encoding and what it does at apply.
+//! The commands of the group coordinator: one file each, with its fields and its apply function.
 //!
-//! All commands that reach a coordinator in one turn are one entry, each with the request it answers. Their kinds and
-//! bytes are on every node's disk: after a release, a change needs a new feature level.
+//! All commands that reach a coordinator in one turn form one entry, each with the token of its request. Their kinds
+//! and bytes are on every node's disk: after a release, a change needs a new feature level.
 
 mod commit_offsets;
 mod complete_join;
@@ -46,7 +46,7 @@ use crate::participant::Marker;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupCommand {
     pub group: GroupName,
-    /// The user who sent it.
+    /// The user who sent the request.
     pub user: Option<UserId>,
     pub action: Action,
 }
@@ -66,22 +66,22 @@ record! {
         ExpireOffsets(ExpireOffsets) = 9,
         DeleteGroup(DeleteGroup) = 10,
         CommitInTransaction(CommitInTransaction) = 11,
-        /// Concerns all groups of the partition, and ignores the command's own.
+        /// Applies to all groups of the partition; the command's group name is ignored.
         EndTransaction(Marker) = 12,
     }
 }
 
-/// What a command knows beside its own fields.
+/// The inputs of apply besides the command itself.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ApplyContext {
     pub(super) index: LogIndex,
     pub(super) now: Wall,
-    /// Who is to be answered.
+    /// The request that waits for this command.
     pub(super) waiter: Waiter,
     pub(super) user: Option<UserId>,
 }
 
-/// What is said at once; `None` if a later command answers.
+/// The immediate response; `Ok(None)` if the response is sent separately, perhaps by a later command.
 type Verdict = Result<Option<GroupReply>, Refusal>;
 
 /// Announces a user id before the action. No [`Action`] may have this tag.
@@ -115,7 +115,7 @@ impl GroupCommand {
             out.intents.push(WatchGroup(group.clone()));
         }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
-        // A commit, the most frequent command by far, leaves everything else of a group as large as it was.
+        // Commits are by far the most frequent command and change only the offsets, so skip measuring the members.
         let stays = |group: &ClassicGroup| !group.is_unused() && (group.owner.is_some() || at.user.is_none());
         let only_offsets = matches!(self.action, Action::CommitOffsets(_)) && state.get(&group).is_some_and(stays);
         let bytes = state.size_of(&group, only_offsets);
@@ -162,11 +162,11 @@ impl GroupCommand {
     }
 }
 
-/// Whether the state may grow by what members say.
+/// Whether the size limits admit the metadata of a join or the assignments of a sync.
 fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action: &Action) -> bool {
     let (growth, group_max) = match action {
         Action::Join(join) => (join.growth(state.get(name)), GROUP_MEMBERS_BYTES_MAX),
-        // A group that is as large as it may be still gets its assignments, which fit into one request.
+        // A group at its size limit still gets its assignments, which fit into one request.
         Action::Sync(sync) => (
             sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum(),
             GROUP_MEMBERS_BYTES_MAX + SMALL_FRAME_BYTES_MAX,
@@ -178,7 +178,7 @@ fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action:
             && state.get(name).map_or(0, ClassicGroup::bytes_beside_offsets) + growth <= group_max
 }
 
-/// Without its group a command of members is one of strangers.
+/// Applies a command to an existing group. Fails with `UnknownMember` if there is none.
 fn on_group(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut ClassicGroup) -> Verdict) -> Verdict {
     state.group_mut(name).map_or(Err(Refusal::UnknownMember), apply)
 }

@@ -1,4 +1,4 @@
-//! Tells later coordinators how long members have been silent.
+//! Replicates the time since each member's last heartbeat, for the coordinator after a failover.
 
 use super::Verdict;
 use crate::coordinator::group::{classic::ClassicGroup, names::MemberId, reply::GroupReply};
@@ -6,7 +6,7 @@ use crate::coordinator::group::{classic::ClassicGroup, names::MemberId, reply::G
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RecordSilence {
-        /// In milliseconds; 0 for a member that was heard again.
+        /// Milliseconds without a heartbeat; 0 for a member that is active again.
         pub members: Vec<(MemberId, u32)>,
     }
 }

@@ -1,4 +1,4 @@
-//! A member asks what it is assigned; the leader says it for all.
+//! SyncGroup: members request their assignments, and the group leader provides them.
 
 use bytes::Bytes;
 
@@ -16,10 +16,10 @@ record! {
         pub generation: i32,
         pub member: MemberId,
         pub instance: Option<InstanceId>,
-        /// What the member takes the group's to be, if it says so.
+        /// The protocol type that the member expects, if the request has one.
         pub protocol_type: Option<Box<str>>,
         pub protocol: Option<Box<str>>,
-        /// Of the leader only. Who is not named has nothing to do.
+        /// Sent by the leader only. Members that are not listed get an empty assignment.
         pub assignments: Vec<(MemberId, Bytes)>,
     }
 }
@@ -41,7 +41,7 @@ impl Sync {
             Phase::Stable => group.tell_assignment(&self.member, at.waiter, out),
             Phase::CompletingRebalance => {
                 if let Place::Asked(waiter) = member.place {
-                    // The client gave that request up.
+                    // The new request supersedes the pending one.
                     waiter.answer(Err(Refusal::RebalanceInProgress), out);
                 }
                 member.place = Place::Asked(at.waiter);

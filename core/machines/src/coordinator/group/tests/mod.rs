@@ -29,19 +29,19 @@ use crate::coordinator::batch::{Batch, ENTRY_KIND};
 struct Coordinator {
     state: GroupsState,
     index: u64,
-    /// By token, which is the index of the entry that asked.
+    /// Responses by token. The token is the index of the request's entry.
     answers: BTreeMap<u64, GroupResponse>,
-    /// Who sends the commands.
+    /// The user who sends the commands.
     user: Option<UserId>,
 }
 
 impl Coordinator {
     fn name() -> GroupName {
-        // Of two bytes less no name is: images of small groups are the ones whose parts are counted.
+        // The shortest name, so that the tests exercise the decoder's minimum sizes.
         GroupName::new("")
     }
 
-    /// Applies a command, and returns under which token it is answered, now or later.
+    /// Applies a command, and returns the token of its response.
     fn ask(&mut self, action: Action) -> u64 {
         self.index += 1;
         let mut batch = Batch::default();
@@ -66,8 +66,8 @@ impl Coordinator {
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
         assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
-        // Beside the groups it holds a version, their number, a time and two empty lists of transactions.
-        // A group without an owner takes one byte to say so.
+        // The image also holds a level, a count of groups, a time and two empty lists of transactions. The flag byte of
+        // a missing owner is not counted either.
         let unowned = self.state.iter().filter(|(_, group)| group.owner.is_none());
         assert_eq!(self.state.bytes(), image.len() - 21 - unowned.count());
         self.index
@@ -112,7 +112,7 @@ impl Coordinator {
         self.answer(Action::CompleteJoin(CompleteJoin { generation })).unwrap();
     }
 
-    /// All ask what they are assigned, the leader last.
+    /// Sends SyncGroup for all members, the leader last.
     fn settle(&mut self, members: &[&str]) {
         let generation = self.group().generation();
         for member in members.iter().rev() {
@@ -190,7 +190,7 @@ fn leave(member: &str) -> Action {
 }
 
 #[test]
-fn members_join_wait_for_each_other_and_are_told_what_the_leader_assigns() {
+fn members_join_and_receive_the_leaders_assignments() {
     let mut group = Coordinator::default();
     let a = group.ask(join("a", true));
     let b = group.ask(join("b", true));
@@ -211,7 +211,7 @@ fn members_join_wait_for_each_other_and_are_told_what_the_leader_assigns() {
 }
 
 #[test]
-fn a_newcomer_has_everybody_join_again() {
+fn a_new_member_triggers_a_rebalance() {
     let mut group = Coordinator::stable(&["a", "b"]);
     assert_eq!(group.group().heartbeat(1, &id("b"), None), Ok(()));
     let c = group.ask(join("c", true));
@@ -225,7 +225,7 @@ fn a_newcomer_has_everybody_join_again() {
 }
 
 #[test]
-fn who_did_not_hear_the_answer_to_its_join_gets_it_again() {
+fn a_retried_join_gets_the_same_generation() {
     let mut group = Coordinator::default();
     group.ask(join("a", true));
     group.ask(join("b", true));
@@ -245,7 +245,7 @@ fn who_did_not_hear_the_answer_to_its_join_gets_it_again() {
 }
 
 #[test]
-fn a_member_that_reads_something_else_now_causes_a_rebalance() {
+fn a_changed_subscription_triggers_a_rebalance() {
     let mut group = Coordinator::stable(&["a", "b"]);
     group.ask(Action::Join(join_as("b", false, None, &[("range", "returns")])));
     assert_eq!(group.group().phase(), Phase::PreparingRebalance);
@@ -254,7 +254,7 @@ fn a_member_that_reads_something_else_now_causes_a_rebalance() {
 }
 
 #[test]
-fn the_protocol_is_one_that_all_know_and_most_like() {
+fn the_most_preferred_common_protocol_is_chosen() {
     let mut group = Coordinator::default();
     for (member, protocols) in [
         ("a", [("range", ""), ("sticky", ""), ("robin", "")]),
@@ -268,7 +268,7 @@ fn the_protocol_is_one_that_all_know_and_most_like() {
 }
 
 #[test]
-fn a_static_member_comes_back_unnoticed() {
+fn a_static_member_rejoins_without_a_rebalance() {
     let mut group = Coordinator::default();
     group.ask(Action::Join(join_as("s-1", true, Some("s"), &[("range", "orders")])));
     group.ask(join("t", true));
@@ -320,7 +320,7 @@ fn only_members_of_the_present_generation_commit() {
 }
 
 #[test]
-fn clients_without_a_group_keep_their_offsets_here() {
+fn clients_without_membership_can_commit_offsets() {
     let mut group = Coordinator::default();
     assert_eq!(group.answer(commit(Some("a"), 3, 1)), Err(Refusal::UnknownMember));
     assert!(group.state.get(&Coordinator::name()).is_none(), "a refused request leaves nothing behind");
@@ -344,7 +344,7 @@ fn the_last_member_leaves_an_empty_group_at_once() {
     assert_eq!(committed(&group), Some(3));
 }
 
-/// A group hardly takes less.
+/// The decoder's minimum size must not reject a tiny group.
 #[test]
 fn the_smallest_group_is_restored() {
     let mut group = Coordinator::default();
@@ -363,7 +363,7 @@ fn a_rebalance_that_nobody_joins_ends_the_group() {
 }
 
 #[test]
-fn a_member_that_was_heard_of_since_does_not_expire() {
+fn a_later_command_cancels_a_members_expiry() {
     let mut group = Coordinator::stable(&["a", "b"]);
     let seen = group.group().members()[&id("b")].active;
     group.answer(commit(Some("b"), 1, 10)).unwrap();
@@ -377,7 +377,7 @@ fn a_member_that_was_heard_of_since_does_not_expire() {
 }
 
 #[test]
-fn a_full_group_takes_nobody_else() {
+fn a_full_group_refuses_new_members() {
     let mut group = Coordinator::stable(&["a", "b", "c"]);
     assert_eq!(group.answer(join("d", true)), Err(Refusal::GroupFull));
     assert_eq!(group.group().phase(), Phase::Stable);
@@ -403,7 +403,7 @@ fn offsets_of_a_topic_that_is_read_are_not_deleted() {
 }
 
 #[test]
-fn what_was_committed_since_does_not_expire() {
+fn a_newer_commit_survives_an_expiry() {
     let mut group = Coordinator::default();
     group.answer(commit(None, -1, 5)).unwrap();
     let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
@@ -420,7 +420,7 @@ fn what_was_committed_since_does_not_expire() {
 }
 
 #[test]
-fn offsets_that_nobody_has_needed_for_long_go() {
+fn idle_offsets_expire_unless_a_member_joins() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     let idle = |group: &Coordinator| group.state.unneeded(|_| false, Some(Wall(i64::MAX)), 0);
@@ -429,7 +429,7 @@ fn offsets_that_nobody_has_needed_for_long_go() {
     assert!(group.state.unneeded(|_| false, Some(group.group().empty_since), 0).is_empty(), "it has just left");
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
-    // Somebody comes before they are gone, and is about to ask for them.
+    // A member joins before the expiry is applied, and will need the offsets.
     group.ask(join("b", true));
     commands.into_iter().for_each(|command| drop(group.answer(command.action)));
     assert_eq!(committed(&group), Some(10));
@@ -439,7 +439,7 @@ fn offsets_that_nobody_has_needed_for_long_go() {
 }
 
 #[test]
-fn what_nobody_needs_goes() {
+fn offsets_of_deleted_partitions_and_unused_groups_expire() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     assert!(group.state.unneeded(|_| false, None, 0).is_empty());
@@ -455,9 +455,9 @@ fn what_nobody_needs_goes() {
     assert!(group.state.get(&Coordinator::name()).is_none());
 }
 
-/// Entries on disk hold these bytes: a change of the format is a new version.
+/// Entries on disk hold these bytes: after a release, a change needs a new feature level.
 #[test]
-fn the_encoding_of_version_1_is_this_for_ever() {
+fn golden_bytes() {
     let mut batch = Batch::default();
     let expire = ExpireMember { member: id("m"), active: LogIndex(9) };
     batch.push(
@@ -476,17 +476,17 @@ fn the_encoding_of_version_1_is_this_for_ever() {
     }
 }
 
-/// Any command, of four members of whom two are static, in the generation that is or the one before.
+/// Any command from one of four members, two of them static, in the current or previous generation.
 fn any_action() -> impl Strategy<Value = (u8, u8, bool, bool, u8)> {
     (0u8..10, 0u8..4, any::<bool>(), any::<bool>(), 0u8..3)
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
-    /// Whatever comes in whatever order: the invariant holds, images are exact (see [`Coordinator::ask`]), and no request
-    /// is forgotten: it has its answer, or its member waits.
+    /// For any sequence of commands, the invariants hold, images round-trip, and each request has a response or is
+    /// pending.
     #[test]
-    fn every_request_is_answered_or_waits(steps in proptest::collection::vec(any_action(), 1..60)) {
+    fn every_request_has_a_response_or_is_pending(steps in proptest::collection::vec(any_action(), 1..60)) {
         let mut group = Coordinator::default();
         let mut asked = BTreeSet::new();
         for (kind, member, flag, late, other) in steps {

@@ -123,7 +123,7 @@ fn an_id_that_is_given_to_a_group_without_members_is_forgotten() {
 }
 
 #[test]
-fn a_silent_member_goes_and_one_that_is_heard_stays() {
+fn only_members_without_heartbeats_expire() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
     group.apply_due();
     for _ in 0..5 {
@@ -136,7 +136,7 @@ fn a_silent_member_goes_and_one_that_is_heard_stays() {
 }
 
 #[test]
-fn who_does_not_join_or_ask_in_time_is_out() {
+fn members_that_miss_the_join_or_sync_deadline_are_removed() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
     group.ask(join("a", false));
     for _ in 0..29 {
@@ -153,7 +153,7 @@ fn who_does_not_join_or_ask_in_time_is_out() {
     assert!(group.coordinator.state.get(&Coordinator::name()).is_none_or(|group| group.members().is_empty()));
 }
 
-/// The generation is old then, and the time in which its members had to ask is long over.
+/// The generation's deadline for SyncGroup has long passed when the member returns.
 #[test]
 fn a_static_member_that_comes_back_late_stays() {
     let mut coordinator = Coordinator::default();
@@ -170,9 +170,9 @@ fn a_static_member_that_comes_back_late_stays() {
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::Stable, 1));
 }
 
-/// It waited for an assignment, and could not speak.
+/// A member sends no heartbeats while its SyncGroup request is pending.
 #[test]
-fn a_member_that_waited_has_its_whole_session_when_it_is_told_to_join_again() {
+fn the_session_restarts_when_a_pending_sync_fails() {
     let mut coordinator = Coordinator::default();
     coordinator.ask(join("a", true));
     coordinator.ask(join("b", true));
@@ -188,9 +188,9 @@ fn a_member_that_waited_has_its_whole_session_when_it_is_told_to_join_again() {
     assert!(group.coordinator.group().members().contains_key(&id("b")));
 }
 
-/// A failover: nothing is forgotten, and nobody has to join again.
+/// A failover loses no state and causes no rebalance.
 #[test]
-fn a_new_coordinator_gives_everybody_a_whole_session() {
+fn a_new_coordinator_restarts_all_sessions() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
     group.apply_due();
     group.pass(40);
@@ -219,7 +219,7 @@ fn a_dead_member_expires_although_no_coordinator_lasts_for_a_session() {
     }
 }
 
-/// The coordinator goes while members wait for it: they ask the next one, which knows what was said.
+/// The coordinator fails during a rebalance, and the members retry at the next one.
 #[test]
 fn a_rebalance_goes_on_at_the_next_coordinator() {
     let mut group = Timed::new(Coordinator::stable(&["a", "b"]));

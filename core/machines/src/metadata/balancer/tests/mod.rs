@@ -1,4 +1,4 @@
-//! Plans for small clusters, and what comes of carrying them out.
+//! Plans moves for small clusters, carries them out and checks the result.
 
 use kauri_base::{
     config::Endpoint,
@@ -28,7 +28,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Cluster {
     state: MetadataState,
     mode: BalanceMode,
-    /// Of every partition that is not in `sizes`.
+    /// The size of every partition that is not in `sizes`.
     partition_bytes: u64,
     sizes: BTreeMap<GroupId, u64>,
     disks: BTreeMap<NodeId, u64>,
@@ -51,7 +51,7 @@ fn ids(nodes: &[i32]) -> Vec<NodeId> {
 }
 
 impl Cluster {
-    /// Node 1 forms it, and the others join.
+    /// Node 1 forms the cluster, and the others join.
     fn new(racks: &[&str]) -> Self {
         let (state, mode, partition_bytes, sizes, disks, down_for, copies, traffic) = Default::default();
         let mut cluster = Self { state, mode, partition_bytes, sizes, disks, down_for, copies, traffic, now: Wall(0) };
@@ -144,7 +144,7 @@ impl Cluster {
         self.with_facts(|facts| plan(self.image(), facts))
     }
 
-    /// How many moves have started.
+    /// Returns the number of moves started.
     fn start_moves(&mut self) -> usize {
         let partitions = self.with_facts(|facts| plan(self.image(), facts).next(self.image(), facts));
         let count = partitions.len();
@@ -153,7 +153,7 @@ impl Cluster {
         count
     }
 
-    /// Ends half of the moves at a time, so that plans meet moves under way.
+    /// Completes half of the moves per round, so that the balancer also plans while moves are running.
     fn settle(&mut self) {
         for _ in 0..1000 {
             let started = self.start_moves();
@@ -200,7 +200,7 @@ fn new_nodes_get_their_share_and_nothing_is_copied_twice() {
 }
 
 #[test]
-fn suggestions_start_nothing_but_a_removal_does() {
+fn only_removals_start_moves_outside_of_auto_mode() {
     let mut cluster = Cluster::new(&[""; 3]);
     cluster.create(&Demand::numbers(8, 3));
     cluster.join("");

@@ -15,7 +15,7 @@ fn moves_of_medium_size_run_together() {
 
 /// Three disks are 70 % full. The largest tenth of the 300 partitions has half of the bytes.
 #[test]
-fn a_fourth_node_evens_the_disks_to_five_points() {
+fn a_fourth_node_evens_disk_usage_to_within_five_points() {
     for (topics, partitions) in sample([(1, 300), (300, 1), (150, 2), (100, 3), (75, 4), (50, 6), (20, 15)], 3) {
         for seed in sample(0..12u64, 12) {
             let mut cluster = Cluster::new(&[""; 3]);
@@ -42,7 +42,7 @@ fn a_fourth_node_evens_the_disks_to_five_points() {
     }
 }
 
-/// Three nodes whose disks are so full, with 300 partitions of different sizes, and an empty fourth node.
+/// Three nodes whose disks are `percent` full, with 300 partitions of different sizes, and an empty fourth node.
 fn grown(percent: u64) -> Cluster {
     let mut cluster = Cluster::new(&[""; 3]);
     cluster.create(&Demand::numbers(300, 3));

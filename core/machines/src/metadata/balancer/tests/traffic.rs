@@ -73,7 +73,7 @@ fn many_small_partitions_move_and_a_trickle_beside_one_busy_partition_stays() {
 }
 
 #[test]
-fn nothing_moves_without_a_gain_that_is_worth_it() {
+fn nothing_moves_for_a_small_gain() {
     let moves = |change: fn(&mut Cluster)| {
         let mut cluster = Cluster::skewed(&[""; 3], 1, &produced(20));
         change(&mut cluster);

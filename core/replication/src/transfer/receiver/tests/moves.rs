@@ -8,7 +8,8 @@ const FOLLOWER: ReplicaId = ReplicaId(2);
 const BATCHES: u64 = 2000;
 const ROUND_TRIP: Duration = Duration::from_millis(10);
 
-/// Completes a move. `follower` turns the leader's reply into the follower's. Returns the time, and the requests to the leader.
+/// Completes a move. `follower` turns the leader's reply into the follower's. Returns the time, and the requests to the
+/// leader.
 fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize) {
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
@@ -41,14 +42,14 @@ fn a_follower_serves_nearly_everything_as_fast_as_the_caller_allows() {
 }
 
 #[test]
-fn the_leader_serves_what_the_follower_does_not() {
+fn the_leader_takes_over_from_a_failing_follower() {
     let behind = |reply| {
         let Reply::Batches { from, .. } = reply else { return None };
         Some(Reply::Batches { from, end: LogEnd::default(), origin: BatchOrigin::default(), batches: Vec::new() })
     };
     let followers: [fn(Reply) -> Option<Reply>; 6] = [
         |_| None,
-        // An older build.
+        // A follower that does not serve moves.
         |_| Some(Reply::Refused(Refusal::NotLeader)),
         |_| Some(Reply::Refused(Refusal::Busy)),
         |_| Some(Reply::Refused(Refusal::Unreadable)),
