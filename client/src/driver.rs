@@ -36,7 +36,7 @@ pub trait Host: Send + Sync + 'static {
 ///
 /// When a driver is dropped, the futures that wait for it fail with [`ErrorKind::Closed`](crate::ErrorKind::Closed).
 pub struct Driver {
-    shared: Arc<dyn Turns>,
+    shared: Arc<dyn AnyShared>,
     tls: Option<Tls>,
     counters: Arc<Counters>,
     /// The addresses of open connections, for `tracing` events.
@@ -145,7 +145,7 @@ pub(crate) trait Machine: Send + 'static {
 }
 
 /// A type-erased [`Shared`].
-trait Turns: Send + Sync {
+trait AnyShared: Send + Sync {
     fn handle(&self, input: Input);
     /// Returns the next deadline, and whether the machine is done.
     fn poll(&self, effects: &mut Effects) -> (Option<Monotonic>, bool);
@@ -165,7 +165,7 @@ pub(crate) struct Drivers {
 
 #[derive(Default)]
 struct Started {
-    all: Vec<Weak<dyn Turns>>,
+    all: Vec<Weak<dyn AnyShared>>,
     is_closed: bool,
 }
 
@@ -187,7 +187,7 @@ impl Drivers {
             alarm: None,
         };
         let shared = Arc::new(Shared { state: Mutex::new(state), host: Arc::clone(&self.host) });
-        let turns: Arc<dyn Turns> = shared.clone();
+        let turns: Arc<dyn AnyShared> = shared.clone();
         started.all.retain(|it| it.strong_count() > 0);
         started.all.push(Arc::downgrade(&turns));
         drop(started);
@@ -309,7 +309,7 @@ impl<M> Shared<M> {
     }
 }
 
-impl<M: Machine> Turns for Shared<M> {
+impl<M: Machine> AnyShared for Shared<M> {
     fn handle(&self, input: Input) {
         self.with(|state| state.machine.handle(self.now(), input));
     }

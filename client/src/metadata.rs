@@ -39,7 +39,7 @@ pub struct Partition {
 
 /// A partition's leader, with its leader epoch and topic id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Leading {
+pub(crate) struct PartitionLeader {
     pub(crate) node: i32,
     /// -1 if it is not known.
     pub(crate) epoch: i32,
@@ -63,11 +63,11 @@ impl Metadata {
     }
 
     /// Takes a `Str`, because looking up a `&str` validates the map's keys as UTF-8.
-    pub(crate) fn leading(&self, topic: &Str, partition: i32) -> Option<Leading> {
+    pub(crate) fn leading(&self, topic: &Str, partition: i32) -> Option<PartitionLeader> {
         let topic = self.topics.get(topic)?;
         let partition = topic.partitions.get(&partition)?;
         let node = partition.leader.filter(|leader| self.nodes.contains_key(leader))?;
-        Some(Leading { node, epoch: partition.leader_epoch, topic_id: topic.id })
+        Some(PartitionLeader { node, epoch: partition.leader_epoch, topic_id: topic.id })
     }
 
     /// Adds unknown brokers from an error response (KIP-951). Known brokers keep their addresses.

@@ -83,9 +83,9 @@ pub struct Broker {
 }
 
 /// The interval of the periodic tasks, in ticks.
-const DUTY_TICKS: u64 = 5;
+const PERIODIC_TASK_TICKS: u64 = 5;
 
-const _: () = assert!(limits::HEARTBEAT_TICKS as u64 > DUTY_TICKS);
+const _: () = assert!(limits::HEARTBEAT_TICKS as u64 > PERIODIC_TASK_TICKS);
 
 /// Borrows the `Host` of an owner from a broker. Each row lists everything that the owner can access.
 macro_rules! host {
@@ -316,7 +316,7 @@ impl Broker {
     }
 
     fn run_periodic_tasks(&mut self, now: Now) {
-        if !self.replicas.schedule().ticks().is_multiple_of(DUTY_TICKS) {
+        if !self.replicas.schedule().ticks().is_multiple_of(PERIODIC_TASK_TICKS) {
             return;
         }
         self.cluster.announce_in_sync(host!(self, cluster), now);
@@ -445,7 +445,7 @@ impl Broker {
         self.cluster.send_all_leaders(&mut self.network, now, node);
         self.cluster.send_members(&mut self.network, now, node);
         self.replicas.send_disk_status(&mut self.network, now, node);
-        self.security.ask_for_image(&mut self.network, now, node);
+        self.security.request_image_version(&mut self.network, now, node);
         self.controller.report_again(node);
     }
 

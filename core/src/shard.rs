@@ -36,7 +36,7 @@ pub struct Shard {
     measured: Requests,
     /// Peer links accepted during start-up. They are closed, and the peers redial.
     too_early: Vec<LinkId>,
-    patience: Patience,
+    grace: StartupGrace,
     readiness: Readiness,
     /// Calls of [`Shard::assert_invariants`] since the last one that checked.
     unchecked_turns: usize,
@@ -50,7 +50,7 @@ struct Started {
 
 /// Whether clients wait while this node takes no requests.
 #[derive(Clone, Copy, Debug)]
-enum Patience {
+enum StartupGrace {
     /// The first turn is not over.
     New,
     Until(Monotonic),
@@ -74,7 +74,7 @@ impl Shard {
             requests: BTreeMap::new(),
             measured: Requests::default(),
             too_early: Vec::new(),
-            patience: Patience::New,
+            grace: StartupGrace::New,
             readiness: Readiness::default(),
             unchecked_turns: 0,
         }
@@ -167,17 +167,17 @@ impl Shard {
     /// Carries on with everything the inputs made possible. Must be called after any number of [`Shard::handle`], and
     /// when [`Shard::next_deadline`] has come.
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
-        match self.patience {
-            Patience::New => self.patience = Patience::Until(now.monotonic + limits::START_PATIENCE),
-            Patience::Until(until) if now.monotonic >= until => self.patience = Patience::Over,
-            Patience::Until(_) | Patience::Over => {}
+        match self.grace {
+            StartupGrace::New => self.grace = StartupGrace::Until(now.monotonic + limits::START_WAIT_MAX),
+            StartupGrace::Until(until) if now.monotonic >= until => self.grace = StartupGrace::Over,
+            StartupGrace::Until(_) | StartupGrace::Over => {}
         }
         let surplus = self.sessions.close_surplus(effects);
         if let Phase::Running(broker) = &mut self.phase {
             for connection in surplus {
                 forget(&mut self.requests, broker, connection);
             }
-            if let Some(crowd) = self.sessions.take_crowd(now) {
+            if let Some(crowd) = self.sessions.take_surplus_report(now) {
                 broker.clients.clients_crowded(&broker.config, &broker.logger, &crowd);
             }
         }
@@ -285,7 +285,7 @@ impl Shard {
 
     /// Disconnects clients once the start-up grace period is over, so that they try another node.
     fn turn_away(&mut self, now: Now, effects: &mut Effects) {
-        let Patience::Over = self.patience else { return };
+        let StartupGrace::Over = self.grace else { return };
         while let Some(request) = self.sessions.next_request(now, true) {
             self.sessions.reply(request.context.id, api::turn_away(request));
         }
@@ -300,15 +300,13 @@ impl Shard {
 
     /// When [`Shard::poll`] has to be called if no input comes before.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        let patience = match self.patience {
-            Patience::Until(until) => Some(until),
-            Patience::New | Patience::Over => None,
+        let grace = match self.grace {
+            StartupGrace::Until(until) => Some(until),
+            StartupGrace::New | StartupGrace::Over => None,
         };
         match &self.phase {
-            Phase::Starting(startup) => earliest(startup.next_deadline(), patience),
-            Phase::Running(broker) => {
-                earliest(earliest(broker.next_deadline(), self.sessions.next_deadline()), patience)
-            }
+            Phase::Starting(startup) => earliest(startup.next_deadline(), grace),
+            Phase::Running(broker) => earliest(earliest(broker.next_deadline(), self.sessions.next_deadline()), grace),
             Phase::Over(_) => None,
         }
     }

@@ -30,7 +30,7 @@ const LINES_MAX: usize = 8192;
 /// One request may change thousands of access rules, and each gets a line.
 const AUDIT_LINES_MAX: usize = 1 << 17;
 /// How long a flush waits for queued lines.
-const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The process's log. [`Log::flush`] before the end of the process, or its last lines are lost.
 pub struct Log {
@@ -74,7 +74,7 @@ impl Log {
         for queue in &self.queues {
             let (done, is_done) = mpsc::channel();
             if queue.try_send(Line::Flush(done)).is_ok() {
-                let _ = is_done.recv_timeout(FLUSH_PATIENCE);
+                let _ = is_done.recv_timeout(FLUSH_TIMEOUT);
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::{
     report::trace::{Events, Kind, Trace},
     run::{self, Outcome},
     workload,
-    world::core::{Core, Depth, GroupView, Led, Members, NodeView, PartitionView},
+    world::core::{Core, Depth, GroupView, LeaderView, Members, NodeView, PartitionView},
 };
 
 /// Runs a plan.
@@ -92,7 +92,7 @@ impl Core for Shard {
             if group.role == Role::Leader
                 && let Some(Membership { voters, .. }) = group.membership
             {
-                view.led.push(Led { group: group.group, voters, is_changing: group.changing });
+                view.led.push(LeaderView { group: group.group, voters, is_changing: group.changing });
             }
         }
     }

@@ -72,7 +72,7 @@ pub struct Read {
 }
 
 /// Consumers numbered from here up re-read all partitions after the chaos.
-pub const READS_AGAIN: u32 = 1_000;
+pub const FINAL_READER: u32 = 1_000;
 
 /// The source of a fetch response, as far as the consumer knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,14 +100,14 @@ pub struct Probe {
 pub struct Search {
     pub partition: Partition,
     pub invoked: Instant,
-    pub sought: Sought,
+    pub sought: SearchTarget,
     /// The time and result of the response.
     pub answer: Option<(Instant, Option<Found>)>,
 }
 
 /// The target of a [`Search`]. Timestamps are set by producers, in milliseconds since the run began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sought {
+pub enum SearchTarget {
     /// The first record at or after this timestamp.
     Since(i64),
     /// A record with the maximum timestamp.
@@ -324,10 +324,10 @@ impl History {
     pub fn answer(&mut self, probe: ProbeNumber, offset: Offset, at: Instant) {
         self.probes[probe.0].answer = Some((at, offset));
         let Probe { partition, invoked, .. } = self.probes[probe.0];
-        self.tell(|| Event::EndTold { partition, asked: invoked, end: offset });
+        self.tell(|| Event::LatestOffset { partition, asked: invoked, end: offset });
     }
 
-    pub fn search(&mut self, partition: Partition, sought: Sought, invoked: Instant) -> SearchNumber {
+    pub fn search(&mut self, partition: Partition, sought: SearchTarget, invoked: Instant) -> SearchNumber {
         self.searches.push(Search { partition, invoked, sought, answer: None });
         SearchNumber(self.searches.len() - 1)
     }
@@ -335,7 +335,7 @@ impl History {
     pub fn found(&mut self, search: SearchNumber, found: Option<Found>, at: Instant) {
         self.searches[search.0].answer = Some((at, found));
         let Search { partition, invoked, sought, .. } = self.searches[search.0];
-        self.tell(|| Event::RecordTold { partition, asked: invoked, sought, found });
+        self.tell(|| Event::OffsetForTimestamp { partition, asked: invoked, sought, found });
     }
 
     pub fn commit(&mut self, partition: Partition, position: i64, invoked: Instant) -> CommitNumber {
@@ -351,7 +351,7 @@ impl History {
     }
 
     pub fn fetched(&mut self, partition: Partition, position: i64, invoked: Instant, at: Instant) {
-        self.tell_group(|| GroupEvent::CommitTold { partition, position, asked: invoked });
+        self.tell_group(|| GroupEvent::CommitFetched { partition, position, asked: invoked });
         self.fetched.push(Fetched { partition, position, invoked, at });
     }
 
@@ -386,21 +386,21 @@ impl History {
     }
 
     /// Records that a consumer group was seen to have committed offsets.
-    pub fn know_lasting(&mut self, group: &str, at: Instant) {
-        if self.lasts_since(group).is_none() {
-            self.tell_group(|| GroupEvent::Lasts { group: group.to_owned() });
+    pub fn record_has_offsets(&mut self, group: &str, at: Instant) {
+        if self.has_offsets_since(group).is_none() {
+            self.tell_group(|| GroupEvent::HasOffsets { group: group.to_owned() });
             self.lasting.insert(group.to_owned(), at);
         }
     }
 
     /// When a consumer group was first seen to have committed offsets.
-    pub fn lasts_since(&self, group: &str) -> Option<Instant> {
+    pub fn has_offsets_since(&self, group: &str) -> Option<Instant> {
         self.lasting.get(group).copied()
     }
 
     /// Records that an offset commit of this member was accepted.
-    pub fn know_committer(&mut self, group: &str, member: &str, at: Instant) {
-        self.know_lasting(group, at);
+    pub fn record_committer(&mut self, group: &str, member: &str, at: Instant) {
+        self.record_has_offsets(group, at);
         if !self.is_committer(member) {
             self.tell_group(|| GroupEvent::HasCommitted { group: group.to_owned(), member: member.to_owned() });
             self.committers.insert(member.to_owned());
@@ -412,7 +412,7 @@ impl History {
     }
 
     /// Records a committed offset that a member observed in `generation`.
-    pub fn know_committed(&mut self, partition: Partition, generation: i32, position: i64, at: Instant) {
+    pub fn record_committed(&mut self, partition: Partition, generation: i32, position: i64, at: Instant) {
         let known = self.known_commits.entry(partition).or_default();
         if known.last().is_none_or(|last| (last.0, last.1) != (generation, position)) {
             known.push((generation, position, at));
@@ -478,7 +478,7 @@ impl History {
         let told = self.acknowledged().map(|(send, offset)| (send.partition, offset, send.value));
         self.kept = read.chain(told).filter(|(_, _, value)| survivors.contains(value)).collect();
         if let Some(told) = &mut self.told {
-            told.push(Event::BeganAgain { kept: self.kept.iter().copied().collect() });
+            told.push(Event::HistoryRestarted { kept: self.kept.iter().copied().collect() });
         }
         self.reads.clear();
         self.probes.clear();
@@ -518,10 +518,10 @@ impl History {
 
     /// Adds a line to the trace. `line` is called only if tracing is on.
     pub(crate) fn note(&mut self, line: impl FnOnce() -> String) {
-        self.tell(|| Event::Said { text: line() });
+        self.tell(|| Event::ClientNote { text: line() });
     }
 
-    pub(crate) fn take_told(&mut self) -> Vec<Event> {
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
         self.told.as_mut().map(std::mem::take).unwrap_or_default()
     }
 

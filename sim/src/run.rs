@@ -90,8 +90,8 @@ pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, 
 
 /// Checks that all segments are intact and equal across replicas. Call once repairs have had time to finish.
 fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure> {
-    let is_gone = |node, group, before| world.is_let_go(node, group, before);
-    check::equal_segment_bytes::check(world.unhurt().map(|node| (node, world.disk(node))), &is_gone)?;
+    let is_gone = |node, group, before| world.has_deleted(node, group, before);
+    check::equal_segment_bytes::check(world.nodes_with_intact_wal().map(|node| (node, world.disk(node))), &is_gone)?;
     if healed {
         check::compacted_files::check(world.repairable().map(|node| (node, world.disk(node))))?;
         check::segments_verify::check(world.repairable().map(|node| (node, world.disk(node))), &is_gone)?;
@@ -165,9 +165,9 @@ mod tests {
         workload,
     };
 
-    struct Careless;
+    struct PanickingClient;
 
-    impl Client for Careless {
+    impl Client for PanickingClient {
         fn handle(&mut self, _: Instant, _: ClientInput, _: &mut History) {}
 
         fn poll(&mut self, _: Instant, _: &mut ClientEffects, _: &mut History) {
@@ -191,7 +191,7 @@ mod tests {
     fn a_client_panic_fails_only_its_run() {
         let plan = Plan::draw(1);
         let mut clients = workload::clients(&plan);
-        clients[0] = Box::new(Careless);
+        clients[0] = Box::new(PanickingClient);
         let outcome = run::<Shard>(&plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
         let failure = outcome.failure.expect("it panicked");
         assert_eq!(failure.checker, "panic");

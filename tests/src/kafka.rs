@@ -24,8 +24,8 @@ use kauri_protocol::{
 
 use crate::patience::until;
 
-const RESPONSE_PATIENCE: Duration = Duration::from_secs(20);
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const CLIENT_ID: &str = "kauri-tests";
 
 /// A connection with one request in flight at a time.
@@ -38,9 +38,9 @@ pub struct Connection {
 impl Connection {
     pub fn open(address: &str) -> io::Result<Self> {
         let address = address.to_socket_addrs()?.next().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let stream = TcpStream::connect_timeout(&address, DIAL_PATIENCE)?;
-        stream.set_read_timeout(Some(RESPONSE_PATIENCE))?;
-        stream.set_write_timeout(Some(RESPONSE_PATIENCE))?;
+        let stream = TcpStream::connect_timeout(&address, DIAL_TIMEOUT)?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, correlation: 0 })
     }

@@ -134,7 +134,7 @@ impl Dispatcher {
     /// Handles the outcome of FindCoordinator, unless its attempt has ended.
     fn take_coordinator(&mut self, now: Now, call: CallId, outcome: Result<Response, CallError>) {
         let found = self.unsent.iter_mut().enumerate().find_map(|(index, attempt)| match &mut attempt.route {
-            Route::Coordinator(coordinator) if coordinator.is_asked_by(call) => Some((index, coordinator)),
+            Route::Coordinator(coordinator) if coordinator.awaits(call) => Some((index, coordinator)),
             _ => None,
         });
         let Some((index, coordinator)) = found else { return };

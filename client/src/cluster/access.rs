@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kauri_protocol::{error::ErrorCode, messages::Response};
 
-use super::{CallState, Cluster, Link, Place, Route, Target};
+use super::{CallState, Cluster, Endpoint, Link, Route, Target};
 use crate::{
     io::{ConnectionId, Monotonic, Now},
     login::Step,
@@ -21,7 +21,7 @@ const THROTTLE_MAX: Duration = Duration::from_secs(300);
 
 impl Link {
     pub(super) fn takes_calls(&self, now: Monotonic) -> bool {
-        self.give_up.is_none() && self.exchange.is_none() && self.login_due.is_none_or(|at| now < at)
+        self.connect_deadline.is_none() && self.exchange.is_none() && self.login_due.is_none_or(|at| now < at)
     }
 
     /// Starts the login's timeout once all earlier calls have responses. Those calls have their own deadlines.
@@ -33,18 +33,18 @@ impl Link {
 impl Cluster {
     /// The access error, if a broker has just rejected this client and no other broker is connected.
     pub fn rejection(&self) -> Option<&AccessError> {
-        let rejection = self.retries.keys().find_map(|place| self.rejection_at(*place))?;
-        self.links.values().all(|link| link.give_up.is_some()).then_some(rejection)
+        let rejection = self.retries.keys().find_map(|endpoint| self.rejection_at(*endpoint))?;
+        self.links.values().all(|link| link.connect_deadline.is_some()).then_some(rejection)
     }
 
-    pub(super) fn rejection_at(&self, place: Place) -> Option<&AccessError> {
-        self.retries.get(&place).filter(|retry| retry.not_before > self.polled)?.rejection.as_ref()
+    pub(super) fn rejection_at(&self, endpoint: Endpoint) -> Option<&AccessError> {
+        self.retries.get(&endpoint).filter(|retry| retry.not_before > self.polled)?.rejection.as_ref()
     }
 
     pub(super) fn rejection_of(&self, route: Route) -> Option<&AccessError> {
         match route {
-            Route::To(place) if place.node().is_none_or(|id| self.metadata.nodes.contains_key(&id)) => {
-                self.rejection_at(place)
+            Route::To(endpoint) if endpoint.node().is_none_or(|id| self.metadata.nodes.contains_key(&id)) => {
+                self.rejection_at(endpoint)
             }
             Route::To(_) | Route::Any => self.rejection(),
         }
@@ -71,7 +71,7 @@ impl Cluster {
         if pause.is_zero() || !matches!(response, Response::Produce(_) | Response::Fetch(_)) {
             return;
         }
-        self.throttles.extend(self.links[&id].place.node().map(|node| (node, now.monotonic + pause)));
+        self.throttles.extend(self.links[&id].endpoint.node().map(|node| (node, now.monotonic + pause)));
         for (&call_id, call) in &mut self.calls {
             if matches!(call.state, CallState::Sent(on) if on == id) && self.refresh.call != Some(call_id) {
                 self.deadlines.remove(&(call.deadline, call_id));
@@ -87,7 +87,7 @@ impl Cluster {
         if link.takes_calls(now.monotonic) {
             return true;
         }
-        if link.give_up.is_none() && link.exchange.is_none() {
+        if link.connect_deadline.is_none() && link.exchange.is_none() {
             self.log_in(now, id);
         }
         false
@@ -121,7 +121,7 @@ impl Cluster {
                 Ok(frame) => {
                     link.exchange = Some(exchange);
                     link.watch_login(now.monotonic + self.config.connect_timeout);
-                    self.greetings.push((id, frame));
+                    self.control_frames.push((id, frame));
                 }
                 Err(_) => {
                     let error = self.authenticator.as_ref().expect("it made the request").not_offered(Vec::new());
@@ -130,9 +130,9 @@ impl Cluster {
                 }
             },
             Step::Done(due) => {
-                (link.give_up, link.login_deadline) = (None, None);
+                (link.connect_deadline, link.login_deadline) = (None, None);
                 link.login_due = due.map(|due| now.monotonic + due);
-                self.retries.remove(&link.place);
+                self.retries.remove(&link.endpoint);
                 if link.retired {
                     self.links.remove(&id);
                     self.closes.push(id);
@@ -156,7 +156,7 @@ impl Cluster {
     }
 
     pub(super) fn reject(&mut self, now: Now, id: ConnectionId, error: AccessError) {
-        let Some(place) = self.links.get(&id).map(|link| link.place) else { return };
+        let Some(endpoint) = self.links.get(&id).map(|link| link.endpoint) else { return };
         self.lose(now, id, &error.to_string());
         if error.is_guess() {
             let waited = now.monotonic.since(*self.first_hang_up.get_or_insert(now.monotonic));
@@ -164,11 +164,11 @@ impl Cluster {
                 return;
             }
         }
-        self.hold_rejection(now, place, error);
+        self.hold_rejection(now, endpoint, error);
     }
 
-    pub(super) fn hold_rejection(&mut self, now: Now, place: Place, error: AccessError) {
-        let retry = self.retries.entry(place).or_default();
+    pub(super) fn hold_rejection(&mut self, now: Now, endpoint: Endpoint, error: AccessError) {
+        let retry = self.retries.entry(endpoint).or_default();
         retry.not_before = now.monotonic + self.config.reconnect_pause_max.max(Duration::from_millis(1));
         retry.rejection = Some(error);
     }

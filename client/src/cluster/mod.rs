@@ -114,13 +114,13 @@ impl ClusterConfig {
 
 /// An endpoint that can be dialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum Endpoint {
     Bootstrap(usize),
     Node(i32),
     Coordinator(i32),
 }
 
-impl Place {
+impl Endpoint {
     /// The node id; `None` for a bootstrap address.
     const fn node(self) -> Option<i32> {
         match self {
@@ -132,14 +132,14 @@ impl Place {
 
 #[derive(Debug)]
 struct Link {
-    place: Place,
+    endpoint: Endpoint,
     host: String,
     port: u16,
     connection: Connection,
     /// The broker has moved or left. The connection takes no new calls and closes after its last response.
     retired: bool,
     /// The deadline for connecting, including handshake and login; `None` once the connection is ready.
-    give_up: Option<Monotonic>,
+    connect_deadline: Option<Monotonic>,
     /// The login in progress.
     exchange: Option<Exchange>,
     login_deadline: Option<Monotonic>,
@@ -154,7 +154,7 @@ struct Link {
 impl Link {
     /// Whether calls to [`Target::Any`] may use this connection.
     fn is_general(&self) -> bool {
-        !self.retired && !matches!(self.place, Place::Coordinator(_))
+        !self.retired && !matches!(self.endpoint, Endpoint::Coordinator(_))
     }
 }
 
@@ -181,15 +181,15 @@ enum CallState {
 #[derive(Clone, Copy, Debug)]
 enum Route {
     Any,
-    To(Place),
+    To(Endpoint),
 }
 
 impl From<Target> for Route {
     fn from(target: Target) -> Self {
         match target {
             Target::Any => Self::Any,
-            Target::Node(node) => Self::To(Place::Node(node)),
-            Target::Coordinator(node) => Self::To(Place::Coordinator(node)),
+            Target::Node(node) => Self::To(Endpoint::Node(node)),
+            Target::Coordinator(node) => Self::To(Endpoint::Coordinator(node)),
         }
     }
 }
@@ -200,10 +200,10 @@ pub struct Cluster {
     config: ClusterConfig,
     metadata: Metadata,
     links: BTreeMap<ConnectionId, Link>,
-    by_place: BTreeMap<Place, ConnectionId>,
-    retries: BTreeMap<Place, Retry>,
+    by_endpoint: BTreeMap<Endpoint, ConnectionId>,
+    retries: BTreeMap<Endpoint, Retry>,
     /// Brokers to connect to in the next poll; see [`Cluster::prepare`].
-    wanted: BTreeSet<Place>,
+    wanted: BTreeSet<Endpoint>,
     /// Whether `wanted` had any brokers at the last poll.
     reaches_out: bool,
     /// The round-robin position for metadata refreshes and for connections to any broker.
@@ -221,7 +221,7 @@ pub struct Cluster {
     creates_topics: bool,
     refresh: Refresh,
     closes: Vec<ConnectionId>,
-    greetings: Vec<(ConnectionId, Vec<bytes::Bytes>)>,
+    control_frames: Vec<(ConnectionId, Vec<bytes::Bytes>)>,
     last_failure: String,
     authenticator: Option<Authenticator>,
     /// Whether any call ever had a response.
@@ -257,7 +257,7 @@ impl Cluster {
             config,
             metadata: Metadata::default(),
             links: BTreeMap::new(),
-            by_place: BTreeMap::new(),
+            by_endpoint: BTreeMap::new(),
             retries: BTreeMap::new(),
             wanted: BTreeSet::new(),
             reaches_out: false,
@@ -272,7 +272,7 @@ impl Cluster {
             creates_topics: false,
             refresh: Refresh { wanted: true, ..Refresh::default() },
             closes: Vec::new(),
-            greetings: Vec::new(),
+            control_frames: Vec::new(),
             last_failure: "nothing was tried yet".to_owned(),
             polled: Monotonic::default(),
         }
@@ -338,27 +338,27 @@ impl Cluster {
     /// Whether a call to the broker would be sent by the next `poll`, or fail there because the broker rejects this
     /// client. If not, that one `poll` tries to connect or to log in.
     pub fn prepare(&mut self, node: i32) -> bool {
-        self.prepare_place(Place::Node(node))
+        self.prepare_endpoint(Endpoint::Node(node))
     }
 
     /// As [`Cluster::prepare`], for [`Target::Coordinator`].
     pub fn prepare_coordinator(&mut self, node: i32) -> bool {
-        self.prepare_place(Place::Coordinator(node))
+        self.prepare_endpoint(Endpoint::Coordinator(node))
     }
 
-    fn prepare_place(&mut self, place: Place) -> bool {
-        let ready = self.by_place.get(&place).is_some_and(|id| self.links[id].takes_calls(self.polled))
-            || self.rejection_at(place).is_some();
+    fn prepare_endpoint(&mut self, endpoint: Endpoint) -> bool {
+        let ready = self.by_endpoint.get(&endpoint).is_some_and(|id| self.links[id].takes_calls(self.polled))
+            || self.rejection_at(endpoint).is_some();
         if !ready {
-            self.wanted.insert(place);
+            self.wanted.insert(endpoint);
         }
         ready
     }
 
     /// The API version negotiated with a connected broker.
     pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
-        let Route::To(place) = target.into() else { return None };
-        self.links[self.by_place.get(&place)?].connection.version(api)
+        let Route::To(endpoint) = target.into() else { return None };
+        self.links[self.by_endpoint.get(&endpoint)?].connection.version(api)
     }
 
     /// Adds a broker's address that the metadata may lack.
@@ -408,7 +408,7 @@ impl Cluster {
             Input::Connected(id) => {
                 if let Some(link) = self.links.get_mut(&id) {
                     let hello = link.connection.hello();
-                    self.greetings.push((id, hello));
+                    self.control_frames.push((id, hello));
                 }
             }
             Input::Frame(id, frame) => self.receive(now, id, frame),
@@ -430,20 +430,20 @@ impl Cluster {
         self.expire(now);
         self.check_silent_links(now);
         self.refresh_if_due(now);
-        self.send_greetings(effects);
+        self.send_control_frames(effects);
         self.send_queued(now, effects);
         let wanted = std::mem::take(&mut self.wanted);
         // The cluster may be polled several times in one turn, each time with different wanted brokers.
         self.reaches_out = !wanted.is_empty() || is_again && self.reaches_out;
-        for place in wanted {
-            if place.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
-                self.reach(now, place, effects);
+        for endpoint in wanted {
+            if endpoint.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
+                self.reach(now, endpoint, effects);
             } else {
                 self.refresh.wanted = true;
             }
         }
         // Send the logins that became due in this turn.
-        self.send_greetings(effects);
+        self.send_control_frames(effects);
         effects.closes.append(&mut self.closes);
     }
 
@@ -452,7 +452,7 @@ impl Cluster {
         let links = self
             .links
             .values()
-            .flat_map(|link| [link.give_up, link.login_deadline, link.silence_deadline()])
+            .flat_map(|link| [link.connect_deadline, link.login_deadline, link.silence_deadline()])
             .flatten()
             .min();
         let throttles = self.throttles.values().copied().filter(|until| *until > self.polled).min();
@@ -475,7 +475,7 @@ impl Cluster {
         match link.connection.receive(frame) {
             Ok(Received::Ready) => self.log_in(now, id),
             Ok(Received::Login(response)) => self.continue_login(now, id, response),
-            Ok(Received::Again(hello)) => self.greetings.push((id, hello)),
+            Ok(Received::Again(hello)) => self.control_frames.push((id, hello)),
             Ok(Received::Answer(call, response)) => {
                 link.watch_login(now.monotonic + self.config.connect_timeout);
                 if self.refresh.call != Some(call) && self.calls.contains_key(&call) {
@@ -528,19 +528,19 @@ impl Cluster {
     /// Retires the connections to brokers that have moved or left. Their calls in flight can still complete.
     fn forget_moved_nodes(&mut self) {
         let nodes = &self.metadata.nodes;
-        let has_moved = |place: &Place, link: &Link| {
+        let has_moved = |endpoint: &Endpoint, link: &Link| {
             let is_elsewhere = |id| nodes.get(&id).is_none_or(|node| node.host != link.host || node.port != link.port);
-            place.node().is_some_and(is_elsewhere)
+            endpoint.node().is_some_and(is_elsewhere)
         };
-        let moved: Vec<(Place, ConnectionId)> = self
-            .by_place
+        let moved: Vec<(Endpoint, ConnectionId)> = self
+            .by_endpoint
             .iter()
-            .filter(|(place, id)| has_moved(place, &self.links[id]))
+            .filter(|(endpoint, id)| has_moved(endpoint, &self.links[id]))
             .map(|(p, id)| (*p, *id))
             .collect();
-        for (place, id) in moved {
-            self.by_place.remove(&place);
-            self.retries.remove(&place);
+        for (endpoint, id) in moved {
+            self.by_endpoint.remove(&endpoint);
+            self.retries.remove(&endpoint);
             let link = self.links.get_mut(&id).expect("places belong to links");
             link.retired = true;
             if link.connection.in_flight() == 0 {
@@ -548,19 +548,19 @@ impl Cluster {
                 self.closes.push(id);
             }
         }
-        self.retries.retain(|place, _| place.node().is_none_or(|id| nodes.contains_key(&id)));
+        self.retries.retain(|endpoint, _| endpoint.node().is_none_or(|id| nodes.contains_key(&id)));
     }
 
     fn lose(&mut self, now: Now, id: ConnectionId, reason: &str) {
         let Some(mut link) = self.links.remove(&id) else { return };
-        if self.by_place.get(&link.place) == Some(&id) {
-            self.by_place.remove(&link.place);
+        if self.by_endpoint.get(&link.endpoint) == Some(&id) {
+            self.by_endpoint.remove(&link.endpoint);
         }
         // An IPv6 address has colons of its own.
         let brackets = if link.host.contains(':') { ("[", "]") } else { ("", "") };
         self.last_failure = format!("{}{}{}:{}: {reason}", brackets.0, link.host, brackets.1, link.port);
-        let established = link.give_up.is_none();
-        let retry = self.retries.entry(link.place).or_default();
+        let established = link.connect_deadline.is_none();
+        let retry = self.retries.entry(link.endpoint).or_default();
         retry.pause = if established || retry.pause.is_zero() {
             self.config.reconnect_pause
         } else {
@@ -573,8 +573,8 @@ impl Cluster {
             self.answer(now, call, Err(CallError::Disconnected));
         }
         if let Some(call) = self.refresh.call
-            && let CallState::Queued { route: Route::To(place), .. } = self.calls[&call].state
-            && place == link.place
+            && let CallState::Queued { route: Route::To(endpoint), .. } = self.calls[&call].state
+            && endpoint == link.endpoint
         {
             // Refresh from another broker instead of waiting for this one.
             self.queued.retain(|queued| *queued != call);
@@ -609,7 +609,9 @@ impl Cluster {
         let late: Vec<ConnectionId> = self
             .links
             .iter()
-            .filter(|(_, link)| [link.give_up, link.login_deadline].into_iter().flatten().any(|at| at <= now.monotonic))
+            .filter(|(_, link)| {
+                [link.connect_deadline, link.login_deadline].into_iter().flatten().any(|at| at <= now.monotonic)
+            })
             .map(|(id, _)| *id)
             .collect();
         for id in late {
@@ -635,11 +637,11 @@ impl Cluster {
         if !(self.refresh.wanted || old) || !has_paused {
             return;
         }
-        let Some(place) = self.next_place(now) else { return };
+        let Some(endpoint) = self.next_endpoint(now) else { return };
         let request = self.metadata_request();
         // An unresponsive broker must not delay a refresh from another one.
         let timeout = self.config.request_timeout.min(self.config.connect_timeout);
-        self.refresh.call = Some(self.enqueue(now, Route::To(place), request.into(), timeout));
+        self.refresh.call = Some(self.enqueue(now, Route::To(endpoint), request.into(), timeout));
     }
 
     /// Names all topics, or only the topics to create automatically, so that deleted topics are not created again.
@@ -655,8 +657,8 @@ impl Cluster {
         MetadataRequest { topics: Some(topics), allow_auto_topic_creation: creates, ..Default::default() }
     }
 
-    fn send_greetings(&mut self, effects: &mut Effects) {
-        effects.sends.extend(self.greetings.drain(..).map(|(connection, slices)| Send { connection, slices }));
+    fn send_control_frames(&mut self, effects: &mut Effects) {
+        effects.sends.extend(self.control_frames.drain(..).map(|(connection, slices)| Send { connection, slices }));
     }
 
     fn send_queued(&mut self, now: Now, effects: &mut Effects) {
@@ -695,13 +697,13 @@ impl Cluster {
     /// A ready connection for the route. Dials if there is none and the backoff has expired.
     fn connection_for(&mut self, now: Now, route: Route, effects: &mut Effects) -> Option<ConnectionId> {
         match route {
-            Route::To(place) if place.node().is_some_and(|id| !self.metadata.nodes.contains_key(&id)) => {
+            Route::To(endpoint) if endpoint.node().is_some_and(|id| !self.metadata.nodes.contains_key(&id)) => {
                 self.refresh.wanted = true;
                 None
             }
-            Route::To(place) => self.reach(now, place, effects),
+            Route::To(endpoint) => self.reach(now, endpoint, effects),
             Route::Any => {
-                let ready = self.links.iter().filter(|(_, link)| link.give_up.is_none() && link.is_general());
+                let ready = self.links.iter().filter(|(_, link)| link.connect_deadline.is_none() && link.is_general());
                 // Prefer the least busy connection, then the oldest.
                 let cost = |link: &Link| (link.silence.is_long(), link.is_avoided, link.connection.in_flight());
                 if let Some((&id, _)) = ready.min_by_key(|(_, link)| cost(link)) {
@@ -711,47 +713,48 @@ impl Cluster {
                 if self.links.values().any(Link::is_general) {
                     return None;
                 }
-                let place = self.next_place(now)?;
-                self.reach(now, place, effects)
+                let endpoint = self.next_endpoint(now)?;
+                self.reach(now, endpoint, effects)
             }
         }
     }
 
     /// The next broker that is not in backoff, round-robin. Bootstrap addresses are the last resort.
-    fn next_place(&mut self, now: Now) -> Option<Place> {
-        let may_be_tried = |place: &Place| {
-            self.by_place.contains_key(place)
-                || self.retries.get(place).is_none_or(|retry| retry.not_before <= now.monotonic)
+    fn next_endpoint(&mut self, now: Now) -> Option<Endpoint> {
+        let may_be_tried = |endpoint: &Endpoint| {
+            self.by_endpoint.contains_key(endpoint)
+                || self.retries.get(endpoint).is_none_or(|retry| retry.not_before <= now.monotonic)
         };
-        let mut known: Vec<Place> =
-            self.metadata.nodes.keys().map(|id| Place::Node(*id)).filter(may_be_tried).collect();
-        let is_silent = |place: &Place| self.by_place.get(place).is_some_and(|id| self.links[id].silence.is_long());
+        let mut known: Vec<Endpoint> =
+            self.metadata.nodes.keys().map(|id| Endpoint::Node(*id)).filter(may_be_tried).collect();
+        let is_silent =
+            |endpoint: &Endpoint| self.by_endpoint.get(endpoint).is_some_and(|id| self.links[id].silence.is_long());
         if !known.iter().all(is_silent) {
-            known.retain(|place| !is_silent(place));
+            known.retain(|endpoint| !is_silent(endpoint));
         }
-        let bootstrap = (0..self.config.bootstrap.len()).map(Place::Bootstrap);
-        let places = if known.is_empty() { bootstrap.filter(may_be_tried).collect() } else { known };
-        let place = *places.get(self.rotation % places.len().max(1))?;
+        let bootstrap = (0..self.config.bootstrap.len()).map(Endpoint::Bootstrap);
+        let endpoints = if known.is_empty() { bootstrap.filter(may_be_tried).collect() } else { known };
+        let endpoint = *endpoints.get(self.rotation % endpoints.len().max(1))?;
         self.rotation = self.rotation.wrapping_add(1);
-        Some(place)
+        Some(endpoint)
     }
 
-    fn reach(&mut self, now: Now, place: Place, effects: &mut Effects) -> Option<ConnectionId> {
-        if let Some(&id) = self.by_place.get(&place) {
+    fn reach(&mut self, now: Now, endpoint: Endpoint, effects: &mut Effects) -> Option<ConnectionId> {
+        if let Some(&id) = self.by_endpoint.get(&endpoint) {
             return self.is_logged_in(now, id).then_some(id);
         }
-        if self.retries.get(&place).is_some_and(|retry| retry.not_before > now.monotonic) {
+        if self.retries.get(&endpoint).is_some_and(|retry| retry.not_before > now.monotonic) {
             return None;
         }
         if self.config.tls.is_none()
             && let Some(error) = self.authenticator.as_ref().and_then(Authenticator::needs_tls)
         {
-            self.hold_rejection(now, place, error);
+            self.hold_rejection(now, endpoint, error);
             return None;
         }
-        let (host, port) = match place {
-            Place::Bootstrap(at) => self.config.bootstrap[at].clone(),
-            Place::Node(id) | Place::Coordinator(id) => {
+        let (host, port) = match endpoint {
+            Endpoint::Bootstrap(at) => self.config.bootstrap[at].clone(),
+            Endpoint::Node(id) | Endpoint::Coordinator(id) => {
                 let node = &self.metadata.nodes[&id];
                 (node.host.clone(), node.port)
             }
@@ -761,12 +764,12 @@ impl Cluster {
         self.links.insert(
             connection,
             Link {
-                place,
+                endpoint,
                 host: host.clone(),
                 port,
                 retired: false,
                 connection: Connection::new(self.config.client_id.clone()),
-                give_up: Some(now.monotonic + self.config.connect_timeout),
+                connect_deadline: Some(now.monotonic + self.config.connect_timeout),
                 exchange: None,
                 login_deadline: None,
                 login_due: None,
@@ -775,7 +778,7 @@ impl Cluster {
                 silence: Silence::default(),
             },
         );
-        self.by_place.insert(place, connection);
+        self.by_endpoint.insert(endpoint, connection);
         effects.dials.push(Dial { connection, host, port });
         None
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use super::{Cluster, ClusterConfig, Place};
+use super::{Cluster, ClusterConfig, Endpoint};
 use crate::{
     driver::Machine,
     io::{Effects, Input, Monotonic, Now},
@@ -25,7 +25,7 @@ pub(crate) enum ProbeError {
 pub(crate) struct Probe {
     cluster: Cluster,
     /// Failed connections are retried until this time.
-    patient_until: Monotonic,
+    retry_until: Monotonic,
     /// Ends the probe if bootstrap brokers respond but advertise no broker.
     deadline: Monotonic,
     result: Option<Result<(), ProbeError>>,
@@ -34,9 +34,9 @@ pub(crate) struct Probe {
 impl Probe {
     pub(crate) fn new(now: Now, config: ClusterConfig, patience: Duration) -> Self {
         let attempts = u32::try_from(config.bootstrap.len() + 2).unwrap_or(u32::MAX);
-        let patient_until = now.monotonic + patience;
-        let deadline = patient_until + config.connect_timeout.saturating_mul(attempts);
-        Self { cluster: Cluster::new(config), patient_until, deadline, result: None }
+        let retry_until = now.monotonic + patience;
+        let deadline = retry_until + config.connect_timeout.saturating_mul(attempts);
+        Self { cluster: Cluster::new(config), retry_until, deadline, result: None }
     }
 
     pub(crate) fn result(&self) -> Option<&Result<(), ProbeError>> {
@@ -54,21 +54,22 @@ impl Machine for Probe {
             return;
         }
         let cluster = &mut self.cluster;
-        let nodes: Vec<Place> = cluster.metadata.nodes.keys().map(|id| Place::Node(*id)).collect();
+        let nodes: Vec<Endpoint> = cluster.metadata.nodes.keys().map(|id| Endpoint::Node(*id)).collect();
         cluster.wanted.extend(&nodes);
         cluster.refresh.wanted |= nodes.is_empty();
         cluster.poll(now, effects);
-        let is_ready = |place| cluster.by_place.get(place).is_some_and(|id| cluster.links[id].give_up.is_none());
-        let has_failed = |place: Place| cluster.retries.contains_key(&place);
+        let is_ready =
+            |endpoint| cluster.by_endpoint.get(endpoint).is_some_and(|id| cluster.links[id].connect_deadline.is_none());
+        let has_failed = |endpoint: Endpoint| cluster.retries.contains_key(&endpoint);
         let all_failed = match nodes.is_empty() {
-            true => (0..cluster.config.bootstrap.len()).map(Place::Bootstrap).all(has_failed),
+            true => (0..cluster.config.bootstrap.len()).map(Endpoint::Bootstrap).all(has_failed),
             false => nodes.iter().copied().all(has_failed),
         };
         if nodes.iter().any(is_ready) {
             self.result = Some(Ok(()));
         } else if let Some(error) = cluster.rejection() {
             self.result = Some(Err(ProbeError::Rejected(error.clone())));
-        } else if all_failed && self.patient_until <= now.monotonic || self.deadline <= now.monotonic {
+        } else if all_failed && self.retry_until <= now.monotonic || self.deadline <= now.monotonic {
             let last = match cluster.retries.is_empty() {
                 true => "the cluster names no brokers".to_owned(),
                 false => cluster.last_failure.clone(),
@@ -83,7 +84,7 @@ impl Machine for Probe {
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
-        let own = [self.patient_until, self.deadline].into_iter().filter(|at| *at > self.cluster.polled);
+        let own = [self.retry_until, self.deadline].into_iter().filter(|at| *at > self.cluster.polled);
         own.chain(self.cluster.next_deadline()).min().filter(|_| self.result.is_none())
     }
 }

@@ -9,7 +9,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{CallId, Cluster, Link, Place};
+use super::{CallId, Cluster, Endpoint, Link};
 use crate::{
     connection::api_versions_request,
     io::{ConnectionId, Monotonic, Now},
@@ -48,7 +48,7 @@ impl Link {
     }
 
     pub(super) fn silence_deadline(&self) -> Option<Monotonic> {
-        let waits = self.give_up.is_none() && self.connection.in_flight() > 0;
+        let waits = self.connect_deadline.is_none() && self.connection.in_flight() > 0;
         waits.then(|| self.silence.checked.unwrap_or(self.silence.since) + SILENCE_CHECK)
     }
 }
@@ -76,17 +76,20 @@ impl Roles {
 impl Cluster {
     /// Another broker has taken over from this coordinator.
     pub(crate) fn replace_coordinator(&mut self, node: i32) {
-        self.mark_replaced(Place::Coordinator(node));
+        self.mark_replaced(Endpoint::Coordinator(node));
     }
 
     pub(super) fn note_lost_roles(&mut self, before: &Roles) {
         for (node, _) in before.0.difference(&Roles::of(&self.metadata).0) {
-            self.mark_replaced(Place::Node(*node));
+            self.mark_replaced(Endpoint::Node(*node));
         }
     }
 
-    fn mark_replaced(&mut self, place: Place) {
-        self.links.values_mut().filter(|link| link.place == place).for_each(|link| link.silence.is_replaced = true);
+    fn mark_replaced(&mut self, endpoint: Endpoint) {
+        self.links
+            .values_mut()
+            .filter(|link| link.endpoint == endpoint)
+            .for_each(|link| link.silence.is_replaced = true);
     }
 
     pub(super) fn check_silent_links(&mut self, now: Now) {
@@ -96,7 +99,7 @@ impl Cluster {
     }
 
     fn check_silent_link(&mut self, now: Now, id: ConnectionId) {
-        let is_throttled = matches!(self.links[&id].place, Place::Node(node) if self.is_throttled(node));
+        let is_throttled = matches!(self.links[&id].endpoint, Endpoint::Node(node) if self.is_throttled(node));
         let link = self.links.get_mut(&id).expect("the caller found it");
         if is_throttled {
             link.silence.since = now.monotonic;
@@ -111,11 +114,11 @@ impl Cluster {
             self.closes.push(id);
             return self.lose(now, id, "the broker has stopped responding");
         }
-        self.refresh.wanted |= matches!(link.place, Place::Node(_));
+        self.refresh.wanted |= matches!(link.endpoint, Endpoint::Node(_));
         if link.takes_calls(now.monotonic) {
             let frame = link.connection.send(CallId(self.next_call), &api_versions_request(), true);
             self.next_call += 1;
-            self.greetings.extend(frame.ok().map(|frame| (id, frame)));
+            self.control_frames.extend(frame.ok().map(|frame| (id, frame)));
         }
     }
 }

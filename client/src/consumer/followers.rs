@@ -8,8 +8,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kauri_protocol::wire::Str;
 
-use super::{config::ConsumerConfig, session::Place};
-use crate::{cluster::Cluster, io::Monotonic, metadata::Leading};
+use super::{config::ConsumerConfig, session::TopicPartition};
+use crate::{cluster::Cluster, io::Monotonic, metadata::PartitionLeader};
 
 /// A partition returns to its leader after this time, as in Kafka's consumer.
 const REDIRECT_LIFETIME: Duration = Duration::from_secs(300);
@@ -20,7 +20,7 @@ const SUSPENSION: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Followers {
-    redirects: BTreeMap<Place, Redirect>,
+    redirects: BTreeMap<TopicPartition, Redirect>,
     /// Followers without a ready connection, and since when.
     connecting: BTreeMap<i32, Monotonic>,
     suspended_until: Monotonic,
@@ -30,7 +30,7 @@ pub(super) struct Followers {
 struct Redirect {
     follower: i32,
     /// The redirect is valid only under this leader.
-    leading: Leading,
+    leading: PartitionLeader,
     until: Monotonic,
 }
 
@@ -41,7 +41,7 @@ impl Followers {
     }
 
     /// The node to fetch a partition from.
-    pub(super) fn replica(&mut self, now: Monotonic, place: &Place, leading: Leading) -> i32 {
+    pub(super) fn replica(&mut self, now: Monotonic, place: &TopicPartition, leading: PartitionLeader) -> i32 {
         match self.redirects.get(place) {
             Some(redirect) if redirect.leading == leading && now < redirect.until => redirect.follower,
             Some(_) | None => {
@@ -51,12 +51,12 @@ impl Followers {
         }
     }
 
-    pub(super) fn has(&self, place: &Place) -> bool {
+    pub(super) fn has(&self, place: &TopicPartition) -> bool {
         self.redirects.contains_key(place)
     }
 
     /// Applies the preferred read replica of a response.
-    pub(super) fn redirect(&mut self, now: Monotonic, place: &Place, leading: Leading, follower: i32) {
+    pub(super) fn redirect(&mut self, now: Monotonic, place: &TopicPartition, leading: PartitionLeader, follower: i32) {
         if follower == leading.node || now < self.suspended_until {
             return self.leave(place);
         }
@@ -64,7 +64,7 @@ impl Followers {
     }
 
     /// Fetches the partition from its leader again.
-    pub(super) fn leave(&mut self, place: &Place) {
+    pub(super) fn leave(&mut self, place: &TopicPartition) {
         self.redirects.remove(place);
     }
 

@@ -29,8 +29,8 @@ pub use self::{
 use self::{
     followers::Followers,
     partition::{Next, Partition, State},
-    restraint::Restraint,
-    session::{FetchSession, Place, Want},
+    restraint::FetchSizeLimit,
+    session::{FetchParameters, FetchSession, TopicPartition},
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, ClusterConfig, Target},
@@ -45,7 +45,7 @@ struct Broker {
     fetch: Option<Fetch>,
     /// The sequence number of this broker's last fetch. The least recently used broker goes first.
     asked: u64,
-    restraint: Restraint,
+    restraint: FetchSizeLimit,
     not_before: Monotonic,
     pause: Duration,
 }
@@ -62,9 +62,9 @@ impl Broker {
 struct Fetch {
     call: CallId,
     /// The generation and offset requested for each partition, to detect stale responses.
-    asked: BTreeMap<Place, (u64, i64)>,
+    asked: BTreeMap<TopicPartition, (u64, i64)>,
     /// The partitions fetched from this broker as a follower.
-    followed: BTreeSet<Place>,
+    followed: BTreeSet<TopicPartition>,
     /// Maps the response's topic ids to names.
     topics: BTreeMap<Uuid, Str>,
     /// The buffer space reserved for the response.
@@ -78,13 +78,13 @@ pub struct Consumer {
     cluster: Cluster,
     offsets: Offsets,
     /// Offset searches for start positions. The results of other searches go to the caller.
-    starts: BTreeMap<SearchId, Place>,
+    starts: BTreeMap<SearchId, TopicPartition>,
     searched: VecDeque<(SearchId, SearchResult)>,
-    partitions: BTreeMap<Place, Partition>,
+    partitions: BTreeMap<TopicPartition, Partition>,
     brokers: BTreeMap<i32, Broker>,
     followers: Followers,
     /// The partition and generation of each buffered chunk, in arrival order.
-    arrivals: VecDeque<(Place, u64)>,
+    arrivals: VecDeque<(TopicPartition, u64)>,
     /// The batch that records are being taken from, and its partition's generation.
     current: Option<(ConsumedBatch, u64)>,
     errors: VecDeque<PartitionError>,
@@ -344,7 +344,7 @@ impl Consumer {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
         self.take_answers(now);
-        self.tell_missing();
+        self.report_missing();
         self.search_starts(now);
         self.offsets.poll(now, &mut self.cluster);
         self.fetch(now);
@@ -380,12 +380,12 @@ impl Consumer {
     }
 
     /// Drops the partition's queued chunks and errors.
-    fn forget(&mut self, place: &Place) {
+    fn forget(&mut self, place: &TopicPartition) {
         self.arrivals.retain(|(arrived, _)| arrived != place);
         self.errors.retain(|error| (&error.topic, error.partition) != (&place.0, place.1));
     }
 
-    fn stop(&mut self, place: &Place, error: ConsumeError) {
+    fn stop(&mut self, place: &TopicPartition, error: ConsumeError) {
         let generation = self.new_generation();
         let partition = self.partitions.get_mut(place).expect("only assigned partitions are stopped");
         partition.state = State::Stopped;
@@ -421,7 +421,7 @@ impl Consumer {
     }
 
     /// Reports missing topics and partitions, and denied topics, after a metadata refresh.
-    fn tell_missing(&mut self) {
+    fn report_missing(&mut self) {
         if self.metadata_generation == self.cluster.metadata_generation() {
             return;
         }
@@ -433,8 +433,8 @@ impl Consumer {
                 ErrorCode::None => !topic.partitions.is_empty() && !topic.partitions.contains_key(index),
                 _ => false,
             });
-            if is_missing && !partition.missing_told && !matches!(partition.state, State::Stopped) {
-                partition.missing_told = true;
+            if is_missing && !partition.missing_reported && !matches!(partition.state, State::Stopped) {
+                partition.missing_reported = true;
                 let (topic, partition) = (name.clone(), *index);
                 self.errors.push_back(PartitionError { topic, partition, error: ConsumeError::Missing });
             }
@@ -487,7 +487,7 @@ impl Consumer {
         let mut free = self.config.prefetch_bytes.saturating_sub(buffered + coming);
         // Limit each partition to an equal share of the buffer.
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
-        let mut plans: BTreeMap<i32, BTreeMap<Place, Want>> = BTreeMap::new();
+        let mut plans: BTreeMap<i32, BTreeMap<TopicPartition, FetchParameters>> = BTreeMap::new();
         let mut refused = Vec::new();
         self.followers.check_reachable(now.monotonic, &mut self.cluster);
         for (place, partition) in &mut self.partitions {
@@ -516,7 +516,7 @@ impl Consumer {
             if is_busy || self.cluster.is_throttled(node) {
                 continue;
             }
-            let want = Want {
+            let want = FetchParameters {
                 topic_id: leading.topic_id,
                 offset: partition.fetch_offset,
                 leader_epoch: leading.epoch,
@@ -563,7 +563,7 @@ impl Consumer {
             broker.session.fill(&mut request, &wants);
             let topics = wants.iter().map(|(place, want)| (want.topic_id, place.0.clone())).collect();
             let followed = wants.keys().filter(|place| self.followers.has(place)).cloned().collect();
-            let generation = |place: &Place| self.partitions[place].generation;
+            let generation = |place: &TopicPartition| self.partitions[place].generation;
             let asked = wants.into_iter().map(|(place, want)| (place.clone(), (generation(&place), want.offset)));
             let asked = asked.collect();
             let call = self.cluster.call(now, Target::Node(node), request);
@@ -648,7 +648,7 @@ impl Consumer {
             topic.topic = fetch.topics.get(&topic.topic_id).cloned().unwrap_or_default();
         }
         // An incremental response omits partitions without changes or errors.
-        let said: BTreeSet<Place> = response
+        let said: BTreeSet<TopicPartition> = response
             .responses
             .iter()
             .flat_map(|topic| topic.partitions.iter().map(|answer| (topic.topic.clone(), answer.partition_index)))
@@ -676,7 +676,7 @@ impl Consumer {
         }
     }
 
-    fn take_partition(&mut self, now: Now, place: &Place, answer: FetchPartitionData, is_follower: bool) {
+    fn take_partition(&mut self, now: Now, place: &TopicPartition, answer: FetchPartitionData, is_follower: bool) {
         let partition = self.partitions.get_mut(place).expect("the caller looked");
         if answer.error_code.is_error() {
             self.followers.leave(place);
@@ -721,8 +721,8 @@ impl Consumer {
                     partition.back_off(now, &self.config);
                     self.cluster.refresh_metadata();
                 }
-                if error == ErrorCode::UnknownTopicOrPartition && !partition.missing_told {
-                    partition.missing_told = true;
+                if error == ErrorCode::UnknownTopicOrPartition && !partition.missing_reported {
+                    partition.missing_reported = true;
                     let (topic, partition) = place.clone();
                     self.errors.push_back(PartitionError { topic, partition, error: ConsumeError::Missing });
                 }

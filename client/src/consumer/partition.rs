@@ -17,7 +17,7 @@ use kauri_protocol::{
 use super::{
     config::{ConsumerConfig, Start},
     record::{ConsumeError, ConsumedBatch, Failing},
-    session::Place,
+    session::TopicPartition,
 };
 use crate::{
     io::{Monotonic, Now},
@@ -59,7 +59,7 @@ pub(super) struct Partition {
     pub(super) not_before: Monotonic,
     pause: Duration,
     /// Whether it was reported that the partition does not exist.
-    pub(super) missing_told: bool,
+    pub(super) missing_reported: bool,
     /// The current retriable failure.
     pub(super) failing: Option<Failing>,
     pub(super) high_watermark: Option<i64>,
@@ -88,7 +88,7 @@ impl Partition {
             fetch_offset: 0,
             not_before: Monotonic::default(),
             pause: Duration::ZERO,
-            missing_told: false,
+            missing_reported: false,
             failing: None,
             high_watermark: None,
             last_stable_offset: None,
@@ -166,7 +166,7 @@ impl Partition {
     pub(super) fn succeeded(&mut self) {
         self.failing = None;
         self.pause = Duration::ZERO;
-        self.missing_told = false;
+        self.missing_reported = false;
     }
 
     /// Updates the high watermark and last stable offset. A lagging follower's response does not lower them.
@@ -217,7 +217,7 @@ impl Partition {
     }
 
     /// The next visible batch of the first chunk.
-    pub(super) fn next(&mut self, place: &Place, config: &ConsumerConfig) -> Next {
+    pub(super) fn next(&mut self, place: &TopicPartition, config: &ConsumerConfig) -> Next {
         loop {
             let position = self.position.expect("what was fetched was fetched from a position");
             let chunk = self.chunks.front_mut().expect("the caller counts chunks");
@@ -250,7 +250,7 @@ impl Chunk {
         &mut self,
         batch: &BatchView,
         position: i64,
-        place: &Place,
+        place: &TopicPartition,
         config: &ConsumerConfig,
     ) -> Result<Option<ConsumedBatch>, BatchError> {
         let header = batch.header();

@@ -9,13 +9,13 @@ const TRUSTED_AFTER: u32 = 20;
 const HALVINGS_MAX: u32 = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Restraint {
+pub(super) struct FetchSizeLimit {
     halvings: u32,
     /// Large responses without a timeout since the size last changed.
     in_time: u32,
 }
 
-impl Restraint {
+impl FetchSizeLimit {
     /// Scales the configured size down to the current limit.
     pub(super) fn limit(&self, bytes: usize) -> usize {
         (bytes >> self.halvings).max(1)
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn timeouts_halve_the_fetch_size_and_it_recovers_slowly() {
-        let mut restraint = Restraint::default();
+        let mut restraint = FetchSizeLimit::default();
         assert_eq!(restraint.limit(1 << 20), 1 << 20);
         restraint.was_late();
         restraint.was_late();

@@ -13,11 +13,11 @@ use kauri_protocol::{
 };
 
 /// Topic and partition.
-pub(super) type Place = (Str, i32);
+pub(super) type TopicPartition = (Str, i32);
 
 /// The fetch parameters of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Want {
+pub(super) struct FetchParameters {
     /// Names the topic where the broker's version of Fetch does so (KIP-516).
     pub(super) topic_id: Uuid,
     pub(super) offset: i64,
@@ -31,12 +31,12 @@ pub(super) struct FetchSession {
     id: i32,
     /// The epoch of the next request; 0 requests a new session.
     epoch: i32,
-    known: BTreeMap<Place, Want>,
+    known: BTreeMap<TopicPartition, FetchParameters>,
 }
 
 impl FetchSession {
     /// Adds the changed and the forgotten partitions to the request.
-    pub(super) fn fill(&mut self, request: &mut FetchRequest, wants: &BTreeMap<Place, Want>) {
+    pub(super) fn fill(&mut self, request: &mut FetchRequest, wants: &BTreeMap<TopicPartition, FetchParameters>) {
         request.session_id = self.id;
         request.session_epoch = self.epoch;
         if self.id == 0 {
@@ -102,8 +102,8 @@ impl FetchSession {
 mod tests {
     use super::*;
 
-    fn wants(offsets: &[(i32, i64)]) -> BTreeMap<Place, Want> {
-        let want = |offset| Want { topic_id: Uuid([1; 16]), offset, leader_epoch: 1, bytes_max: 100 };
+    fn wants(offsets: &[(i32, i64)]) -> BTreeMap<TopicPartition, FetchParameters> {
+        let want = |offset| FetchParameters { topic_id: Uuid([1; 16]), offset, leader_epoch: 1, bytes_max: 100 };
         offsets.iter().map(|&(partition, offset)| ((Str::from("t"), partition), want(offset))).collect()
     }
 

@@ -18,7 +18,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{coordinator::Coordinator, membership::Identity, protocol::Place};
+use super::{coordinator::Coordinator, membership::Identity, protocol::TopicPartition};
 use crate::{
     cluster::{CallError, CallId, Cluster},
     connection::SendError,
@@ -52,7 +52,7 @@ struct Commit {
     /// Whether the application requested this commit and waits for its result.
     is_awaited: bool,
     /// The offsets that are not committed yet.
-    offsets: BTreeMap<Place, i64>,
+    offsets: BTreeMap<TopicPartition, i64>,
     refused: Option<CommitError>,
     deadline: Monotonic,
     last: String,
@@ -66,7 +66,7 @@ struct Call {
 
 /// The effect of a commit response on the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum MemberStatus {
     Member,
     /// The coordinator does not know the member, or not in this generation.
     Gone(ErrorCode),
@@ -79,21 +79,21 @@ pub(super) struct Commits {
     not_before: Monotonic,
     done: VecDeque<(CommitId, Result<(), CommitError>)>,
     /// The offsets acknowledged since the last `take_committed`.
-    committed: Vec<(Place, i64)>,
+    committed: Vec<(TopicPartition, i64)>,
     next_id: u64,
     has_last_failed: bool,
 }
 
 impl Commits {
     /// Queues an automatic commit.
-    pub(super) fn push(&mut self, now: Now, offsets: BTreeMap<Place, i64>, timeout: Duration) {
+    pub(super) fn push(&mut self, now: Now, offsets: BTreeMap<TopicPartition, i64>, timeout: Duration) {
         self.enqueue(now, false, offsets, timeout);
     }
 
     pub(super) fn push_for_application(
         &mut self,
         now: Now,
-        offsets: BTreeMap<Place, i64>,
+        offsets: BTreeMap<TopicPartition, i64>,
         timeout: Duration,
     ) -> CommitId {
         self.enqueue(now, true, offsets, timeout)
@@ -111,7 +111,13 @@ impl Commits {
         CommitId(self.next_id)
     }
 
-    fn enqueue(&mut self, now: Now, is_awaited: bool, offsets: BTreeMap<Place, i64>, timeout: Duration) -> CommitId {
+    fn enqueue(
+        &mut self,
+        now: Now,
+        is_awaited: bool,
+        offsets: BTreeMap<TopicPartition, i64>,
+        timeout: Duration,
+    ) -> CommitId {
         let id = self.mint();
         let (deadline, last) = (now.monotonic + timeout, "the coordinator is unreachable".to_owned());
         let commit = Commit { id, is_awaited, offsets, refused: None, deadline, last };
@@ -127,7 +133,7 @@ impl Commits {
         self.done.pop_front()
     }
 
-    pub(super) fn take_committed(&mut self) -> Vec<(Place, i64)> {
+    pub(super) fn take_committed(&mut self) -> Vec<(TopicPartition, i64)> {
         std::mem::take(&mut self.committed)
     }
 
@@ -160,7 +166,7 @@ impl Commits {
     }
 
     /// Carries pending commits into a new generation, without the partitions that this member has lost.
-    pub(super) fn keep(&mut self, is_ours: impl Fn(&Place) -> bool) {
+    pub(super) fn keep(&mut self, is_ours: impl Fn(&TopicPartition) -> bool) {
         for commit in &mut self.waiting {
             let before = commit.offsets.len();
             commit.offsets.retain(|place, _| is_ours(place));
@@ -217,7 +223,7 @@ impl Commits {
         [Some(deadline), pause].into_iter().flatten().filter(|at| *at > polled).min()
     }
 
-    pub(super) fn is_asked_by(&self, call: CallId) -> bool {
+    pub(super) fn awaits(&self, call: CallId) -> bool {
         self.call.is_some_and(|asked| asked.id == call)
     }
 
@@ -228,7 +234,7 @@ impl Commits {
         coordinator: &mut Coordinator,
         generation: Option<i32>,
         answer: Result<Response, CallError>,
-    ) -> Standing {
+    ) -> MemberStatus {
         let asked = self.call.take().expect("the caller looked");
         let mut commit = self.waiting.pop_front().expect("its call was answered");
         let response = match answer {
@@ -237,12 +243,12 @@ impl Commits {
             Err(CallError::Send(error)) => {
                 commit.refused = Some(error.into());
                 self.end(commit);
-                return Standing::Member;
+                return MemberStatus::Member;
             }
             Err(error @ (CallError::Disconnected | CallError::TimedOut | CallError::Unreachable(_))) => {
                 coordinator.forget(error.to_string());
                 self.try_again(now, commit, error.to_string());
-                return Standing::Member;
+                return MemberStatus::Member;
             }
         };
         let mut again = None;
@@ -257,7 +263,7 @@ impl Commits {
                     // If a new generation began while the commit was in flight, the commit is retried in it.
                     if generation == Some(asked.generation) || error == ErrorCode::FencedInstanceId {
                         self.waiting.push_front(commit);
-                        return Standing::Gone(error);
+                        return MemberStatus::Gone(error);
                     }
                     again = Some(error);
                 }
@@ -283,7 +289,7 @@ impl Commits {
             let last = again.map_or_else(|| "the broker left partitions out".to_owned(), |error| error.to_string());
             self.try_again(now, commit, last);
         }
-        Standing::Member
+        MemberStatus::Member
     }
 
     fn try_again(&mut self, now: Now, mut commit: Commit, last: String) {
@@ -301,7 +307,7 @@ impl Commits {
 }
 
 /// Groups offsets by topic for an OffsetCommit request.
-pub(crate) fn commit_topics(offsets: &BTreeMap<Place, i64>) -> Vec<OffsetCommitRequestTopic> {
+pub(crate) fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommitRequestTopic> {
     let mut topics: BTreeMap<&Str, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
     for ((topic, partition_index), committed_offset) in offsets {
         topics.entry(topic).or_default().push(OffsetCommitRequestPartition {
@@ -319,7 +325,7 @@ pub(crate) fn commit_topics(offsets: &BTreeMap<Place, i64>) -> Vec<OffsetCommitR
     topics.into_iter().map(topic).collect()
 }
 
-fn results(response: &OffsetCommitResponse) -> impl Iterator<Item = (Place, ErrorCode)> + '_ {
+fn results(response: &OffsetCommitResponse) -> impl Iterator<Item = (TopicPartition, ErrorCode)> + '_ {
     response.topics.iter().flat_map(|topic| {
         let name = topic.name.detached();
         topic.partitions.iter().map(move |answer| ((name.clone(), answer.partition_index), answer.error_code))

@@ -113,7 +113,7 @@ impl Coordinator {
         (self.sought && self.call.is_none()).then_some(self.not_before)
     }
 
-    pub(crate) fn is_asked_by(&self, call: CallId) -> bool {
+    pub(crate) fn awaits(&self, call: CallId) -> bool {
         self.call == Some(call)
     }
 

@@ -24,7 +24,7 @@ use super::{
     assignor::{self, Assignor, Member},
     config::GroupConfig,
     coordinator::Coordinator,
-    protocol::{PROTOCOL_TYPE, Place, Subscription, decode_assignment, encode_assignment, encode_sticky},
+    protocol::{PROTOCOL_TYPE, Subscription, TopicPartition, decode_assignment, encode_assignment, encode_sticky},
 };
 use crate::{
     cluster::{CallError, CallId, Cluster, SILENCE_CHECK},
@@ -69,7 +69,7 @@ enum Phase {
 enum Step {
     Join,
     Sync,
-    Beat,
+    Heartbeat,
     Leave,
 }
 
@@ -82,7 +82,7 @@ struct Call {
 
 /// The extra state of the group's leader.
 #[derive(Debug)]
-struct Lead {
+struct LeaderState {
     assignor: Assignor,
     members: Vec<Member>,
     /// The coordinator keeps the existing assignment (KIP-814).
@@ -103,7 +103,7 @@ struct Lead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     /// The member's full assignment in the new generation.
-    Assigned(BTreeSet<Place>),
+    Assigned(BTreeSet<TopicPartition>),
     /// The coordinator has removed the member.
     Lost,
 }
@@ -120,8 +120,8 @@ pub(super) struct Membership {
     /// A join has timed out, and the next one is not sent yet.
     repeats_join: bool,
     /// The member must rejoin, because a rebalance is running or needed.
-    called: bool,
-    lead: Option<Lead>,
+    must_rejoin: bool,
+    lead: Option<LeaderState>,
     /// The assignor named in the JoinGroup response.
     protocol: Option<Str>,
     /// The topics subscribed to in the last JoinGroup.
@@ -129,7 +129,7 @@ pub(super) struct Membership {
     /// When the leader next refreshes the metadata of missing topics.
     look_at: Monotonic,
     /// The previous assignment and its generation, for the eager sticky assignor.
-    last_assignment: (BTreeSet<Place>, i32),
+    last_assignment: (BTreeSet<TopicPartition>, i32),
     last: Option<String>,
 }
 
@@ -149,7 +149,7 @@ impl Membership {
             beat_at: Monotonic::default(),
             check_at: Monotonic::default(),
             repeats_join: false,
-            called: false,
+            must_rejoin: false,
             lead: None,
             protocol: None,
             topics: BTreeSet::new(),
@@ -165,8 +165,8 @@ impl Membership {
     }
 
     /// Whether the member must revoke partitions and rejoin.
-    pub(super) fn is_called(&self) -> bool {
-        self.phase == Phase::Member && self.called && !self.identity.joins
+    pub(super) fn must_rejoin(&self) -> bool {
+        self.phase == Phase::Member && self.must_rejoin && !self.identity.joins
     }
 
     pub(super) fn has_left(&self) -> bool {
@@ -180,7 +180,7 @@ impl Membership {
 
     /// Starts a rebalance as soon as the member may join.
     pub(super) fn join_again(&mut self) {
-        self.called = true;
+        self.must_rejoin = true;
     }
 
     /// Begins to leave the group. A static member sends no LeaveGroup, so that it can return within its session.
@@ -224,7 +224,7 @@ impl Membership {
     fn reset(&mut self) {
         self.phase = Phase::Outside;
         self.identity.generation = -1;
-        self.called = false;
+        self.must_rejoin = false;
         self.lead = None;
         self.abandon();
     }
@@ -236,7 +236,7 @@ impl Membership {
         cluster: &mut Cluster,
         coordinator: &mut Coordinator,
         config: &GroupConfig,
-        owned: Option<&dyn Fn() -> BTreeSet<Place>>,
+        owned: Option<&dyn Fn() -> BTreeSet<TopicPartition>>,
     ) -> Result<(), GroupError> {
         if let Some(call) = &self.call {
             if now.monotonic < self.check_at {
@@ -260,8 +260,8 @@ impl Membership {
             Phase::Leaving => Step::Leave,
             Phase::Joined => Step::Sync,
             Phase::Outside if owned.is_some() => Step::Join,
-            Phase::Member if self.called && owned.is_some() => Step::Join,
-            Phase::Member if self.beat_at <= now.monotonic => Step::Beat,
+            Phase::Member if self.must_rejoin && owned.is_some() => Step::Join,
+            Phase::Member if self.beat_at <= now.monotonic => Step::Heartbeat,
             Phase::Outside | Phase::Member | Phase::Left => return Ok(()),
         };
         // A join may be held on the coordinator's own connection.
@@ -282,7 +282,7 @@ impl Membership {
                 Some(request) => (request, patience),
                 None => return Ok(()),
             },
-            Step::Beat => (self.heartbeat(), patience.min(config.session_timeout)),
+            Step::Heartbeat => (self.heartbeat(), patience.min(config.session_timeout)),
             Step::Leave => (self.leaving(), patience.min(config.session_timeout)),
         };
         self.check_at = now.monotonic + SILENCE_CHECK;
@@ -310,7 +310,7 @@ impl Membership {
         let generation = cluster.metadata_generation();
         if lead.compared != generation {
             lead.compared = generation;
-            self.called |= lead.count_partitions(cluster) != lead.partitions;
+            self.must_rejoin |= lead.count_partitions(cluster) != lead.partitions;
         }
         if self.look_at <= now.monotonic {
             self.look_at = now.monotonic + MISSING_PAUSE;
@@ -320,7 +320,7 @@ impl Membership {
         }
     }
 
-    fn join(&self, config: &GroupConfig, owned: BTreeSet<Place>) -> Result<Request, EncodeError> {
+    fn join(&self, config: &GroupConfig, owned: BTreeSet<TopicPartition>) -> Result<Request, EncodeError> {
         let protocol = |assignor: &Assignor| {
             let (last, generation) = &self.last_assignment;
             let subscription = Subscription {
@@ -351,7 +351,7 @@ impl Membership {
     fn sync(&mut self, now: Now, cluster: &mut Cluster) -> Result<Option<Request>, GroupError> {
         let assignments = match &mut self.lead {
             None => Vec::new(),
-            Some(Lead { sent: Some(sent), .. }) => sent.clone(),
+            Some(LeaderState { sent: Some(sent), .. }) => sent.clone(),
             Some(lead) => {
                 let is_known = lead.topics().all(|topic| is_settled(cluster, topic));
                 let is_new = cluster.metadata_generation() > lead.metadata_after;
@@ -393,7 +393,7 @@ impl Membership {
         LeaveGroupRequest { group_id: group, members, ..Default::default() }.into()
     }
 
-    pub(super) fn is_asked_by(&self, call: CallId) -> bool {
+    pub(super) fn awaits(&self, call: CallId) -> bool {
         self.call.as_ref().is_some_and(|asked| asked.id == call)
     }
 
@@ -481,7 +481,7 @@ impl Membership {
     ) -> Result<(), GroupError> {
         self.phase = Phase::Joined;
         // The subscription may have changed during the join.
-        self.called = self.topics != config.topics;
+        self.must_rejoin = self.topics != config.topics;
         self.identity.member_id = response.member_id.detached();
         self.identity.generation = response.generation_id;
         self.lead = None;
@@ -502,7 +502,7 @@ impl Membership {
         let members: Vec<Member> = response.members.into_iter().map(member).collect();
         members.iter().flat_map(|member| &member.topics).for_each(|topic| cluster.want_topic(topic));
         cluster.refresh_metadata();
-        self.lead = Some(Lead {
+        self.lead = Some(LeaderState {
             assignor,
             members,
             skip: response.skip_assignment,
@@ -523,7 +523,7 @@ impl Membership {
         error: ErrorCode,
     ) -> Result<Option<Change>, GroupError> {
         match error {
-            ErrorCode::RebalanceInProgress if step == Step::Beat => self.called = true,
+            ErrorCode::RebalanceInProgress if step == Step::Heartbeat => self.must_rejoin = true,
             // Another rebalance has begun already.
             ErrorCode::RebalanceInProgress => {
                 self.phase = Phase::Outside;
@@ -561,7 +561,7 @@ fn is_settled(cluster: &Cluster, topic: &Str) -> bool {
     error.is_some_and(|error| !error.is_retriable() || error == ErrorCode::UnknownTopicOrPartition)
 }
 
-impl Lead {
+impl LeaderState {
     /// The topics of all members, with duplicates.
     fn topics(&self) -> impl Iterator<Item = &Str> {
         self.members.iter().flat_map(|member| &member.topics)

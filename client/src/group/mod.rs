@@ -32,10 +32,10 @@ pub(crate) use self::{
     starts::{fetch_request, fetched_offsets},
 };
 use self::{
-    commits::{Commits, Standing},
+    commits::{Commits, MemberStatus},
     membership::{Change, Membership},
-    protocol::Place,
-    starts::Starts,
+    protocol::TopicPartition,
+    starts::OffsetFetcher,
 };
 use crate::{
     cluster::ClusterConfig,
@@ -94,7 +94,7 @@ impl GroupMetadata {
 /// Partitions that are being revoked.
 #[derive(Debug)]
 struct Release {
-    partitions: BTreeMap<Place, Held>,
+    partitions: BTreeMap<TopicPartition, Held>,
     stage: Stage,
 }
 
@@ -122,9 +122,9 @@ struct Rewound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     /// The application has not seen the revocation.
-    Untold,
+    Unreported,
     /// The application has seen the revocation and is finishing its records.
-    Told,
+    Reported,
     /// The application has finished.
     Returned,
     /// Waiting for all commits up to this one.
@@ -132,10 +132,10 @@ enum Stage {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Presence {
-    Here,
+enum Lifecycle {
+    Active,
     /// The application has exceeded `processing_time_max`.
-    Absent,
+    Stalled,
     Closing {
         /// The deadline for closing; the next `poll` sets it.
         until: Option<Monotonic>,
@@ -152,16 +152,16 @@ pub struct GroupConsumer {
     coordinator: Coordinator,
     membership: Membership,
     commits: Commits,
-    starts: Starts,
+    starts: OffsetFetcher,
     /// The partitions being read, with their committed offsets if known.
-    reading: BTreeMap<Place, Option<i64>>,
+    reading: BTreeMap<TopicPartition, Option<i64>>,
     /// Assigned partitions whose committed offsets are being fetched.
-    starting: BTreeSet<Place>,
-    rewound: BTreeMap<Place, Rewound>,
+    starting: BTreeSet<TopicPartition>,
+    rewound: BTreeMap<TopicPartition, Rewound>,
     release: Option<Release>,
     rebalances: VecDeque<Rebalance>,
     /// The first offset in each partition that the application may still be processing.
-    in_hand: Vec<(Place, i64)>,
+    in_progress: Vec<(TopicPartition, i64)>,
     /// The consumer was closed while the application held records, so these are not committed.
     has_abandoned: bool,
     /// The membership in which the last record was returned.
@@ -169,7 +169,7 @@ pub struct GroupConsumer {
     /// Since when the application has had records or events to process.
     busy_since: Option<Monotonic>,
     commit_at: Monotonic,
-    presence: Presence,
+    lifecycle: Lifecycle,
     error: Option<GroupError>,
     polled: Now,
     changed: bool,
@@ -178,7 +178,7 @@ pub struct GroupConsumer {
 impl GroupConsumer {
     pub fn new(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
         assert!(!config.assignors.is_empty(), "the group must know how to share partitions out");
-        let starts = Starts::new(consumer.read_committed);
+        let starts = OffsetFetcher::new(consumer.read_committed);
         let mut consumer = Consumer::new(cluster, consumer);
         consumer.subscribe(&config.topics);
         Self {
@@ -193,11 +193,11 @@ impl GroupConsumer {
             rewound: BTreeMap::new(),
             release: None,
             rebalances: VecDeque::new(),
-            in_hand: Vec::new(),
+            in_progress: Vec::new(),
             has_abandoned: false,
             busy_since: None,
             commit_at: Monotonic::default(),
-            presence: Presence::Here,
+            lifecycle: Lifecycle::Active,
             error: None,
             polled: Now::default(),
             changed: true,
@@ -246,7 +246,7 @@ impl GroupConsumer {
             }
         }
         self.starts.cancel();
-        self.in_hand.clear();
+        self.in_progress.clear();
         self.changed = true;
     }
 
@@ -278,7 +278,7 @@ impl GroupConsumer {
         } else if !self.consumer.seek(topic, partition, start) {
             return false;
         }
-        self.in_hand.retain(|(busy, _)| *busy != place);
+        self.in_progress.retain(|(busy, _)| *busy != place);
         true
     }
 
@@ -301,7 +301,7 @@ impl GroupConsumer {
         self.come_back();
         let rebalance = self.rebalances.pop_front()?;
         if let (Rebalance::Revoking(_), Some(release)) = (&rebalance, &mut self.release) {
-            release.stage = Stage::Told;
+            release.stage = Stage::Reported;
             self.busy_since = Some(self.polled.monotonic);
         }
         Some(rebalance)
@@ -309,7 +309,7 @@ impl GroupConsumer {
 
     /// The next record of any partition. The previous record counts as processed.
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
-        self.know_everything();
+        self.skip_rebalances();
         let record = self.consumer.next_record()?;
         self.hand_out((record.topic.clone(), record.partition), record.offset);
         Some(record)
@@ -317,7 +317,7 @@ impl GroupConsumer {
 
     /// Up to `count_max` records of any partitions. All earlier records count as processed.
     pub fn next_records(&mut self, count_max: usize) -> Vec<ConsumedRecord> {
-        self.know_everything();
+        self.skip_rebalances();
         let records = self.consumer.next_records(count_max);
         for run in records.chunk_by(|one, next| one.partition == next.partition && one.topic == next.topic) {
             self.hand_out((run[0].topic.clone(), run[0].partition), run[0].offset);
@@ -327,7 +327,7 @@ impl GroupConsumer {
 
     /// The next whole batch of any partition. All earlier records count as processed.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
-        self.know_everything();
+        self.skip_rebalances();
         let batch = self.consumer.next_batch()?;
         self.hand_out((batch.topic.clone(), batch.partition), batch.position());
         Some(batch)
@@ -349,7 +349,7 @@ impl GroupConsumer {
         if self.has_lost() {
             return self.commits.refuse();
         }
-        self.in_hand.clear();
+        self.in_progress.clear();
         let mut offsets = self.uncommitted();
         if let Some(release) = &self.release {
             let held = release.partitions.iter();
@@ -368,7 +368,7 @@ impl GroupConsumer {
         timeout: Duration,
     ) -> CommitId {
         self.changed = true;
-        let offsets: BTreeMap<Place, i64> =
+        let offsets: BTreeMap<TopicPartition, i64> =
             offsets.into_iter().map(|(topic, partition, offset)| ((topic.into(), partition), offset)).collect();
         let is_ours = |place| {
             let is_held = self.release.as_ref().is_some_and(|release| release.partitions.contains_key(place));
@@ -378,7 +378,7 @@ impl GroupConsumer {
             return self.commits.refuse();
         }
         // The next automatic commit must not go back to the start of the batch.
-        for (place, from) in &mut self.in_hand {
+        for (place, from) in &mut self.in_progress {
             *from = offsets.get(place).map_or(*from, |offset| *offset.max(from));
         }
         self.commits.push_for_application(now, offsets, timeout)
@@ -392,13 +392,13 @@ impl GroupConsumer {
     /// Leaves the group, after a final commit if commits are automatic. The last returned record counts as processed if
     /// `finished` is set or the application has requested another.
     pub fn close(&mut self, finished: bool) {
-        if matches!(self.presence, Presence::Here | Presence::Absent) {
-            self.presence = Presence::Closing { until: None };
+        if matches!(self.lifecycle, Lifecycle::Active | Lifecycle::Stalled) {
+            self.lifecycle = Lifecycle::Closing { until: None };
             self.changed = true;
             if finished {
-                self.in_hand.clear();
+                self.in_progress.clear();
             }
-            self.has_abandoned = !self.in_hand.is_empty();
+            self.has_abandoned = !self.in_progress.is_empty();
             // The final commits belong to the current generation.
             self.membership.stop_joining();
         }
@@ -406,12 +406,12 @@ impl GroupConsumer {
 
     /// Whether there is nothing left to do after `close`, or after an error.
     pub fn is_closed(&self) -> bool {
-        matches!(self.presence, Presence::Closed | Presence::Failed)
+        matches!(self.lifecycle, Lifecycle::Closed | Lifecycle::Failed)
     }
 
     /// With automatic commits: whether the consumer has closed and committed every record that it returned.
     pub(crate) fn has_closed_cleanly(&self) -> bool {
-        self.presence == Presence::Closed && !self.has_abandoned && !self.commits.has_last_failed()
+        self.lifecycle == Lifecycle::Closed && !self.has_abandoned && !self.commits.has_last_failed()
     }
 
     pub fn handle(&mut self, now: Now, input: Input) {
@@ -449,7 +449,7 @@ impl GroupConsumer {
             self.starts.next_deadline().filter(|_| !self.starting.is_empty()),
             automatic.then_some(self.commit_at),
             self.busy_since.map(|since| since + self.config.processing_time_max),
-            if let Presence::Closing { until } = self.presence { until } else { None },
+            if let Lifecycle::Closing { until } = self.lifecycle { until } else { None },
         ];
         // Deadlines up to the last poll are blocked on other events.
         let mine = mine.into_iter().flatten().filter(|at| *at > polled);
@@ -463,33 +463,33 @@ impl GroupConsumer {
 
     /// Marks all returned records and events as processed.
     fn come_back(&mut self) {
-        self.in_hand.clear();
+        self.in_progress.clear();
         self.busy_since = None;
         if let Some(release) = &mut self.release
-            && release.stage == Stage::Told
+            && release.stage == Stage::Reported
         {
             release.stage = Stage::Returned;
             self.changed = true;
         }
-        if self.presence == Presence::Absent {
-            self.presence = Presence::Here;
+        if self.lifecycle == Lifecycle::Stalled {
+            self.lifecycle = Lifecycle::Active;
             self.changed = true;
         }
     }
 
     /// Discards unread rebalance events, because the application takes records without them.
-    fn know_everything(&mut self) {
+    fn skip_rebalances(&mut self) {
         self.come_back();
         self.rebalances.clear();
         if let Some(release) = &mut self.release
-            && release.stage == Stage::Untold
+            && release.stage == Stage::Unreported
         {
             release.stage = Stage::Returned;
             self.changed = true;
         }
     }
 
-    fn hand_out(&mut self, place: Place, offset: i64) {
+    fn hand_out(&mut self, place: TopicPartition, offset: i64) {
         let known = &mut self.handed_out_to;
         match self.membership.identity() {
             Some(now) if (now.generation, &now.member_id) == (known.generation, &known.member_id) => {}
@@ -500,16 +500,16 @@ impl GroupConsumer {
             // Outside of a generation, use one that the coordinator refuses.
             None => known.generation = i32::MAX,
         }
-        if self.in_hand.iter().all(|(busy, _)| *busy != place) {
-            self.in_hand.push((place, offset));
+        if self.in_progress.iter().all(|(busy, _)| *busy != place) {
+            self.in_progress.push((place, offset));
         }
         self.busy_since = Some(self.polled.monotonic);
     }
 
     /// The uncommitted positions, excluding records that the application is still processing.
-    fn uncommitted(&self) -> BTreeMap<Place, i64> {
-        let position = |(place, committed): (&Place, &Option<i64>)| {
-            let position = match self.in_hand.iter().find(|(busy, _)| busy == place) {
+    fn uncommitted(&self) -> BTreeMap<TopicPartition, i64> {
+        let position = |(place, committed): (&TopicPartition, &Option<i64>)| {
+            let position = match self.in_progress.iter().find(|(busy, _)| busy == place) {
                 Some((_, from)) => *from,
                 None => self.consumer.position(&place.0, place.1)?,
             };
@@ -522,19 +522,19 @@ impl GroupConsumer {
         while let Some((call, answer)) = self.consumer.next_answer() {
             let cluster = self.consumer.cluster_mut();
             let coordinator = &mut self.coordinator;
-            let result = if coordinator.is_asked_by(call) {
+            let result = if coordinator.awaits(call) {
                 coordinator.take_answer(now, cluster, answer).map(|()| None)
-            } else if self.membership.is_asked_by(call) {
+            } else if self.membership.awaits(call) {
                 self.membership.take_answer(now, cluster, coordinator, &self.config, answer)
-            } else if self.commits.is_asked_by(call) {
+            } else if self.commits.awaits(call) {
                 let known = self.membership.identity().filter(|_| !self.membership.is_joining());
                 let generation = known.map(|identity| identity.generation);
                 match self.commits.take_answer(now, coordinator, generation, answer) {
-                    Standing::Member => Ok(None),
-                    Standing::Gone(ErrorCode::FencedInstanceId) => Err(GroupError::Fenced),
-                    Standing::Gone(error) => Ok(Some(self.membership.lose(error))),
+                    MemberStatus::Member => Ok(None),
+                    MemberStatus::Gone(ErrorCode::FencedInstanceId) => Err(GroupError::Fenced),
+                    MemberStatus::Gone(error) => Ok(Some(self.membership.lose(error))),
                 }
-            } else if self.starts.is_asked_by(call) {
+            } else if self.starts.awaits(call) {
                 self.starts.take_answer(now, coordinator, answer).map(|offsets| {
                     self.start(offsets);
                     None
@@ -557,8 +557,8 @@ impl GroupConsumer {
         }
     }
 
-    fn take_assignment(&mut self, assignment: BTreeSet<Place>) {
-        let given_back: BTreeSet<Place> =
+    fn take_assignment(&mut self, assignment: BTreeSet<TopicPartition>) {
+        let given_back: BTreeSet<TopicPartition> =
             self.reading.keys().filter(|place| !assignment.contains(*place)).cloned().collect();
         // A revoked partition that was never started reaches its new owner only after this member rejoins.
         if self.starting.iter().any(|place| !assignment.contains(place)) {
@@ -579,7 +579,7 @@ impl GroupConsumer {
     }
 
     /// Begins to read partitions whose committed offsets are known now.
-    fn start(&mut self, offsets: BTreeMap<Place, Option<i64>>) {
+    fn start(&mut self, offsets: BTreeMap<TopicPartition, Option<i64>>) {
         let mut started = BTreeSet::new();
         for (place, committed) in offsets {
             if self.starting.remove(&place) {
@@ -599,7 +599,7 @@ impl GroupConsumer {
     }
 
     /// Begins to revoke partitions, which yield no more records.
-    fn release(&mut self, partitions: BTreeSet<Place>) {
+    fn release(&mut self, partitions: BTreeSet<TopicPartition>) {
         let mut held = BTreeMap::new();
         for place in &partitions {
             let position = self.consumer.position(&place.0, place.1);
@@ -608,14 +608,14 @@ impl GroupConsumer {
             held.insert(place.clone(), Held { position, committed });
         }
         self.rebalances.push_back(Rebalance::Revoking(partitions));
-        self.release = Some(Release { partitions: held, stage: Stage::Untold });
+        self.release = Some(Release { partitions: held, stage: Stage::Unreported });
     }
 
     /// Drops all partitions and pending commits after the membership is lost.
     fn lose(&mut self) {
         self.rebalances.retain(|rebalance| !matches!(rebalance, Rebalance::Revoking(_)));
         let released = self.release.take().map(|release| release.partitions).unwrap_or_default();
-        let mut lost: BTreeSet<Place> = released.into_keys().collect();
+        let mut lost: BTreeSet<TopicPartition> = released.into_keys().collect();
         for (place, _) in std::mem::take(&mut self.reading) {
             self.consumer.unassign(&place.0, place.1);
             lost.insert(place);
@@ -624,7 +624,7 @@ impl GroupConsumer {
         self.rewound.clear();
         self.starts.cancel();
         self.commits.give_up();
-        self.in_hand.clear();
+        self.in_progress.clear();
         if !lost.is_empty() {
             self.rebalances.push_back(Rebalance::Lost(lost));
         }
@@ -632,7 +632,7 @@ impl GroupConsumer {
 
     fn fail(&mut self, error: GroupError) {
         self.lose();
-        self.presence = Presence::Failed;
+        self.lifecycle = Lifecycle::Failed;
         self.error = Some(error);
     }
 
@@ -640,19 +640,19 @@ impl GroupConsumer {
         if self.is_closed() {
             return self.commits.give_up();
         }
-        self.look_after_application(now);
+        self.check_processing_time(now);
         // This must precede the release: an eager member revokes all partitions even for a rebalance that it starts
         // itself.
         self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
-        self.go_on_with_release(now);
-        let may_join = self.presence == Presence::Here && self.release.is_none();
+        self.advance_release(now);
+        let may_join = self.lifecycle == Lifecycle::Active && self.release.is_none();
         let owned = || {
-            let owned: BTreeSet<Place> = self.reading.keys().chain(&self.starting).cloned().collect();
+            let owned: BTreeSet<TopicPartition> = self.reading.keys().chain(&self.starting).cloned().collect();
             assert!(owned.is_empty() || self.config.is_cooperative(), "an eager member joins without partitions");
             owned
         };
-        let owned: Option<&dyn Fn() -> BTreeSet<Place>> = if may_join { Some(&owned) } else { None };
+        let owned: Option<&dyn Fn() -> BTreeSet<TopicPartition>> = if may_join { Some(&owned) } else { None };
         let cluster = self.consumer.cluster_mut();
         let coordinator = &mut self.coordinator;
         let asked = self.membership.advance(now, cluster, coordinator, &self.config, owned);
@@ -664,29 +664,29 @@ impl GroupConsumer {
         if let Err(error) = asked {
             self.fail(error);
         }
-        if let Presence::Closing { until } = &mut self.presence {
+        if let Lifecycle::Closing { until } = &mut self.lifecycle {
             let until = *until.get_or_insert(now.monotonic + CLOSE_MAX);
             if self.membership.has_left() || until <= now.monotonic {
                 self.commits.give_up();
-                self.presence = Presence::Closed;
+                self.lifecycle = Lifecycle::Closed;
             }
         }
     }
 
     /// Leaves the group if the application exceeds `processing_time_max`, and rejoins when it returns.
-    fn look_after_application(&mut self, now: Now) {
+    fn check_processing_time(&mut self, now: Now) {
         // Unread records start the timer too. A waiting application takes them at once, which resets it.
         if !self.rebalances.is_empty() || self.consumer.has_records() {
             self.busy_since.get_or_insert(now.monotonic);
         }
         let is_late = |since: Monotonic| since + self.config.processing_time_max <= now.monotonic;
-        if self.presence == Presence::Here && self.busy_since.is_some_and(is_late) {
-            self.presence = Presence::Absent;
+        if self.lifecycle == Lifecycle::Active && self.busy_since.is_some_and(is_late) {
+            self.lifecycle = Lifecycle::Stalled;
             self.busy_since = None;
             self.membership.leave();
             self.lose();
         }
-        if self.presence == Presence::Here {
+        if self.lifecycle == Lifecycle::Active {
             self.membership.come_back();
         }
     }
@@ -696,7 +696,7 @@ impl GroupConsumer {
             && self.commit_at <= now.monotonic
             && self.commits.is_idle()
             && self.release.is_none()
-            && !self.membership.is_called()
+            && !self.membership.must_rejoin()
         {
             self.commit_at = now.monotonic + interval;
             let offsets = self.uncommitted();
@@ -706,9 +706,9 @@ impl GroupConsumer {
         }
     }
 
-    fn go_on_with_release(&mut self, now: Now) {
-        let closes = matches!(self.presence, Presence::Closing { .. });
-        let gives_all_back = closes || (self.membership.is_called() && !self.config.is_cooperative());
+    fn advance_release(&mut self, now: Now) {
+        let closes = matches!(self.lifecycle, Lifecycle::Closing { .. });
+        let gives_all_back = closes || (self.membership.must_rejoin() && !self.config.is_cooperative());
         if gives_all_back {
             self.starting.clear();
         }
@@ -719,7 +719,7 @@ impl GroupConsumer {
             let Some(release) = &mut self.release else { break };
             if closes && release.stage < Stage::Returned {
                 // The consumer is closing, so records that the application still holds count as unprocessed.
-                for (place, from) in &self.in_hand {
+                for (place, from) in &self.in_progress {
                     if let Some(held) = release.partitions.get_mut(place) {
                         held.position = Some(*from);
                     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kauri_protocol::wire::{DecodeError, EncodeError, Reader, Str, Writer};
 
 /// Topic and partition.
-pub(crate) type Place = (Str, i32);
+pub(crate) type TopicPartition = (Str, i32);
 
 /// The protocol type that members name when they join.
 pub(super) const PROTOCOL_TYPE: Str = Str::from_static("consumer");
@@ -22,7 +22,7 @@ pub(super) struct Subscription {
     pub(super) topics: BTreeSet<Str>,
     /// Data that is specific to the assignor.
     pub(super) user_data: Option<Bytes>,
-    pub(super) owned: BTreeSet<Place>,
+    pub(super) owned: BTreeSet<TopicPartition>,
     /// The generation in which `owned` was assigned; -1 if unknown.
     pub(super) generation: i32,
 }
@@ -57,7 +57,7 @@ impl Subscription {
 }
 
 /// Encodes one member's assignment for SyncGroup.
-pub(super) fn encode_assignment(partitions: &BTreeSet<Place>) -> Result<Bytes, EncodeError> {
+pub(super) fn encode_assignment(partitions: &BTreeSet<TopicPartition>) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     writer.put_i16(VERSION);
     put_places(&mut writer, partitions)?;
@@ -66,7 +66,7 @@ pub(super) fn encode_assignment(partitions: &BTreeSet<Place>) -> Result<Bytes, E
 }
 
 /// A member that the leader left out gets empty bytes.
-pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<Place>, DecodeError> {
+pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     if bytes.is_empty() {
         return Ok(BTreeSet::new());
     }
@@ -77,14 +77,14 @@ pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<Place>, DecodeE
 
 /// Encodes the previous assignment and its generation (Kafka's StickyAssignorUserData, version 1). Eager members need
 /// this because they own no partitions when they join.
-pub(super) fn encode_sticky(owned: &BTreeSet<Place>, generation: i32) -> Result<Bytes, EncodeError> {
+pub(super) fn encode_sticky(owned: &BTreeSet<TopicPartition>, generation: i32) -> Result<Bytes, EncodeError> {
     let mut writer = Writer::new();
     put_places(&mut writer, owned)?;
     writer.put_i32(generation);
     Ok(writer.into_bytes())
 }
 
-pub(super) fn decode_sticky(bytes: Bytes) -> Result<(BTreeSet<Place>, i32), DecodeError> {
+pub(super) fn decode_sticky(bytes: Bytes) -> Result<(BTreeSet<TopicPartition>, i32), DecodeError> {
     let mut reader = Reader::new(bytes);
     let owned = places(&mut reader)?;
     // Version 0 ends here.
@@ -104,7 +104,7 @@ fn put_bytes(writer: &mut Writer, bytes: Option<&Bytes>) -> Result<(), EncodeErr
     Ok(())
 }
 
-fn put_places(writer: &mut Writer, places: &BTreeSet<Place>) -> Result<(), EncodeError> {
+fn put_places(writer: &mut Writer, places: &BTreeSet<TopicPartition>) -> Result<(), EncodeError> {
     let mut topics: BTreeMap<&Str, Vec<i32>> = BTreeMap::new();
     for (topic, partition) in places {
         topics.entry(topic).or_default().push(*partition);
@@ -128,13 +128,13 @@ fn byte_string(reader: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
     length.map(|length| reader.bytes(length)).transpose()
 }
 
-fn places(reader: &mut Reader) -> Result<BTreeSet<Place>, DecodeError> {
+fn places(reader: &mut Reader) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     let mut places = BTreeSet::new();
     // Each iteration consumes bytes, so a wrong count cannot loop for long.
     for _ in 0..reader.length(false)?.unwrap_or_default() {
         let topic = string(reader)?;
         let count = reader.length(false)?.unwrap_or_default();
-        reader.pay_for(count, 4, size_of::<Place>())?;
+        reader.pay_for(count, 4, size_of::<TopicPartition>())?;
         for _ in 0..count {
             places.insert((topic.clone(), reader.i32()?));
         }
@@ -146,7 +146,7 @@ fn places(reader: &mut Reader) -> Result<BTreeSet<Place>, DecodeError> {
 mod tests {
     use super::*;
 
-    fn places_of(places: &[(&str, i32)]) -> BTreeSet<Place> {
+    fn places_of(places: &[(&str, i32)]) -> BTreeSet<TopicPartition> {
         places.iter().map(|(topic, partition)| (Str::from(*topic), *partition)).collect()
     }
 

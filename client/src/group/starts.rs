@@ -14,7 +14,7 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{GroupError, coordinator::Coordinator, membership::Identity, protocol::Place};
+use super::{GroupError, coordinator::Coordinator, membership::Identity, protocol::TopicPartition};
 use crate::{
     cluster::{CallError, CallId, Cluster},
     io::{Monotonic, Now},
@@ -23,14 +23,14 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
-pub(super) struct Starts {
+pub(super) struct OffsetFetcher {
     call: Option<CallId>,
     not_before: Monotonic,
     /// Waits for the offsets of open transactions (KIP-447).
     require_stable: bool,
 }
 
-impl Starts {
+impl OffsetFetcher {
     pub(super) fn new(require_stable: bool) -> Self {
         Self { require_stable, ..Self::default() }
     }
@@ -41,7 +41,7 @@ impl Starts {
         cluster: &mut Cluster,
         coordinator: &mut Coordinator,
         identity: &Identity,
-        wanted: &BTreeSet<Place>,
+        wanted: &BTreeSet<TopicPartition>,
     ) {
         if self.call.is_some() || wanted.is_empty() || self.not_before > now.monotonic {
             return;
@@ -72,7 +72,7 @@ impl Starts {
         self.call.is_none().then_some(self.not_before)
     }
 
-    pub(super) fn is_asked_by(&self, call: CallId) -> bool {
+    pub(super) fn awaits(&self, call: CallId) -> bool {
         self.call == Some(call)
     }
 
@@ -83,7 +83,7 @@ impl Starts {
         now: Now,
         coordinator: &mut Coordinator,
         answer: Result<Response, CallError>,
-    ) -> Result<BTreeMap<Place, Option<i64>>, GroupError> {
+    ) -> Result<BTreeMap<TopicPartition, Option<i64>>, GroupError> {
         self.call = None;
         self.not_before = now.monotonic + RETRY_PAUSE;
         let nothing = BTreeMap::new();
@@ -116,7 +116,9 @@ pub(crate) fn fetch_request(group_id: Str, topics: Option<Vec<OffsetFetchRequest
 }
 
 /// The committed offset of each partition, and all error codes of the response.
-pub(crate) fn fetched_offsets(response: OffsetFetchResponse) -> (BTreeMap<Place, Option<i64>>, BTreeSet<ErrorCode>) {
+pub(crate) fn fetched_offsets(
+    response: OffsetFetchResponse,
+) -> (BTreeMap<TopicPartition, Option<i64>>, BTreeSet<ErrorCode>) {
     let (error, topics) = match response.groups.into_iter().next() {
         Some(group) => (group.error_code, group.topics),
         None => (response.error_code, response.topics),

@@ -135,7 +135,7 @@ impl<'a> Sending<'a> {
                 let ((told, entered), number) = (oneshot::channel(), task.next_ticket);
                 task.next_ticket += 1;
                 task.counters.records_delayed.add(1);
-                task.line.insert(number, InLine { topic: topic.to_owned(), record: record.into_owned(), waiter, told });
+                task.line.insert(number, Queued { topic: topic.to_owned(), record: record.into_owned(), waiter, told });
                 return Ok(Taken {
                     delivery,
                     ticket: Some(Ticket { task: shared, number, entered }),
@@ -222,7 +222,7 @@ struct Waiter {
 }
 
 #[derive(Debug)]
-struct InLine {
+struct Queued {
     topic: String,
     record: NewRecord<'static>,
     waiter: Waiter,
@@ -235,7 +235,7 @@ pub(super) struct ProducerTask {
     /// Every record in the send buffer.
     waiting: BTreeMap<SendId, Waiter>,
     /// Records that wait for room, by ticket.
-    line: BTreeMap<u64, InLine>,
+    line: BTreeMap<u64, Queued>,
     next_ticket: u64,
     /// How many records have failed for `flush` to report, and the last failure.
     failures: Option<(u64, Error)>,
@@ -297,7 +297,7 @@ impl ProducerTask {
     }
 
     /// Returns whether a record has entered the send buffer.
-    fn move_line(&mut self, now: Now) -> bool {
+    fn advance_queue(&mut self, now: Now) -> bool {
         let mut any = false;
         while let Some((number, first)) = self.line.pop_first() {
             let Some(entered) = self.offer(now, &first.topic, &first.record).transpose() else {
@@ -351,7 +351,7 @@ impl Machine for ProducerTask {
         loop {
             self.producer.poll(now, effects);
             self.deliver();
-            if !self.move_line(now) {
+            if !self.advance_queue(now) {
                 break;
             }
             if self.is_closing {

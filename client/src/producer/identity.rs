@@ -75,7 +75,7 @@ impl IdentityState {
         matches!(self, Self::Wanted { .. })
     }
 
-    pub(super) fn is_answered_by(&self, call: CallId) -> bool {
+    pub(super) fn awaits(&self, call: CallId) -> bool {
         matches!(self, Self::Asked(asked) if *asked == call)
     }
 

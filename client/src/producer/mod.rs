@@ -54,7 +54,7 @@ const UNPLACED_OVERHEAD_BYTES: usize = size_of::<Unplaced>();
 const PAUSE_FOR_TOPIC: Duration = Duration::from_millis(100);
 /// How long a topic or partition must be missing before records fail. Kafka reports topics as unknown during their
 /// creation.
-const MISSING_PATIENCE: Duration = Duration::from_secs(1);
+const MISSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An index into [`Producer::partitions`].
 type Slot = usize;
@@ -400,7 +400,7 @@ impl Producer {
 
     /// Handles a metadata refresh, and fails the records of topics and partitions that do not exist.
     ///
-    /// Any one response may be outdated. So each record waits for [`MISSING_PATIENCE`] itself, and a partition must be
+    /// Any one response may be outdated. So each record waits for [`MISSING_TIMEOUT`] itself, and a partition must be
     /// missing from as many responses as there are brokers, which are asked in turn.
     fn follow_metadata(&mut self, now: Now) {
         let (mut changed, brokers) = (Vec::new(), self.cluster.metadata().nodes.len());
@@ -415,7 +415,7 @@ impl Producer {
             }
             topic.missing_since = is_unknown.then(|| topic.missing_since.unwrap_or(now.monotonic));
             let missing_since = topic.missing_since.unwrap_or_default();
-            let is_old = |since: Monotonic| since.max(missing_since) + MISSING_PATIENCE <= now.monotonic;
+            let is_old = |since: Monotonic| since.max(missing_since) + MISSING_TIMEOUT <= now.monotonic;
             for (&partition, &slot) in topic.slots.range(topic.partition_count_max..) {
                 let Some(missing) = self.partitions[slot].note_missing(now) else { continue };
                 changed.push(slot);
@@ -562,7 +562,7 @@ impl Producer {
 
     fn take_answers(&mut self, now: Now) {
         while let Some((call, answer)) = self.cluster.next_answer() {
-            if self.identity.is_answered_by(call) {
+            if self.identity.awaits(call) {
                 if let Some(reason) = self.identity.answer(now, &self.config, answer) {
                     self.fail_unsent(now, &reason);
                 } else if self.identity.is_wanted() {

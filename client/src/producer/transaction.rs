@@ -326,7 +326,7 @@ impl TransactionalProducer {
         call: CallId,
         answer: Result<Response, CallError>,
     ) -> Result<(), TransactionError> {
-        let asked = self.group_coordinators.values_mut().chain([&mut self.coordinator]).find(|it| it.is_asked_by(call));
+        let asked = self.group_coordinators.values_mut().chain([&mut self.coordinator]).find(|it| it.awaits(call));
         if let Some(coordinator) = asked {
             return Ok(coordinator.take_answer(now, &mut self.producer.cluster, answer)?);
         }

@@ -12,7 +12,7 @@ use kauri_protocol::{
     records::{BatchView, Compression},
 };
 
-use crate::support::{broker::Lie, cluster_config, world::World};
+use crate::support::{broker::InjectedError, cluster_config, world::World};
 
 type Results = BTreeMap<SendId, Result<Delivered, ProduceFailure>>;
 
@@ -269,14 +269,14 @@ fn retriable_errors_are_retried_in_order() {
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
     let errors = [
-        Lie::Instead(ErrorCode::NotEnoughReplicas),
-        Lie::AfterAppend(ErrorCode::NotEnoughReplicasAfterAppend),
-        Lie::AfterAppend(ErrorCode::RequestTimedOut),
-        Lie::AfterAppend(ErrorCode::NotLeaderOrFollower),
-        Lie::Instead(ErrorCode::LeaderNotAvailable),
+        InjectedError::Instead(ErrorCode::NotEnoughReplicas),
+        InjectedError::AfterAppend(ErrorCode::NotEnoughReplicasAfterAppend),
+        InjectedError::AfterAppend(ErrorCode::RequestTimedOut),
+        InjectedError::AfterAppend(ErrorCode::NotLeaderOrFollower),
+        InjectedError::Instead(ErrorCode::LeaderNotAvailable),
     ];
     for error in errors {
-        world.brokers.lie("t", 0, error);
+        world.brokers.inject_error("t", 0, error);
     }
     for value in 1..30 {
         send(&world, &mut producer, 0, value);
@@ -292,7 +292,7 @@ fn a_refused_batch_does_not_fail_later_batches() {
     let mut producer = Producer::new(cluster_config(), config());
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    world.brokers.lie("t", 0, Lie::Instead(ErrorCode::MessageTooLarge));
+    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::MessageTooLarge));
     let refused = send(&world, &mut producer, 0, 1);
     for value in 2..12 {
         send(&world, &mut producer, 0, value);
@@ -313,7 +313,7 @@ fn a_refused_last_batch_leaves_no_sequence_gap() {
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
     let asked = world.brokers.next_producer_id;
-    world.brokers.lie("t", 0, Lie::Instead(ErrorCode::InvalidRecord));
+    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::InvalidRecord));
     send(&world, &mut producer, 0, 1);
     finish(&mut world, &mut producer);
     send(&world, &mut producer, 0, 2);
@@ -330,10 +330,12 @@ fn a_lost_sequence_fails_uncertain_batches_and_raises_the_epoch() {
     finish(&mut world, &mut producer);
     let asked = world.brokers.next_producer_id;
     // The first attempt is written but not acknowledged; then the broker reports an unknown producer id.
-    world.brokers.lie("t", 0, Lie::AfterAppend(ErrorCode::RequestTimedOut));
-    world.brokers.lie("t", 0, Lie::Instead(ErrorCode::UnknownProducerId));
+    world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
+    world.brokers.inject_error("t", 0, InjectedError::Instead(ErrorCode::UnknownProducerId));
     let uncertain = send(&world, &mut producer, 0, 1);
-    world.run_until(&mut producer, MINUTE, |_, world| world.brokers.lies.values().all(|lies| lies.is_empty()));
+    world.run_until(&mut producer, MINUTE, |_, world| {
+        world.brokers.injected_errors.values().all(|injected_errors| injected_errors.is_empty())
+    });
     let certain = send(&world, &mut producer, 0, 2);
     let results = finish(&mut world, &mut producer);
     assert_eq!(outcome(&results[&uncertain]), Some(Outcome::Unknown));
@@ -360,7 +362,7 @@ fn a_lost_sequence_resends_batches_that_were_not_written() {
     finish(&mut world, &mut producer);
     for error in [ErrorCode::InvalidProducerEpoch, ErrorCode::OutOfOrderSequenceNumber, ErrorCode::UnknownProducerId] {
         let first = world.brokers.partition("t", 0).end() as u64;
-        world.brokers.lie("t", 0, Lie::Instead(error));
+        world.brokers.inject_error("t", 0, InjectedError::Instead(error));
         for value in first..first + 8 {
             send(&world, &mut producer, 0, value);
         }
@@ -379,7 +381,7 @@ fn a_delivery_timeout_reports_whether_the_record_may_be_written() {
     let mut producer = Producer::new(cluster, config);
     send(&world, &mut producer, 0, 0);
     finish(&mut world, &mut producer);
-    world.brokers.lie("t", 0, Lie::AfterAppend(ErrorCode::RequestTimedOut));
+    world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
     let sent = send(&world, &mut producer, 0, 1);
     world.run_until(&mut producer, MINUTE, |_, world| world.brokers.partition("t", 0).end() == 2);
     world.down(1);
@@ -622,7 +624,7 @@ fn without_idempotence_retries_may_write_twice_but_lose_nothing() {
     let mut world = world();
     let config = ProducerConfig { acks: Acks::Leader, idempotent: false, ..config() };
     let mut producer = Producer::new(cluster_config(), config);
-    world.brokers.lie("t", 0, Lie::AfterAppend(ErrorCode::RequestTimedOut));
+    world.brokers.inject_error("t", 0, InjectedError::AfterAppend(ErrorCode::RequestTimedOut));
     send(&world, &mut producer, 0, 5);
     assert!(finish(&mut world, &mut producer).values().all(Result::is_ok));
     assert_eq!(values(&mut world, 0), [5, 5]);

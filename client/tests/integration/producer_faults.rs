@@ -7,7 +7,7 @@ use kauri_client::producer::{Outcome, Producer, ProducerConfig, ProducerRecord, 
 use kauri_protocol::error::ErrorCode;
 use proptest::prelude::*;
 
-use crate::support::{broker::Lie, cluster_config, world::World};
+use crate::support::{broker::InjectedError, cluster_config, world::World};
 
 const PARTITIONS: i32 = 2;
 
@@ -20,7 +20,7 @@ enum Step {
     Mute { node: i32 },
     Up { node: i32 },
     Move { partition: i32, node: i32 },
-    Lie { partition: i32, lie: Lie },
+    InjectedError { partition: i32, inject_error: InjectedError },
     Stale { node: i32 },
 }
 
@@ -28,14 +28,14 @@ fn step() -> impl Strategy<Value = Step> {
     let node = || 1..=3i32;
     let partition = || 0..PARTITIONS;
     // Errors that follow an append, and errors that replace it.
-    let lie = prop_oneof![
+    let inject_error = prop_oneof![
         prop::sample::select(vec![
             ErrorCode::RequestTimedOut,
             ErrorCode::NotLeaderOrFollower,
             ErrorCode::NotEnoughReplicasAfterAppend,
             ErrorCode::UnknownServerError,
         ])
-        .prop_map(Lie::AfterAppend),
+        .prop_map(InjectedError::AfterAppend),
         prop::sample::select(vec![
             ErrorCode::NotLeaderOrFollower,
             ErrorCode::LeaderNotAvailable,
@@ -46,7 +46,7 @@ fn step() -> impl Strategy<Value = Step> {
             ErrorCode::InvalidProducerEpoch,
             ErrorCode::UnknownServerError,
         ])
-        .prop_map(Lie::Instead),
+        .prop_map(InjectedError::Instead),
     ];
     prop_oneof![
         6 => (partition(), 1..20u32).prop_map(|(partition, count)| Step::Send { partition, count }),
@@ -57,7 +57,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => node().prop_map(|node| Step::Mute { node }),
         2 => node().prop_map(|node| Step::Up { node }),
         3 => (partition(), node()).prop_map(|(partition, node)| Step::Move { partition, node }),
-        3 => (partition(), lie).prop_map(|(partition, lie)| Step::Lie { partition, lie }),
+        3 => (partition(), inject_error).prop_map(|(partition, inject_error)| Step::InjectedError { partition, inject_error }),
         1 => node().prop_map(|node| Step::Stale { node }),
     ]
 }
@@ -121,7 +121,7 @@ fn run(steps: Vec<Step>, seed: u64, delivery_timeout: Duration, batch_bytes: usi
                 world.brokers.stale.clear();
             }
             Step::Move { partition, node } => world.brokers.partition("t", partition).move_to(node),
-            Step::Lie { partition, lie } => world.brokers.lie("t", partition, lie),
+            Step::InjectedError { partition, inject_error } => world.brokers.inject_error("t", partition, inject_error),
             Step::Stale { node } => {
                 let old = world.brokers.metadata(&["t".into()]);
                 world.brokers.stale.insert(node, old);
@@ -135,7 +135,7 @@ fn run(steps: Vec<Step>, seed: u64, delivery_timeout: Duration, batch_bytes: usi
         world.up(node);
     }
     world.brokers.stale.clear();
-    world.brokers.lies.clear();
+    world.brokers.injected_errors.clear();
     world.run_until(&mut producer, Duration::from_secs(6), |producer, _| {
         take(producer, &mut sent);
         producer.is_idle()

@@ -120,7 +120,7 @@ pub const IMAGE_INLINE_BYTES_MAX: usize = 1 << 20;
 pub const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 /// A starting node disconnects a waiting client after this time, so that the client tries another node. A whole cluster
 /// starts faster.
-pub const START_PATIENCE: Duration = Duration::from_secs(5);
+pub const START_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Largest identity file.
 pub const IDENTITY_BYTES_MAX: usize = 128 << 10;
 /// Space preallocated for the next version of the identity file: two blocks, enough for a large cluster.
@@ -219,7 +219,7 @@ pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks between heartbeats of an idle group.
 pub const HEARTBEAT_TICKS: usize = 10;
 /// Ticks between heartbeats while a follower has unacknowledged entries, because a message may have been lost.
-pub const ANXIOUS_HEARTBEAT_TICKS: u64 = 3;
+pub const UNACKNOWLEDGED_HEARTBEAT_TICKS: u64 = 3;
 /// This many groups with neighbouring ids send heartbeats in the same tick, to share frames. More would make a turn too
 /// long.
 pub const HEARTBEAT_GROUPS: u64 = 64;
@@ -258,7 +258,7 @@ pub const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
 pub const CAMPAIGNS_MAX: usize = 500;
 /// How often a group without a live majority rechecks whether to campaign. It is a fallback: events normally trigger
 /// the check.
-pub const CAMPAIGN_HOPELESS_PAUSE: Duration = Duration::from_secs(2);
+pub const CAMPAIGN_NO_QUORUM_PAUSE: Duration = Duration::from_secs(2);
 
 /// A leader steps down this long after the failure detector reports that it lacks a majority, because the other voters
 /// may have elected a new leader by then. Raft's CheckQuorum would take an election timeout.

@@ -27,7 +27,7 @@ record! {
         /// The bytes of the range, or a prefix of them.
         Bytes = 1,
         /// The bytes of the range even if they are damaged. Used when no replica has an intact copy.
-        BytesAsTheyAre = 3,
+        UnverifiedBytes = 3,
         /// The checksum of the segment that covers exactly this range.
         Digest = 2,
     }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        for ask in [Ask::Bytes, Ask::Digest, Ask::BytesAsTheyAre] {
+        for ask in [Ask::Bytes, Ask::Digest, Ask::UnverifiedBytes] {
             assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
         let bytes = Reply::Bytes(vec![Bytes::from_static(b"chunk")]);

@@ -47,7 +47,7 @@ struct Changing {
 
 /// One resource of a request.
 #[derive(Debug)]
-struct Asked {
+struct ResourceChange {
     kind: i8,
     name: Str,
     replaces: bool,
@@ -64,7 +64,7 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: AlterConfigsRequest) -> Progress {
-    let asked = request.resources.into_iter().map(|resource| Asked {
+    let asked = request.resources.into_iter().map(|resource| ResourceChange {
         authorized: authorize(
             broker,
             context,
@@ -87,7 +87,7 @@ pub(super) fn start_incremental(
     context: &RequestContext,
     request: IncrementalAlterConfigsRequest,
 ) -> Progress {
-    let asked = request.resources.into_iter().map(|resource| Asked {
+    let asked = request.resources.into_iter().map(|resource| ResourceChange {
         authorized: authorize(
             broker,
             context,
@@ -112,7 +112,7 @@ fn confirm(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    asked: Vec<Asked>,
+    asked: Vec<ResourceChange>,
     validate_only: bool,
 ) -> Progress {
     if asked.iter().all(|asked| asked.authorized.is_err()) {
@@ -127,7 +127,7 @@ fn confirmed(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    (asked, validate_only): (Vec<Asked>, bool),
+    (asked, validate_only): (Vec<ResourceChange>, bool),
     read: MetadataRead,
 ) -> Progress {
     match read {
@@ -160,7 +160,13 @@ fn resume(_: &mut Broker, _: Now, context: &RequestContext, changing: Changing, 
     answer(context, responses)
 }
 
-fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<Asked>, validate_only: bool) -> Progress {
+fn change(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    asked: Vec<ResourceChange>,
+    validate_only: bool,
+) -> Progress {
     let mut times: BTreeMap<(i8, &str), usize> = BTreeMap::new();
     for asked in &asked {
         *times.entry((asked.kind, asked.name.as_str())).or_default() += 1;
@@ -197,7 +203,11 @@ fn change(broker: &mut Broker, now: Now, context: &RequestContext, asked: Vec<As
 }
 
 /// Builds the metadata command and validates it against this node's image.
-fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<MetadataCommand, ControllerError> {
+fn command(
+    broker: &Broker,
+    context: &RequestContext,
+    asked: &ResourceChange,
+) -> Result<MetadataCommand, ControllerError> {
     let invalid = |message: &str| ControllerError::new(ErrorCode::InvalidRequest, message);
     let mut names = BTreeSet::new();
     let mut changes = Vec::new();
@@ -246,7 +256,7 @@ fn command(broker: &Broker, context: &RequestContext, asked: &Asked) -> Result<M
     }
 }
 
-fn response(asked: &Asked, error: Option<&ControllerError>) -> AlterConfigsResourceResponse {
+fn response(asked: &ResourceChange, error: Option<&ControllerError>) -> AlterConfigsResourceResponse {
     let mut response = AlterConfigsResourceResponse {
         resource_type: asked.kind,
         resource_name: asked.name.detached(),

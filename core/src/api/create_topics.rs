@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// How often a request checks whether the remaining nodes of a new cluster have registered.
-const REGISTRATION_LOOK: Duration = Duration::from_millis(50);
+const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 struct Creating {
@@ -55,7 +55,7 @@ waits_for! {
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
     if now.monotonic < give_up && lacks_nodes(broker, &request) {
-        broker.waits.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_LOOK));
+        broker.waits.set_deadline(context.id, give_up.min(now.monotonic + REGISTRATION_CHECK_INTERVAL));
         return wait(request, |broker, now, context, request, _: Event| start(broker, now, context, request));
     }
     let access = access(broker, context);

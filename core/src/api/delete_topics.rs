@@ -36,7 +36,7 @@ struct Deleting {
 
 /// How often a request names a topic. Reset to `Never` once the duplicate has been reported.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Times {
+enum Occurrences {
     Never,
     Once,
     More,
@@ -79,26 +79,26 @@ fn delete(broker: &mut Broker, now: Now, context: &RequestContext, request: Dele
     let timeout = timeout(&request);
     let asked = request.topics;
     let mut pending = Deleting { response: DeleteTopicsResponse::default(), open: BTreeSet::new() };
-    let mut times: BTreeMap<(Option<Str>, Uuid), Times> = BTreeMap::new();
+    let mut times: BTreeMap<(Option<Str>, Uuid), Occurrences> = BTreeMap::new();
     for topic in &asked {
-        let known = times.entry((topic.name.clone(), topic.topic_id)).or_insert(Times::Never);
-        *known = if *known == Times::Never { Times::Once } else { Times::More };
+        let known = times.entry((topic.name.clone(), topic.topic_id)).or_insert(Occurrences::Never);
+        *known = if *known == Occurrences::Never { Occurrences::Once } else { Occurrences::More };
     }
     for topic in asked {
         let mut result =
             DeletableTopicResult { name: topic.name.clone(), topic_id: topic.topic_id, ..Default::default() };
         let times = times.get_mut(&(topic.name.clone(), topic.topic_id)).expect("it was counted");
         match times {
-            Times::Once => {}
-            Times::More => {
+            Occurrences::Once => {}
+            Occurrences::More => {
                 // As in Kafka, a topic that is named twice is not deleted and gets one error.
-                *times = Times::Never;
+                *times = Occurrences::Never;
                 let error = ControllerError::new(ErrorCode::InvalidRequest, "the topic is named more than once");
                 fail(context, &mut result, &error);
                 pending.response.responses.push(result);
                 continue;
             }
-            Times::Never => continue,
+            Occurrences::Never => continue,
         }
         let part = u32::try_from(pending.response.responses.len()).expect("a frame holds fewer than 2^32 topics");
         let waiter = Waiter { request: context.id, part };

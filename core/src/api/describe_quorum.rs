@@ -76,7 +76,7 @@ fn describe(broker: &Broker, listener: &str, quorum: &Quorum) -> DescribeQuorumR
     let partition = QuorumPartition {
         leader_id: quorum.leader.0,
         leader_epoch: LeaderEpoch::from_term(quorum.term).0,
-        high_watermark: behind(quorum.committed),
+        high_watermark: end_offset(quorum.committed),
         current_voters: replicas(true),
         observers: replicas(false),
         ..Default::default()
@@ -102,12 +102,12 @@ fn describe_replica(quorum: &Quorum, member: &GroupMember) -> QuorumReplica {
     QuorumReplica {
         replica_id: member.node.0,
         replica_directory_id: member.directory.0,
-        log_end_offset: matched.map_or(-1, behind),
+        log_end_offset: matched.map_or(-1, end_offset),
         ..Default::default()
     }
 }
 
 /// Converts a last index to Kafka's exclusive end offset.
-fn behind(index: LogIndex) -> i64 {
+fn end_offset(index: LogIndex) -> i64 {
     i64::try_from(index.0).map_or(i64::MAX, |index| index.saturating_add(1))
 }

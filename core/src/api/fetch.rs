@@ -21,8 +21,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, aborted_transactions::AbortedTransactions, access, done, quotas,
-    respond_with_records, tell_endpoint, views, wait, waits_for,
+    Operation, Progress, RequestContext, aborted_transactions::AbortedTransactions, access, add_endpoint, done, quotas,
+    respond_with_records, views, wait, waits_for,
 };
 use crate::{
     broker::Broker,
@@ -100,7 +100,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         // missing.
         for target in &mut targets {
             let error = target.group(broker.image()).err();
-            target.told = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
+            target.last_sent = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
         }
     }
     // The wait must not outlast the login, or it would return records that were written after a token has expired.
@@ -160,7 +160,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             }
         }
         (Event::Confirmed { part, result }, Phase::Reading(outstanding)) => {
-            pending.judge(part, result);
+            pending.on_confirmed(part, result);
             if outstanding == 1 {
                 return pending.finish(broker, now, context);
             }
@@ -240,9 +240,9 @@ impl Evaluated {
             // A new leader starts serving shortly, and then wakes waiting fetches.
             None | Some(Failure { error: ErrorCode::OffsetNotAvailable, .. }) => {
                 self.readable += 1;
-                target.told = None;
+                target.last_sent = None;
             }
-            failure if failure != target.told => self.has_news = true,
+            failure if failure != target.last_sent => self.has_news = true,
             // The fetch is woken when the topic is created.
             Some(Failure { error: ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId, .. }) => {
                 self.unknown += 1;
@@ -438,7 +438,7 @@ impl Pending {
     }
 
     /// Handles the read index result for an offset that was past the high watermark.
-    fn judge(&mut self, part: u32, high_watermark: Result<Offset, ErrorCode>) {
+    fn on_confirmed(&mut self, part: u32, high_watermark: Result<Offset, ErrorCode>) {
         let asked = self.targets[part as usize].offset;
         let answer = &mut self.answers[part as usize];
         match high_watermark {
@@ -513,11 +513,11 @@ impl Pending {
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
             let failure = Failure::of(&answer);
             let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);
-            if !broker.fetch_sessions.tell(self.session, &target.place, failure, has_records, ends) {
+            if !broker.fetch_sessions.record_result(self.session, &target.place, failure, has_records, ends) {
                 continue;
             }
             if context.version >= 16 && answer.current_leader.leader_id >= 0 {
-                tell_endpoint(broker, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
+                add_endpoint(broker, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
             }
             let topic = *places.entry(target.place.0.clone()).or_insert_with(|| {
                 let (topic, topic_id) = target.place.0.into_fields();

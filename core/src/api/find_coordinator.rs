@@ -22,10 +22,10 @@ use crate::{
 /// How long to wait for a coordinator. Clients retry soon after COORDINATOR_NOT_AVAILABLE.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Only this many keys get an error message: a key may take one byte and its message a hundred.
-const EXPLAINED_MAX: usize = 100;
+const ERROR_MESSAGES_MAX: usize = 100;
 
 /// Why no coordinator was found.
-type Unfound = (ErrorCode, &'static str);
+type LookupError = (ErrorCode, &'static str);
 
 #[derive(Debug)]
 struct Pending {
@@ -96,7 +96,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: FindCoordinatorReq
     if context.version >= 4 {
         let coordinators = request.coordinator_keys.into_iter().enumerate().map(|(place, key)| {
             let mut coordinator = coordinator(broker, context, request.key_type, &key);
-            coordinator.error_message = coordinator.error_message.filter(|_| place < EXPLAINED_MAX);
+            coordinator.error_message = coordinator.error_message.filter(|_| place < ERROR_MESSAGES_MAX);
             Coordinator { key, ..coordinator }
         });
         return FindCoordinatorResponse { coordinators: coordinators.collect(), ..Default::default() };
@@ -140,7 +140,7 @@ fn topic_of(key_type: i8) -> Option<&'static str> {
     }
 }
 
-fn find(broker: &Broker, topic: &str, key: &Str) -> Result<Coordinator, Unfound> {
+fn find(broker: &Broker, topic: &str, key: &Str) -> Result<Coordinator, LookupError> {
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
     let partition = partition_in(broker.image(), topic, key)
         .ok_or(not_yet("the coordinators' topic cannot be created yet: too few nodes are up"))?;

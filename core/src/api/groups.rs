@@ -102,7 +102,7 @@ pub(super) fn heard(broker: &mut Broker, now: Now, partition: GroupId, group: &G
 }
 
 /// Releases a member id that was issued but never joined. Returns `false` if the id is not pending.
-pub(super) fn take_id_back(
+pub(super) fn release_pending_id(
     broker: &mut Broker,
     now: Now,
     partition: GroupId,

@@ -100,7 +100,7 @@ fn join(
                     return Err(ErrorCode::GroupMaxSizeReached.into());
                 }
                 return if groups::timers(broker, partition).is_some_and(|timers| {
-                    timers.give_id(now.monotonic, context.client.user_id(), &group, member.clone(), session)
+                    timers.add_pending_id(now.monotonic, context.client.user_id(), &group, member.clone(), session)
                 }) {
                     Err(Refused { error: ErrorCode::MemberIdRequired, member: Some(member) })
                 } else {
@@ -142,7 +142,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
                 (error, pending.given)
             {
                 let (partition, group, member) = given;
-                groups::take_id_back(broker, now, partition, &group, &member);
+                groups::release_pending_id(broker, now, partition, &group, &member);
             }
             refused(context, error, pending.member)
         }

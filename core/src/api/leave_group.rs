@@ -55,7 +55,7 @@ fn leave(
     for identity in &request.members {
         let member = groups::member(&identity.member_id);
         let had_id_only =
-            member.as_ref().is_some_and(|member| groups::take_id_back(broker, now, partition, &group, member));
+            member.as_ref().is_some_and(|member| groups::release_pending_id(broker, now, partition, &group, member));
         if !had_id_only {
             leaving.push(Leaving { member, instance: groups::instance(identity.group_instance_id.as_ref()) });
         }

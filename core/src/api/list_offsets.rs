@@ -39,12 +39,12 @@ enum Pending {
         request: ListOffsetsRequest,
         give_up: Monotonic,
     },
-    Asked(Asked),
+    Lookups(Lookups),
 }
 
 /// The response under construction.
 #[derive(Debug)]
-struct Asked {
+struct Lookups {
     response: ListOffsetsResponse,
     parts: Vec<Part>,
     open: usize,
@@ -125,7 +125,7 @@ fn wait_for_leaders(
         partitions.filter_map(|(topic, index, epoch)| views::unserved(broker, topic, index, LeaderEpoch(epoch)));
     let unserved: Vec<GroupId> = if now.monotonic < give_up { unserved.collect() } else { Vec::new() };
     if unserved.is_empty() {
-        return ask(broker, now, context, request);
+        return start_lookups(broker, now, context, request);
     }
     for group in unserved {
         broker.waits.watch(group, context.id);
@@ -134,9 +134,9 @@ fn wait_for_leaders(
     wait(Pending::Unserved { request, give_up }, resume)
 }
 
-fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
+fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
     let read_committed = request.isolation_level == 1;
-    let mut pending = Asked { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
+    let mut pending = Lookups { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
     let mut largest_asked = BTreeSet::new();
     for topic in request.topics {
         let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
@@ -182,12 +182,12 @@ fn ask(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOff
         return done(context, &pending.response);
     }
     broker.waits.set_deadline(context.id, now.monotonic + WAIT_MAX);
-    wait(Pending::Asked(pending), resume)
+    wait(Pending::Lookups(pending), resume)
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pending, event: Event) -> Progress {
     let mut pending = match pending {
-        Pending::Asked(pending) => pending,
+        Pending::Lookups(pending) => pending,
         Pending::Unserved { request, give_up } => return wait_for_leaders(broker, now, context, request, give_up),
     };
     match event {
@@ -212,10 +212,10 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, pending: Pend
     if pending.open == 0 {
         return done(context, &pending.response);
     }
-    wait(Pending::Asked(pending), resume)
+    wait(Pending::Lookups(pending), resume)
 }
 
-impl Asked {
+impl Lookups {
     /// Completes a part whose leader was confirmed, or starts the search it needs.
     fn answer(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, high_watermark: Offset) {
         let asked = &self.parts[part as usize];

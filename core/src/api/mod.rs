@@ -123,7 +123,7 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
 }
 
 /// Adds a leader's endpoint to the response, once. This saves the client a Metadata request (KIP-951).
-fn tell_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
+fn add_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
     let is_told = endpoints.iter().any(|known| known.node_id == leader.0);
     endpoints.extend(broker.cluster.node_endpoint(leader).filter(|_| !is_told));
 }
@@ -139,11 +139,11 @@ fn respond<M: Message>(context: &RequestContext, body: &M) -> Reply {
     respond_in_version(context, body, context.version)
 }
 
-/// Encodes a response whose records keep `beside_bytes` of additional buffer memory alive.
-fn respond_with_records<M: Message>(context: &RequestContext, body: &M, beside_bytes: usize) -> Reply {
+/// Encodes a response whose records keep `extra_held_bytes` of additional buffer memory alive.
+fn respond_with_records<M: Message>(context: &RequestContext, body: &M, extra_held_bytes: usize) -> Reply {
     match respond(context, body) {
-        Reply::Frame { slices, beside_bytes: own, errors } => {
-            Reply::Frame { slices, beside_bytes: own + beside_bytes, errors }
+        Reply::Frame { slices, extra_held_bytes: own, errors } => {
+            Reply::Frame { slices, extra_held_bytes: own + extra_held_bytes, errors }
         }
         reply @ (Reply::Silent | Reply::Close(_)) => reply,
     }
@@ -155,7 +155,7 @@ fn respond_in_version<M: Message>(context: &RequestContext, body: &M, version: i
     let encoded = body.encode(&mut writer, version);
     let errors = writer.take_errors();
     match encoded.and_then(|()| writer.into_frame()) {
-        Ok(slices) => Reply::Frame { slices, beside_bytes: 0, errors },
+        Ok(slices) => Reply::Frame { slices, extra_held_bytes: 0, errors },
         // Not a bug: an error message may quote an overlong name from the client.
         Err(EncodeError::TooLong { .. }) => Reply::Close(CloseReason::TooLarge),
         Err(error) => panic!("a handler fills only what the version has: {error}"),

@@ -31,16 +31,16 @@ use crate::{
 const UNSTABLE_FROM: i16 = 7;
 /// The offset returned along with an error. If its assignment has changed meanwhile, librdkafka ignores the error and
 /// starts from this offset: -1 would trigger auto.offset.reset, while its `RD_KAFKA_OFFSET_STORED` makes it retry.
-const ASK_AGAIN: i64 = -1000;
+const RETRY_OFFSET: i64 = -1000;
 
 #[derive(Debug)]
 struct Pending {
-    groups: Vec<Asked>,
+    groups: Vec<GroupFetch>,
     require_stable: bool,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct GroupFetch {
     request: OffsetFetchRequestGroup,
     /// The consumer group and its coordinator partition, while the read index is pending.
     waits: Option<(GroupName, GroupId)>,
@@ -64,7 +64,7 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
     let asked = asked.into_iter().filter(|group| seen.insert(group.group_id.clone()));
     let groups = asked.zip(0..).map(|(request, part)| {
         let response = OffsetFetchResponseGroup { group_id: request.group_id.clone(), ..Default::default() };
-        let mut asked = Asked { request, waits: None, response };
+        let mut asked = GroupFetch { request, waits: None, response };
         let authorized = access(broker, context).group(Operation::Describe, &asked.request.group_id);
         match authorized
             .and_then(|()| groups::confirm(broker, &asked.request.group_id, Waiter { request: context.id, part }))
@@ -100,7 +100,7 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
     done(context, &OffsetFetchResponse { topics: only.topics, error_code: only.error_code, ..Default::default() })
 }
 
-impl Asked {
+impl GroupFetch {
     /// Sets the error on the group and on each partition, using the codes that every client retries.
     ///
     /// Versions 0 and 1 have only partition errors, and aiokafka (up to version 3) checks only those: without one it
@@ -118,7 +118,7 @@ impl Asked {
         };
         let refuse = |partition_index| OffsetFetchResponsePartition {
             partition_index,
-            committed_offset: ASK_AGAIN,
+            committed_offset: RETRY_OFFSET,
             error_code,
             ..Default::default()
         };
@@ -202,7 +202,7 @@ fn describe<'a>(
         let nothing = OffsetFetchResponsePartition { partition_index, ..Default::default() };
         match committed(PartitionIndex(partition_index)) {
             Ok(None) => nothing,
-            Err(error_code) => OffsetFetchResponsePartition { committed_offset: ASK_AGAIN, error_code, ..nothing },
+            Err(error_code) => OffsetFetchResponsePartition { committed_offset: RETRY_OFFSET, error_code, ..nothing },
             Ok(Some(Committed { position, .. })) => OffsetFetchResponsePartition {
                 committed_offset: position.offset.0,
                 committed_leader_epoch: position.leader_epoch.0,

@@ -13,7 +13,7 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, access, append, append::Produced, done, quotas, tell_endpoint, views, wait,
+    Operation, Progress, RequestContext, access, add_endpoint, append, append::Produced, done, quotas, views, wait,
     waits_for,
 };
 use crate::{
@@ -198,6 +198,6 @@ fn fill_refusal(
     }
     if let Some(leader) = refusal.leader.filter(|_| context.version >= 10) {
         answer.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
-        tell_endpoint(broker, endpoints, leader.node);
+        add_endpoint(broker, endpoints, leader.node);
     }
 }

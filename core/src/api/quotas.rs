@@ -44,7 +44,7 @@ pub(crate) fn throttled_until(broker: &Broker, now: Now, context: &RequestContex
     let of_time = debt(QuotaKey::RequestTime).map(|until| until.min(context.started + DELAY_MAX));
     let of_any = of_address.max(of_time.filter(|until| *until > now.monotonic));
     of_any.max(match context.api {
-        ApiKey::CreateTopics | ApiKey::DeleteTopics | ApiKey::CreatePartitions if !knows_refusal(context) => {
+        ApiKey::CreateTopics | ApiKey::DeleteTopics | ApiKey::CreatePartitions if !supports_quota_error(context) => {
             debt(QuotaKey::Mutations)
         }
         api => over_byte_rate_until(broker, now, &context.client, api),
@@ -80,13 +80,14 @@ pub(super) fn charge_mutations(
     partitions: usize,
     throttle_time_ms: &mut i32,
 ) -> Result<(), ControllerError> {
-    let is_refused = knows_refusal(context) && in_debt_until(broker, now, context, QuotaKey::Mutations).is_some();
+    let is_refused =
+        supports_quota_error(context) && in_debt_until(broker, now, context, QuotaKey::Mutations).is_some();
     *throttle_time_ms = charge(broker, now, context, QuotaKey::Mutations, if is_refused { 0 } else { partitions });
     if is_refused { Err(ErrorCode::ThrottlingQuotaExceeded.into()) } else { Ok(()) }
 }
 
 /// Whether the version supports THROTTLING_QUOTA_EXCEEDED. Older requests are delayed instead.
-fn knows_refusal(context: &RequestContext) -> bool {
+fn supports_quota_error(context: &RequestContext) -> bool {
     !matches!(
         (context.api, context.version),
         (ApiKey::CreateTopics, ..6) | (ApiKey::DeleteTopics, ..5) | (ApiKey::CreatePartitions, ..3)

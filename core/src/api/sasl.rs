@@ -135,7 +135,7 @@ fn reply(context: &RequestContext, response: SaslAuthenticateResponse) -> Reply 
     }
     let length = u32::try_from(response.auth_bytes.len()).expect("the messages of a login are short");
     let frame = [&length.to_be_bytes()[..], &response.auth_bytes].concat();
-    Reply::Frame { slices: vec![frame.into()], beside_bytes: 0, errors: Vec::new() }
+    Reply::Frame { slices: vec![frame.into()], extra_held_bytes: 0, errors: Vec::new() }
 }
 
 fn refusal(error_code: ErrorCode, message: &'static str) -> SaslAuthenticateResponse {

@@ -38,7 +38,7 @@ waits_for! {
 }
 
 waits_for! {
-    enum Spread {
+    enum Propagation {
         AppliedEverywhere { unreachable: Vec<NodeId> },
         Deadline,
     }
@@ -86,30 +86,30 @@ pub(super) fn submit<R: Results>(
         return done(context, &response);
     }
     if changes.is_empty() {
-        return spread(broker, now, context, response);
+        return await_propagation(broker, now, context, response);
     }
     changes.iter().for_each(|change| audit(broker, context, change));
     let command = MetadataCommand::AlterSecurity(AlterSecurity(changes));
     match broker.cluster.controller_client_mut().call(now.monotonic, command, Waiter { request: context.id, part: 0 }) {
         Ok(()) => wait(response, |broker, now, context, response, Decided::Controller { outcome }| match outcome {
-            Ok(_) => spread(broker, now, context, response),
+            Ok(_) => await_propagation(broker, now, context, response),
             Err(error) => finish(context, response, error.code, &error.message),
         }),
         Err(error) => finish(context, response, error.code, &error.message),
     }
 }
 
-fn spread<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, response: R) -> Progress {
+fn await_propagation<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, response: R) -> Progress {
     broker.security.await_all_nodes(&mut broker.network, &broker.cluster, now, context.id);
     broker.waits.set_deadline(context.id, now.monotonic + NODES_WAIT);
     wait(response, |_, _, context, response, event| match event {
-        Spread::AppliedEverywhere { unreachable } if unreachable.is_empty() => done(context, &response),
-        Spread::AppliedEverywhere { unreachable } => {
+        Propagation::AppliedEverywhere { unreachable } if unreachable.is_empty() => done(context, &response),
+        Propagation::AppliedEverywhere { unreachable } => {
             let nodes = unreachable.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
             let message = format!("these nodes cannot be reached, and apply the change when they return: {nodes}");
             finish(context, response, ErrorCode::None, &message)
         }
-        Spread::Deadline => {
+        Propagation::Deadline => {
             let message =
                 "the change is stored, and some nodes have not applied it yet; repeat the request to wait for them";
             finish(context, response, ErrorCode::RequestTimedOut, message)

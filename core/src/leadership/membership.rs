@@ -19,7 +19,7 @@ use crate::{
         MetadataImage,
         commands::{MoveReport, ReportMoves},
     },
-    replicas::{Machine, Replica, has_most},
+    replicas::{Machine, Replica, is_within_lag},
     replication::{
         group::{Membership, MembershipStep},
         peer::campaign::majority_up,
@@ -242,7 +242,7 @@ impl Leadership {
         }
         let is_in_sync = &|member| {
             replica.node_of(member).is_some_and(|node| host.network.is_up(node))
-                && group.progress_of(member).is_some_and(|progress| has_most(replica, progress.matched))
+                && group.progress_of(member).is_some_and(|progress| is_within_lag(replica, progress.matched))
         };
         let is_heard = &|member| group.progress_of(member).is_some_and(|progress| progress.recently_active);
         let is_lost = &|member| replica.node_of(member).is_none();

@@ -39,7 +39,7 @@ const COORDINATES_MIN: Duration = Duration::from_secs(30);
 const STUCK_MAX: Duration = Duration::from_secs(2);
 
 /// A leader that yielded does not campaign for this long.
-const GIVES_WAY: Duration = Duration::from_secs(2);
+const CAMPAIGN_PAUSE: Duration = Duration::from_secs(2);
 
 /// A leader's commit index that has stopped advancing, and since when.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +87,7 @@ impl Leadership {
             // Producers are blocked, so move leadership to nodes with disk space.
             self.hand_over_partitions(host, before);
         }
-        self.give_way(host, now);
+        self.yield_stuck_leaders(host, now);
         self.prefer_leaders(host, now);
     }
 
@@ -132,7 +132,7 @@ impl Leadership {
     }
 
     /// Makes leaders that full disks have blocked yield to a replica without the uncommitted batches.
-    fn give_way(&mut self, host: &mut Host<'_>, now: Now) {
+    fn yield_stuck_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let stuck: BTreeSet<GroupId> = host
             .replicas
             .active()
@@ -155,7 +155,7 @@ impl Leadership {
             {
                 info!(host.logger, "followers have no room for the last batches: transferring leadership";
                     "group" => id.0, "successor" => successor.0);
-                host.replicas.yield_to(id, successor, now.monotonic + GIVES_WAY);
+                host.replicas.yield_to(id, successor, now.monotonic + CAMPAIGN_PAUSE);
             } else {
                 self.stuck.insert(id, stuck);
             }
@@ -177,7 +177,7 @@ impl Leadership {
                 let own = replica.group.replica();
                 let able = progress
                     .iter()
-                    .filter(|member| member.replica != own && crate::replicas::has_most(replica, member.matched));
+                    .filter(|member| member.replica != own && crate::replicas::is_within_lag(replica, member.matched));
                 if let Some(to) = able.map(|member| member.replica).next_back() {
                     // The transfer is refused if the target is a learner or this leader was just deposed.
                     replicas.transfer_leader(id, to);

@@ -9,7 +9,7 @@ use crate::{
     io::Exit,
     limits::ELECTION_TICKS,
     metadata::Node,
-    replicas::{Replica, takes_over},
+    replicas::{Replica, is_replicating},
     replication::group::ReplicaProgress,
     time::{Monotonic, Now},
 };
@@ -89,7 +89,7 @@ impl Leadership {
                 })
                 .collect();
             leads |= !candidates.is_empty();
-            let ready = candidates.into_iter().filter(|member| takes_over(replica, member));
+            let ready = candidates.into_iter().filter(|member| is_replicating(replica, member));
             // Prefer responsive members: a quarantined replica may have the whole log but never responds.
             if let Some(best) = ready.max_by_key(|member| (member.recently_active, member.matched))
                 && self.handing_over.insert(*id)

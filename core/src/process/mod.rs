@@ -178,7 +178,7 @@ impl Process {
 
 /// Whether, by the configuration, the metadata group has a majority without this node. The identity file records the
 /// same for the actual membership.
-pub(crate) fn cluster_goes_on(config: &NodeConfig) -> bool {
+pub(crate) fn cluster_survives_loss(config: &NodeConfig) -> bool {
     let voters = config.peers.iter().filter(|peer| peer.voter);
     let others = voters.clone().filter(|peer| peer.node != config.node).count();
     others * 2 > voters.count() || !config.join.is_empty()

@@ -8,7 +8,7 @@ use crate::{ids::ClusterId, io::DiskError, log::identity::Identity, metadata::fo
 
 /// Why the id was not set. Each variant holds the index of the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IdNotSet {
+pub enum SetClusterIdError {
     /// The directory has no readable record of a cluster's formation.
     NoCluster(usize),
     /// The directory belongs to a different cluster than the first one.
@@ -20,21 +20,25 @@ pub enum IdNotSet {
 ///
 /// # Errors
 ///
-/// [`IdNotSet`]; nothing was changed unless a disk failed.
-pub fn set_cluster_id(identities: &[Identity], cluster: ClusterId, disks: &mut Disks<'_>) -> Result<(), IdNotSet> {
+/// [`SetClusterIdError`]; nothing was changed unless a disk failed.
+pub fn set_cluster_id(
+    identities: &[Identity],
+    cluster: ClusterId,
+    disks: &mut Disks<'_>,
+) -> Result<(), SetClusterIdError> {
     let mut changed: Vec<Identity> = Vec::new();
     for (number, identity) in identities.iter().enumerate() {
-        let record = FormationRecord::decode(&identity.formation).map_err(|_| IdNotSet::NoCluster(number))?;
+        let record = FormationRecord::decode(&identity.formation).map_err(|_| SetClusterIdError::NoCluster(number))?;
         let formation = FormationRecord { cluster, ..record }.encode();
         if changed.first().is_some_and(|first| first.formation != formation) {
-            return Err(IdNotSet::OtherCluster(number));
+            return Err(SetClusterIdError::OtherCluster(number));
         }
         // Clear `home`: the metadata still has the original's addresses, even if the copy's own addresses are
         // unchanged.
         changed.push(Identity { cluster: Some(cluster), formation, home: None, ..identity.clone() });
     }
     for (number, identity) in changed.iter().enumerate() {
-        write_identity(identity, number, disks).map_err(|error| IdNotSet::Disk(number, error))?;
+        write_identity(identity, number, disks).map_err(|error| SetClusterIdError::Disk(number, error))?;
     }
     Ok(())
 }

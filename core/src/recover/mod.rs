@@ -42,12 +42,12 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-pub use self::quorum_loss_recovery::{NotRebuilt, Rebuilt};
+pub use self::quorum_loss_recovery::{RebuildError, Rebuilt};
 pub use self::{
-    cluster_id::{IdNotSet, set_cluster_id},
+    cluster_id::{SetClusterIdError, set_cluster_id},
     metadata::PartitionName,
     salvage::Cut,
-    take_back::{NoWayBack, take_back},
+    take_back::{TakeBackError, take_back},
 };
 
 /// Carries out an operation in one of the directories, by its number.
@@ -198,7 +198,7 @@ impl Plan {
         let Decided { image, mut places, groups, ids } = loop {
             let decided = Decided::new(given, &lenders, is_restore);
             let known = lenders.len();
-            let is_cut = |number: &usize| given[*number].cut.is_some() && !decided.go_on_in(given, *number);
+            let is_cut = |number: &usize| given[*number].cut.is_some() && !decided.are_rebuilt_in(given, *number);
             lenders.extend((0..given.len()).filter(is_cut));
             if lenders.len() == known {
                 break decided;
@@ -308,7 +308,7 @@ impl Decided {
     }
 
     /// Whether all recoverable groups with a copy in this directory are rebuilt from that copy.
-    fn go_on_in(&self, given: &[Directory], number: usize) -> bool {
+    fn are_rebuilt_in(&self, given: &[Directory], number: usize) -> bool {
         let Ok(content) = &given[number].content else { return false };
         self.groups.iter().filter(|group| content.contains_key(&group.group)).all(|group| match &group.verdict {
             Verdict::Alone(alone) => alone.directory == number,
@@ -428,7 +428,7 @@ pub fn carry_out(
     disks: &mut Disks<'_>,
     wall: Wall,
     logger: &Logger,
-) -> Result<BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>, (usize, Exit)> {
+) -> Result<BTreeMap<GroupId, Result<Rebuilt, RebuildError>>, (usize, Exit)> {
     let mut done = BTreeMap::new();
     let start = |number: usize, disks: &mut Disks<'_>| {
         let config = node_config(&directories[number].identity, number, disks);
@@ -554,7 +554,7 @@ impl Offline for Startup {
 }
 
 impl Offline for QuorumLossRecovery {
-    type Outcome = BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>;
+    type Outcome = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
 
     fn handle(&mut self, now: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
         Self::handle(self, now, operation, result)

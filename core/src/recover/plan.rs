@@ -124,7 +124,7 @@ impl Copy<'_> {
     }
 
     /// False for a new replica that has received nothing yet, and so knows no voters.
-    fn knows_anything(&self) -> bool {
+    fn knows_voters(&self) -> bool {
         !self.membership.voters.is_empty()
     }
 
@@ -214,7 +214,7 @@ fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
 /// Whether copies have committed different entries, or could elect a leader that lacks an entry which `newest` has
 /// committed.
 fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
-    let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_anything());
+    let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_voters());
     let committed = (newest.term_of(newest.commit()), newest.commit());
     let behind: Vec<&Copy<'_>> =
         whole.clone().filter(|copy| (copy.term_of(copy.last()), copy.last()) < committed).collect();
@@ -240,13 +240,13 @@ pub fn decide_restored(group: GroupId, copies: &[Copy<'_>]) -> GroupPlan {
 fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupPlan {
     let newest = copies
         .iter()
-        .filter(|copy| copy.knows_anything())
+        .filter(|copy| copy.knows_voters())
         .max_by_key(|copy| (copy.term_of(copy.commit()), copy.commit(), std::cmp::Reverse(copy.directory)));
     let membership = newest.map(|copy| copy.membership.clone()).unwrap_or_default();
     let commit = copies.iter().map(Copy::commit).max().unwrap_or_default();
     // If two directories have the same replica, take the newer; the other is an old disk or a backup.
     let copy_of = |replica: ReplicaId| {
-        let same = copies.iter().filter(|copy| copy.start.replica == replica && copy.knows_anything());
+        let same = copies.iter().filter(|copy| copy.start.replica == replica && copy.knows_voters());
         same.max_by_key(|copy| (copy.belongs, copy.start.hard_state.term, copy.last()))
     };
     let members: Vec<Member> = membership
@@ -335,7 +335,7 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     removed.retain(|replica| followers.iter().all(|follower| follower.start.replica != *replica));
     let followers: Vec<usize> = followers.iter().map(|follower| follower.directory).collect();
     let is_given_up = |other: &&Copy<'_>| {
-        other.directory != copy.directory && other.knows_anything() && !followers.contains(&other.directory)
+        other.directory != copy.directory && other.knows_voters() && !followers.contains(&other.directory)
     };
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
@@ -343,7 +343,7 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     // Demote multiple followers too: they are added one by one, and each treats members missing from its snapshot as
     // removed.
     let is_one_of_several =
-        |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_anything();
+        |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_voters();
     let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));
     let demoted = demoted.map(|other| other.directory).collect();
     Alone {

@@ -63,7 +63,7 @@ pub struct Rebuilt {
 
 /// Why a replica could not be rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotRebuilt {
+pub enum RebuildError {
     #[error("its log is not the one that was planned with")]
     Changed,
     #[error("{0}")]
@@ -92,7 +92,7 @@ pub(crate) enum RecoveryStep {
         directory: usize,
         read: EntryRead,
     },
-    Done(BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>),
+    Done(BTreeMap<GroupId, Result<Rebuilt, RebuildError>>),
 }
 
 /// Rebuilds and demotes the replicas of one data directory.
@@ -101,7 +101,7 @@ pub(crate) struct QuorumLossRecovery {
     orders: VecDeque<RecoveryOrder>,
     demoted: VecDeque<(GroupId, NewState)>,
     stage: Stage,
-    done: BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>,
+    done: BTreeMap<GroupId, Result<Rebuilt, RebuildError>>,
     /// The last WAL write with a record of this recovery, if any.
     last_write: Option<WriteNumber>,
 }
@@ -192,7 +192,7 @@ impl QuorumLossRecovery {
         let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let file = read.location.file.name().path();
         let applied = bytes
-            .map_err(|error| NotRebuilt::Unreadable { file, error })
+            .map_err(|error| RebuildError::Unreadable { file, error })
             .and_then(|bytes| Ok(read.check(bytes)?))
             .and_then(|(context, data)| apply(replica, now, &read, &context, data));
         match applied {
@@ -262,7 +262,7 @@ impl QuorumLossRecovery {
         match is_planned.map(|replica| replica.group.applied()) {
             Some(applied) => Stage::Applying { order, applied },
             None => {
-                self.done.insert(order.group, Err(NotRebuilt::Changed));
+                self.done.insert(order.group, Err(RebuildError::Changed));
                 Stage::Next
             }
         }
@@ -324,7 +324,7 @@ impl QuorumLossRecovery {
     }
 
     /// Appends the rebuilt state to the WAL, once all entries are applied and flushed.
-    fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, NotRebuilt> {
+    fn append(&mut self, order: &RecoveryOrder) -> Result<Rebuilt, RebuildError> {
         let replica = self.start.replicas.get_mut(&order.group).expect("it was looked up when its turn began");
         let next_offset = match &mut replica.machine {
             Machine::Metadata(state) => {
@@ -341,7 +341,7 @@ impl QuorumLossRecovery {
             Machine::Partition(partition) => {
                 let (stored, applied) = (partition.log.next_offset(), partition.state.next_offset());
                 if stored != applied {
-                    return Err(NotRebuilt::Unfinished { stored, applied });
+                    return Err(RebuildError::Unfinished { stored, applied });
                 }
                 Some(applied)
             }
@@ -391,13 +391,13 @@ impl QuorumLossRecovery {
     }
 }
 
-fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data: Bytes) -> Result<(), NotRebuilt> {
+fn apply(replica: &mut Replica, now: Now, read: &EntryRead, context: &[u8], data: Bytes) -> Result<(), RebuildError> {
     let EntryRead { index, term, .. } = *read;
-    let header = CommandHeader::decode(context).map_err(|error| NotRebuilt::Command { index, error })?;
+    let header = CommandHeader::decode(context).map_err(|error| RebuildError::Command { index, error })?;
     match replica.machine.apply(now, &Entry { index, term, header, data }, None) {
         Ok(_) => Ok(()),
-        Err(ApplyFailure::Exit(exit)) => Err(NotRebuilt::Apply(exit)),
-        Err(ApplyFailure::PoisonEntry(poisonous)) => Err(NotRebuilt::PoisonEntry { index, what: poisonous.what }),
+        Err(ApplyFailure::Exit(exit)) => Err(RebuildError::Apply(exit)),
+        Err(ApplyFailure::PoisonEntry(poisonous)) => Err(RebuildError::PoisonEntry { index, what: poisonous.what }),
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
 
 /// Why the previous incarnation cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoWayBack {
+pub enum TakeBackError {
     #[error(
         "there is nothing to be taken back: this directory was never given up, or the cluster has given its node new replicas since"
     )]
@@ -30,16 +30,16 @@ pub enum NoWayBack {
 ///
 /// # Errors
 ///
-/// [`NoWayBack`]; nothing was changed unless the disk failed.
-pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) -> Result<Identity, NoWayBack> {
+/// [`TakeBackError`]; nothing was changed unless the disk failed.
+pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) -> Result<Identity, TakeBackError> {
     let mut identity = match directory.identity.moving {
         Some(Move::Back(_)) => directory.identity.clone(),
-        Some(Move::Aside(_)) | None => directory.identity.taken_back().ok_or(NoWayBack::NothingBefore)?,
+        Some(Move::Aside(_)) | None => directory.identity.taken_back().ok_or(TakeBackError::NothingBefore)?,
     };
     // An unreadable directory may hold replicas. One whose files are being moved has not got any yet.
     let is_unknown = directory.content.is_err() && directory.identity.moving.is_none();
     if directory.groups().next().is_some() || is_unknown {
-        return Err(NoWayBack::Replaced);
+        return Err(TakeBackError::Replaced);
     }
     write_identity(&identity, number, disks)?;
     for action in identity.moving.take().into_iter().flat_map(Move::actions) {

@@ -18,23 +18,23 @@ use crate::{
     replication::{
         group::{Copy, Damage, Payload},
         repair::{
-            asking::{Asking, Next},
+            asking::{Next, PayloadSearch},
             message::{PeerRequest, PeerResponse, Refusal, Reply},
         },
     },
-    storage::AskedFor,
+    storage::PendingRepairRead,
     time::{Monotonic, Now, earliest},
 };
 
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {
     /// Groups of this node that lost entries.
-    asking: BTreeMap<GroupId, Asking>,
+    asking: BTreeMap<GroupId, PayloadSearch>,
     /// Groups with an entry that no other replica has either.
     lost: BTreeSet<GroupId>,
-    last_question: u64,
+    last_request: u64,
     /// Responses to send.
-    answers: Vec<(NodeId, PeerResponse)>,
+    responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
     /// The number of entries repaired since the start.
@@ -64,7 +64,7 @@ impl Repair {
             warn!(host.logger, "payloads of the write-ahead log are damaged and will be fetched from other replicas";
                 "group" => id.0, "entries" => group.faulty().count(),
                 "first" => group.first_faulty().map(|index| index.0));
-            self.repairs.asking.insert(id, Asking::default());
+            self.repairs.asking.insert(id, PayloadSearch::default());
         }
     }
 
@@ -73,7 +73,7 @@ impl Repair {
         if self.repairs.asking.is_empty() {
             return None;
         }
-        let has_room = self.may_ask_more(replicas);
+        let has_room = self.may_request_more(replicas);
         let asking = self.repairs.asking.iter().filter(|(id, asking)| {
             let lacks = |replica: &Replica| !replica.is_paused() && replica.group.faulty().next().is_some();
             (asking.is_waiting() || has_room) && replicas.get(id).is_some_and(lacks)
@@ -82,7 +82,7 @@ impl Repair {
     }
 
     /// Whether the number of pending repair requests is below its limit.
-    fn may_ask_more(&self, replicas: &Replicas) -> bool {
+    fn may_request_more(&self, replicas: &Replicas) -> bool {
         // A paused replica takes no response.
         let runs = |id| replicas.get(id).is_some_and(|replica| !replica.is_paused());
         self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && runs(*id)).count() < REPAIR_REQUESTS_MAX
@@ -94,7 +94,7 @@ impl Repair {
         for id in ids {
             self.advance_repair(host, now, id);
         }
-        for (node, answer) in std::mem::take(&mut self.repairs.answers) {
+        for (node, answer) in std::mem::take(&mut self.repairs.responses) {
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::EntryResponse, parts) {
@@ -116,19 +116,19 @@ impl Repair {
             };
             // All lost entries may already be repaired but not yet durable.
             let Some(entry) = replica.group.faulty().next().filter(|_| !replica.is_paused()) else { return };
-            if !self.repairs.asking[&id].is_waiting() && !self.may_ask_more(host.replicas) {
+            if !self.repairs.asking[&id].is_waiting() && !self.may_request_more(host.replicas) {
                 return;
             }
             let asking = self.repairs.asking.get_mut(&id).expect("its key was just listed");
             let own = replica.group.replica();
             let others: BTreeSet<ReplicaId> =
                 replica.group.membership().members().into_iter().filter(|member| *member != own).collect();
-            let (group, last) = ((id, own), &mut self.repairs.last_question);
+            let (group, last) = ((id, own), &mut self.repairs.last_request);
             match asking.poll(now.monotonic, group, entry, &others, last) {
                 Next::Wait => return,
-                Next::Ask(question) => {
-                    let node = replica.node_of(question.to);
-                    let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, question.encode());
+                Next::Ask(request) => {
+                    let node = replica.node_of(request.to);
+                    let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, request.encode());
                     if !sent {
                         self.repairs.asking.get_mut(&id).expect("it was just polled").not_sent();
                     }
@@ -173,34 +173,34 @@ impl Repair {
     }
 
     pub(crate) fn on_entry_request(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
-        let question = PeerRequest::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
-        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+        let request = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&request.group) else { return Ok(()) };
+        if replica.node_of(request.from) != Some(from) || request.to != replica.group.replica() {
             return Ok(());
         }
-        let entry = question.ask;
+        let entry = request.ask;
         let reply = match replica.group.copy_of(entry.index, entry.term, entry.crc) {
             _ if replica.suspended => Reply::Refused(Refusal::Busy),
             Copy::Payload(payload) => Reply::Payload(payload),
             Copy::OnDisk(_) if self.repairs.reads >= REPAIR_READS_MAX => Reply::Refused(Refusal::Busy),
             Copy::OnDisk(read) => {
                 self.repairs.reads += 1;
-                self.read_for_repair(host, read, AskedFor { node: from, question });
+                self.read_for_repair(host, read, PendingRepairRead { node: from, request });
                 return Ok(());
             }
             Copy::Compacted => Reply::Refused(Refusal::Compacted),
             Copy::Faulty => Reply::Refused(Refusal::Lost),
             Copy::Absent => Reply::Refused(Refusal::Absent),
         };
-        self.queue_entry_response(from, &question, reply);
+        self.queue_entry_response(from, &request, reply);
         Ok(())
     }
 
-    fn queue_entry_response(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        self.repairs.answers.push((node, question.respond(reply)));
+    fn queue_entry_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
+        self.repairs.responses.push((node, request.respond(reply)));
     }
 
-    fn read_for_repair(&mut self, host: &mut Host<'_>, read: EntryRead, asked: AskedFor) {
+    fn read_for_repair(&mut self, host: &mut Host<'_>, read: EntryRead, asked: PendingRepairRead) {
         let id = host.ids.next_id();
         let action = read.action().expect("an entry without a payload is not on disk only");
         host.storage.read_for_peer(id, action, read, asked);
@@ -211,7 +211,7 @@ impl Repair {
         &mut self,
         host: &mut Host<'_>,
         read: &EntryRead,
-        asked: &AskedFor,
+        asked: &PendingRepairRead,
         payload: Option<Payload>,
     ) {
         self.repairs.reads -= 1;
@@ -223,7 +223,7 @@ impl Repair {
                 Reply::Refused(Refusal::Busy)
             }
         };
-        self.queue_entry_response(asked.node, &asked.question, reply);
+        self.queue_entry_response(asked.node, &asked.request, reply);
     }
 
     /// Handles a local entry that failed its checksum or could not be read.

@@ -13,8 +13,8 @@ use crate::{
     ids::{GroupId, OperationId},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds, PreviousFiles},
     log::identity::DirectoryState,
-    process::cluster_goes_on,
-    replicas::{Replica, goes_on_without},
+    process::cluster_survives_loss,
+    replicas::{Replica, has_majority_without},
     replication::peer::Rejection,
 };
 
@@ -80,7 +80,7 @@ impl Repair {
     /// Records in the identity file whether any group needs this node for a majority. Start-up uses that if the WAL is
     /// unreadable.
     pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
-        let goes_on = |replica: &Replica| goes_on_without(replica.group.membership(), replica.group.replica());
+        let goes_on = |replica: &Replica| has_majority_without(replica.group.membership(), replica.group.replica());
         // The membership of a group changes only while it is active.
         let may_be_needed =
             host.process.identity().is_needed || !host.replicas.active().all(|(_, replica)| goes_on(replica));
@@ -95,7 +95,7 @@ impl Repair {
         }
         let reason = format!("{proof}: this disk lost what it had made durable, so this node must not vote as itself");
         self.update_needed(host);
-        let (trust, next) = if cluster_goes_on(host.config) && !host.process.identity().is_needed {
+        let (trust, next) = if cluster_survives_loss(host.config) && !host.process.identity().is_needed {
             (DirectoryState::AcksLost, "the next start goes on as with an empty disk, and the other nodes fill it")
         } else {
             (

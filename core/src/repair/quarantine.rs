@@ -26,7 +26,7 @@ use crate::{
         read::EntryRead,
         record::EntryKind,
     },
-    replicas::{Hold, Met, PoisonEntry, Replicas, State, Transferred, entry_of},
+    replicas::{Hold, PoisonEntry, ReplayFailure, Replicas, State, Transferred, entry_of},
     replication::group::{Group, Payload, Stored},
     storage::{Run, Storage},
 };
@@ -188,7 +188,7 @@ impl Repair {
             host.replicas.iter().filter_map(|(id, replica)| Some((*id, replica.hold.clone()?))).collect();
         for (id, hold) in held {
             match hold.found {
-                Some(Met { poisonous, is_intact }) => self.quarantine(host, id, &poisonous, is_intact),
+                Some(ReplayFailure { poisonous, is_intact }) => self.quarantine(host, id, &poisonous, is_intact),
                 None => {
                     warn!(host.logger, "a replica is quarantined: this build cannot apply its next entry";
                         "group" => id.0, "index" => hold.index.0, "build" => &host.config.build);

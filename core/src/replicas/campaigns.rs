@@ -230,13 +230,13 @@ pub(crate) fn is_electable(peers: &Peers, replica: &Replica) -> bool {
 }
 
 /// The voters of a group, and whether this node can reach each.
-struct Seen {
+struct VoterView {
     voters: Vec<(ReplicaId, bool)>,
     own: ReplicaId,
     electable: bool,
 }
 
-impl Seen {
+impl VoterView {
     fn as_ref(&self) -> Electorate<'_> {
         Electorate { voters: &self.voters, own: self.own, electable: self.electable }
     }
@@ -246,7 +246,7 @@ impl Seen {
     }
 }
 
-fn electorate(peers: &Peers, replica: &Replica) -> Seen {
+fn electorate(peers: &Peers, replica: &Replica) -> VoterView {
     let membership = replica.group.membership();
     let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
     // The preferred leader campaigns first. Unassigned voters have lost their disks, or are newer than this node's
@@ -256,5 +256,5 @@ fn electorate(peers: &Peers, replica: &Replica) -> Seen {
     let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());
     let voters: Vec<(ReplicaId, bool)> = ranked.chain(others).map(|member| (member, up(member))).collect();
     let electable = is_quorum(membership, up);
-    Seen { voters, own: replica.group.replica(), electable }
+    VoterView { voters, own: replica.group.replica(), electable }
 }

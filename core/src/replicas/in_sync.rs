@@ -34,7 +34,7 @@ pub(crate) fn in_sync(peers: &Peers, replica: &Replica, now: Now) -> Vec<NodeId>
     let voters = progress.iter().filter(|member| replica.group.membership().is_voter(member.replica));
     let keeps_up = voters.filter_map(|member| {
         let node = replica.node_of(member.replica).filter(|_| !replica.group.differs(member.replica))?;
-        let keeps_up = if member.matched.0 == 0 { is_new } else { has_most(replica, member.matched) };
+        let keeps_up = if member.matched.0 == 0 { is_new } else { is_within_lag(replica, member.matched) };
         (member.replica == replica.group.replica() || keeps_up && peers.is_up(node)).then_some(node)
     });
     keeps_up.collect()
@@ -51,17 +51,17 @@ pub(crate) fn can_take_over(
     replica.is_serving()
         && peers.is_up(node)
         && !unfit.contains(&node)
-        && takes_over(replica, progress)
-        && has_most(replica, progress.matched)
+        && is_replicating(replica, progress)
+        && is_within_lag(replica, progress.matched)
 }
 
 /// Whether a member is replicating or fully caught up. After a reconnect, an idle member stays in Raft's probe state.
-pub(crate) fn takes_over(replica: &Replica, progress: &ReplicaProgress) -> bool {
+pub(crate) fn is_replicating(replica: &Replica, progress: &ReplicaProgress) -> bool {
     progress.state == ReplicationState::Replicate || progress.matched >= replica.group.last_index()
 }
 
 /// Whether a member with this match index is within the in-sync lag limits.
-pub(crate) fn has_most(replica: &Replica, matched: LogIndex) -> bool {
+pub(crate) fn is_within_lag(replica: &Replica, matched: LogIndex) -> bool {
     replica.group.lacks_at_most(matched, IN_SYNC_LAG_ENTRIES_MAX, IN_SYNC_LAG_BYTES_MAX)
 }
 

@@ -60,7 +60,7 @@ impl Replicas {
         };
         let machine =
             state.with_log(creation.has_log().then(|| PartitionLog::new(settings(&creation, replica, config))));
-        if !goes_on_without(group.membership(), replica) {
+        if !has_majority_without(group.membership(), replica) {
             process.set_needed(true);
         }
         self.replicas.insert(id, Replica::new(self.node, group, creation, machine));
@@ -161,7 +161,7 @@ impl Replicas {
 }
 
 /// Whether a group keeps a majority of its voters if this replica is permanently lost.
-pub(crate) fn goes_on_without(membership: &Membership, replica: ReplicaId) -> bool {
+pub(crate) fn has_majority_without(membership: &Membership, replica: ReplicaId) -> bool {
     is_quorum(membership, |voter| voter != replica)
 }
 

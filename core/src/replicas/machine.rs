@@ -128,7 +128,7 @@ impl<P: BorrowMut<PartitionState>> Machine<P> {
                 Self::Coordinator(state) => Applied::Coordinator(state.apply_any(entry)),
             }
         }));
-        applied.map_err(|panic| PoisonEntry { index: entry.index, term: entry.term, what: said(&*panic) })
+        applied.map_err(|panic| PoisonEntry { index: entry.index, term: entry.term, what: panic_message(&*panic) })
     }
 }
 
@@ -183,7 +183,7 @@ fn output_of<M: StateMachine>(state: &mut M, entry: &Entry) -> OutputOf<M> {
 }
 
 /// The message of a panic.
-fn said(panic: &(dyn Any + Send)) -> String {
+fn panic_message(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     literal.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "it says nothing".to_owned())
 }

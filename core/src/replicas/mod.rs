@@ -36,11 +36,11 @@ use self::{
 };
 pub(crate) use self::{
     campaigns::is_electable,
-    in_sync::{TRANSFERS_MAX, can_take_over, has_most, in_sync, is_moving, is_quorum, takes_over},
-    lifecycle::{first_start, goes_on_without, settings},
+    in_sync::{TRANSFERS_MAX, can_take_over, in_sync, is_moving, is_quorum, is_replicating, is_within_lag},
+    lifecycle::{first_start, has_majority_without, settings},
     machine::{Applied, ApplyFailure, Machine, Partition, PoisonEntry, State, encode_image, entry_of},
     proposals::Proposal,
-    recovery::{Hold, Met, Transferred, end_of, log_bounds},
+    recovery::{Hold, ReplayFailure, Transferred, end_of, log_bounds},
     replica::{ProposalOrigin, Replica},
 };
 use crate::{

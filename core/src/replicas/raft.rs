@@ -36,7 +36,7 @@ impl Replicas {
             return false;
         }
         network.peers_mut().tick(now);
-        let is_anxious = self.schedule.ticks().is_multiple_of(limits::ANXIOUS_HEARTBEAT_TICKS);
+        let is_anxious = self.schedule.ticks().is_multiple_of(limits::UNACKNOWLEDGED_HEARTBEAT_TICKS);
         self.schedule.visit_active(&mut self.replicas, |id, replica| {
             if replica.is_paused() {
                 return false;

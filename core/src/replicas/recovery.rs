@@ -36,12 +36,12 @@ pub(crate) struct Hold {
     /// The build that could not apply the entry.
     pub(crate) build: Bytes,
     /// Set if this start's replay hit the entry and no quarantine record exists yet.
-    pub(crate) found: Option<Met>,
+    pub(crate) found: Option<ReplayFailure>,
 }
 
 /// An apply failure found during replay.
 #[derive(Clone, Debug)]
-pub(crate) struct Met {
+pub(crate) struct ReplayFailure {
     pub(crate) poisonous: PoisonEntry,
     /// The command never reached the state machine, so the state is still valid.
     pub(crate) is_intact: bool,
@@ -147,7 +147,7 @@ impl Replicas {
     ) -> Result<(), Exit> {
         let replica = self.replicas.get_mut(&id).expect("a group that is removed is not switched any more");
         // All entries of the old log are durable by now, and have their WAL locations.
-        start.keep_behind(replica.group.log(), replica.group.commit_index());
+        start.keep_suffix(replica.group.log(), replica.group.commit_index());
         let timeouts = Stream::new(config.seed, self.node, "election", id.0);
         let mut group = Group::new(start, timeouts, &self.logger).map_err(|error| {
             Exit::Refused(format!("the state transferred to group {id} contradicts itself: {error}"))

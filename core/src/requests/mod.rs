@@ -25,7 +25,7 @@ pub(crate) use self::{
 use crate::{
     config::NodeConfig,
     ids::ConnectionId,
-    session::{CloseReason, Crowd},
+    session::{CloseReason, SurplusReport},
 };
 
 /// Logs closed connections, and adds up the cost of the request that is being handled.
@@ -51,7 +51,7 @@ impl Clients {
     }
 
     /// Warns that connections were closed because of a connection limit.
-    pub(crate) fn clients_crowded(&self, config: &NodeConfig, logger: &Logger, crowd: &Crowd) {
+    pub(crate) fn clients_crowded(&self, config: &NodeConfig, logger: &Logger, crowd: &SurplusReport) {
         warn!(logger, "clients have too many connections: some were closed"; "closed" => crowd.closed,
             "connections" => crowd.connections, "most_from" => %crowd.address, "from_there" => crowd.of_address,
             "max_connections" => config.resources.connections,

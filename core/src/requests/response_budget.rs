@@ -32,9 +32,9 @@ pub(crate) struct ResponseBudget {
     /// Bytes of complete but unsent responses, as they count against the current user.
     unsent_bytes: usize,
     /// Memory reserved for responses that wait for the disk.
-    expected: Held,
+    expected: Usage,
     /// The partition counts of fetches. Each partition takes memory while its fetch waits.
-    partitions: Held,
+    partitions: Usage,
     /// The bytes held by partially complete responses.
     parts: BTreeMap<RequestId, usize>,
     parts_bytes: usize,
@@ -44,12 +44,12 @@ pub(crate) struct ResponseBudget {
 
 /// Usage per request and per user.
 #[derive(Debug, Default)]
-struct Held {
+struct Usage {
     by_request: BTreeMap<RequestId, (Option<UserId>, usize)>,
     shares: Shares,
 }
 
-impl Held {
+impl Usage {
     fn set(&mut self, request: RequestId, user: Option<UserId>, amount: usize) {
         if user.is_some() {
             let before = self.by_request.insert(request, (user, amount)).unwrap_or_default();

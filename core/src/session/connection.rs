@@ -29,7 +29,7 @@ pub enum Reply {
     /// A complete response frame with its length prefix, and the additional memory that its slices keep alive.
     Frame {
         slices: Vec<Bytes>,
-        beside_bytes: usize,
+        extra_held_bytes: usize,
         /// The distinct error codes in the response, for metrics.
         errors: Vec<kauri_protocol::ErrorCode>,
     },
@@ -77,7 +77,9 @@ impl Reply {
     /// The memory that the response holds until it is sent.
     fn held_bytes(&self) -> usize {
         match self {
-            Self::Frame { slices, beside_bytes, .. } => slices.iter().map(Bytes::len).sum::<usize>() + beside_bytes,
+            Self::Frame { slices, extra_held_bytes, .. } => {
+                slices.iter().map(Bytes::len).sum::<usize>() + extra_held_bytes
+            }
             Self::Silent | Self::Close(_) => 0,
         }
     }
@@ -183,7 +185,7 @@ impl Connection {
     }
 
     /// Closes the connection after the responses to the requests that have started.
-    pub(super) fn close_behind(&mut self, frame_bytes: usize, reason: CloseReason) {
+    pub(super) fn close_after_responses(&mut self, frame_bytes: usize, reason: CloseReason) {
         self.started.push_back(Slot { frame_bytes, is_long_poll: false, reply: Some(Reply::Close(reason)) });
         self.closing = true;
         self.waiting.clear();
@@ -296,7 +298,7 @@ impl Connection {
                 Some(request)
             }
             Err(reason) => {
-                self.close_behind(frame_bytes, reason);
+                self.close_after_responses(frame_bytes, reason);
                 None
             }
         }
@@ -394,7 +396,7 @@ mod tests {
     }
 
     fn frame(bytes: &'static [u8]) -> Reply {
-        Reply::Frame { slices: vec![Bytes::from_static(bytes)], beside_bytes: 0, errors: Vec::new() }
+        Reply::Frame { slices: vec![Bytes::from_static(bytes)], extra_held_bytes: 0, errors: Vec::new() }
     }
 
     #[test]
@@ -429,7 +431,7 @@ mod tests {
         // Six bytes that keep much more memory alive, like a small batch within a large read.
         let reply = Reply::Frame {
             slices: vec![Bytes::from_static(b"answer")],
-            beside_bytes: CLIENT_UNSENT_BYTES_MAX,
+            extra_held_bytes: CLIENT_UNSENT_BYTES_MAX,
             errors: Vec::new(),
         };
         connection.reply(first.context.id.sequence, reply);

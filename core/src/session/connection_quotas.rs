@@ -24,7 +24,7 @@ pub(super) struct ConnectionQuotas {
 
 /// A report of connections closed because of a connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Crowd {
+pub struct SurplusReport {
     /// Connections closed since the last report.
     pub closed: u64,
     /// The number of open connections.
@@ -83,14 +83,14 @@ impl ConnectionQuotas {
     }
 
     /// Takes a report, if connections were closed and one is due.
-    pub(super) fn take_report(&mut self, now: Monotonic) -> Option<Crowd> {
+    pub(super) fn take_report(&mut self, now: Monotonic) -> Option<SurplusReport> {
         if self.closed == self.reported || now < self.report_at {
             return None;
         }
         let (address, of_address) = self.largest()?;
         let closed = self.closed - std::mem::replace(&mut self.reported, self.closed);
         self.report_at = now + REPORT_PAUSE;
-        Some(Crowd { closed, connections: self.total, address, of_address })
+        Some(SurplusReport { closed, connections: self.total, address, of_address })
     }
 }
 
@@ -111,13 +111,13 @@ mod tests {
             }
         }
         assert_eq!((quotas.of(one), quotas.closed_total()), (2, 3));
-        let crowd = Crowd { closed: 3, connections: 3, address: one, of_address: 2 };
+        let crowd = SurplusReport { closed: 3, connections: 3, address: one, of_address: 2 };
         assert_eq!(quotas.take_report(Monotonic(1)), Some(crowd));
         quotas.opened(one);
         quotas.closed(one);
         let later = Monotonic(1) + REPORT_PAUSE;
         assert_eq!(quotas.take_report(Monotonic(later.0 - 1)), None);
-        assert_eq!(quotas.take_report(later), Some(Crowd { closed: 1, ..crowd }));
+        assert_eq!(quotas.take_report(later), Some(SurplusReport { closed: 1, ..crowd }));
         assert_eq!(quotas.take_report(later + REPORT_PAUSE), None, "nothing happened");
         for address in [one, one, other] {
             quotas.ended(address);

@@ -25,7 +25,7 @@ use crate::{
 /// How far the clock of a token's issuer may differ from the cluster's, in milliseconds.
 const CLOCK_SKEW_MS: i64 = 30_000;
 /// How long a password verified for PLAIN is cached, to skip PBKDF2.
-const REMEMBERED: Duration = Duration::from_secs(300);
+const PASSWORD_CACHE_TTL: Duration = Duration::from_secs(300);
 /// RFC 7628: the client acknowledges this, and then gets the error.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
@@ -203,12 +203,12 @@ impl Authenticator {
                     return wrong_password(&user, &stored);
                 }
                 let session = self.session(now, &user, Mechanism::Plain, &stored);
-                self.remembered.insert(user, (fingerprint, keys, now.monotonic + REMEMBERED));
+                self.remembered.insert(user, (fingerprint, keys, now.monotonic + PASSWORD_CACHE_TTL));
                 Step::LoggedIn(String::new(), session)
             }
             (Unverified::Token { acts_as }, Verified::Token(claims)) => {
                 let user = claims.as_ref().map(|claims| claims.subject.clone()).unwrap_or_default();
-                match claims.and_then(|claims| self.judge(now, &acts_as, &claims)) {
+                match claims.and_then(|claims| self.validate_token(now, &acts_as, &claims)) {
                     Ok(session) => Step::LoggedIn(String::new(), session),
                     Err(reason) => {
                         Step::Continue(INVALID_TOKEN.to_owned(), Exchange::TokenRefused(Failure { user, reason }))
@@ -224,7 +224,7 @@ impl Authenticator {
         self.remembered.retain(|user, _| state.users().contains_key(user.as_str()));
     }
 
-    fn judge(&self, now: Now, acts_as: &str, claims: &Claims) -> Result<Session, &'static str> {
+    fn validate_token(&self, now: Now, acts_as: &str, claims: &Claims) -> Result<Session, &'static str> {
         let wanted = self.config.oauth.as_ref().expect("the mechanism was offered");
         let left = claims.expires.0.saturating_sub(now.wall.0);
         let left = if left > 0 { left } else { left.saturating_add(CLOCK_SKEW_MS) };

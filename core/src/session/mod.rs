@@ -28,7 +28,7 @@ use bytes::Bytes;
 use connection::Connection;
 pub use connection::{CloseReason, Reply};
 use connection_quotas::ConnectionQuotas;
-pub use connection_quotas::Crowd;
+pub use connection_quotas::SurplusReport;
 use kauri_protocol::api::ApiKey;
 pub use login::{Login, Session, is_user_name};
 pub use read_credit::ReadCredit;
@@ -51,7 +51,7 @@ use crate::{
 };
 
 /// The delay before searching again for an idle connection, or retrying a throttled request that has no room.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Eviction examines only this many of an address's oldest connections, which bounds the cost of a new one.
 const CANDIDATES_MAX: usize = 4096;
@@ -79,7 +79,7 @@ pub struct Sessions {
     /// Connections whose next request waits for the proposal budget.
     await_proposal_room: BTreeSet<ConnectionId>,
     /// Connections whose next request waits for the response budget.
-    await_answer_room: Queues,
+    await_response_room: Queues,
     /// Connections that may have responses to send or credit to return.
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
@@ -87,7 +87,7 @@ pub struct Sessions {
     requires_login: bool,
     /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they
     /// report them, so the first is the oldest.
-    strangers: BTreeMap<ConnectionId, Monotonic>,
+    unauthenticated: BTreeMap<ConnectionId, Monotonic>,
     /// Connections that have logged in during this turn.
     logins: Vec<ConnectionId>,
     /// Requests that wait for a quota: until when, and since when, so that the oldest goes first.
@@ -109,12 +109,12 @@ impl Sessions {
             ready: BTreeSet::new(),
             last: ConnectionId::default(),
             await_proposal_room: BTreeSet::new(),
-            await_answer_room: Queues::default(),
+            await_response_room: Queues::default(),
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
             admission: Admission::new(config.resources.request_bytes),
             requires_login: config.requires_login(),
-            strangers: BTreeMap::new(),
+            unauthenticated: BTreeMap::new(),
             logins: Vec::new(),
             throttled: BTreeMap::new(),
         }
@@ -130,29 +130,30 @@ impl Sessions {
     pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr, transport: Transport) -> bool {
         let connection = Connection::new(now.monotonic, id, address, transport, self.budget_of);
         if self.requires_login && connection.session().is_none() {
-            self.strangers.insert(id, now.monotonic + LOGIN_TIMEOUT);
+            self.unauthenticated.insert(id, now.monotonic + LOGIN_TIMEOUT);
         }
-        self.admission.open(id, connection.user().map(Scope::User).or(self.requires_login.then_some(Scope::Strangers)));
+        self.admission
+            .open(id, connection.user().map(Scope::User).or(self.requires_login.then_some(Scope::Unauthenticated)));
         let previous = self.connections.insert(id, connection);
         assert!(previous.is_none(), "the driver gives each connection an id of its own");
         self.quotas.opened(address);
         let surplus = if self.quotas.is_exceeded_by(address) {
             id
         } else if self.quotas.is_exceeded() {
-            let stranger = self.strangers.keys().find(|other| **other != id).copied();
-            stranger.or_else(|| self.give_way(now.monotonic, address)).unwrap_or(id)
+            let stranger = self.unauthenticated.keys().find(|other| **other != id).copied();
+            stranger.or_else(|| self.choose_eviction(now.monotonic, address)).unwrap_or(id)
         } else {
             return false;
         };
         self.quotas.closed(self.connections[&surplus].address());
         self.surplus.insert(surplus);
-        self.strangers.remove(&surplus);
+        self.unauthenticated.remove(&surplus);
         true
     }
 
     /// Chooses the connection to evict for a new one: the longest idle of the address with the most. So neither leaked
     /// connections nor a flood can lock other clients out.
-    fn give_way(&mut self, now: Monotonic, newcomer: IpAddr) -> Option<ConnectionId> {
+    fn choose_eviction(&mut self, now: Monotonic, newcomer: IpAddr) -> Option<ConnectionId> {
         let (largest, count) = self.quotas.largest()?;
         let has_fewer = self.quotas.of(newcomer) < count;
         if !has_fewer && now < self.none_idle_until {
@@ -172,7 +173,7 @@ impl Sessions {
             return Some(id);
         }
         // Busy connections must be checked again, but not for each of thousands of new connections.
-        self.none_idle_until = if is_busy { now + LOOK_PAUSE } else { idle_at.min(now + LOOK_PAUSE) };
+        self.none_idle_until = if is_busy { now + RECHECK_INTERVAL } else { idle_at.min(now + RECHECK_INTERVAL) };
         None
     }
 
@@ -187,7 +188,7 @@ impl Sessions {
     }
 
     /// Takes the report of connections closed because of a limit, if one is due.
-    pub fn take_crowd(&mut self, now: Now) -> Option<Crowd> {
+    pub fn take_surplus_report(&mut self, now: Now) -> Option<SurplusReport> {
         self.quotas.take_report(now.monotonic)
     }
 
@@ -224,7 +225,7 @@ impl Sessions {
         self.unsent.resize(connection.user(), connection.held_bytes(), 0);
         self.stalls.remove(id);
         self.admission.close(id);
-        self.strangers.remove(&id);
+        self.unauthenticated.remove(&id);
         if connection.is_throttled {
             self.throttled.retain(|(.., of), _| *of != id);
         }
@@ -241,10 +242,10 @@ impl Sessions {
                 self.unsent.resize(connection.user(), 0, connection.held_bytes());
                 if let Some(user) = connection.user() {
                     self.admission.log_in(id, user);
-                    self.logins.extend(self.strangers.remove(&id).map(|_| id));
+                    self.logins.extend(self.unauthenticated.remove(&id).map(|_| id));
                 }
             }
-            Err(reason) => connection.close_behind(0, reason),
+            Err(reason) => connection.close_after_responses(0, reason),
         }
     }
 
@@ -288,7 +289,7 @@ impl Sessions {
                 self.ready.insert(id);
                 return Some(request);
             }
-            self.throttled.insert((now + LOOK_PAUSE, since, id), request);
+            self.throttled.insert((now + RECHECK_INTERVAL, since, id), request);
         }
     }
 
@@ -348,7 +349,7 @@ impl Sessions {
         let throttled =
             |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
         let parked: BTreeSet<ConnectionId> = throttled(false).map(|(.., id)| id).collect();
-        let early = self.admission.in_the_way(throttled(true).map(|(.., id)| id));
+        let early = self.admission.blocking_holders(throttled(true).map(|(.., id)| id));
         let early: Vec<_> = throttled(true).filter(|(.., id)| early.contains(id)).collect();
         for key @ (_, since, id) in early {
             let request = self.throttled.remove(&key).expect("it was just listed");
@@ -376,7 +377,7 @@ impl Sessions {
             self.unsent.resize(connection.user(), before, connection.held_bytes());
             if connection.is_taken() {
                 self.stalls.remove(id);
-            } else if self.await_answer_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
+            } else if self.await_response_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
                 // A partial write resets the stall timer only if no request waits for the memory, or a trickle could
                 // hold it forever.
                 self.stalls.took(id, now.monotonic);
@@ -426,12 +427,12 @@ impl Sessions {
             match connection.next_budget() {
                 None => {}
                 Some(_) if self.work.waits_until(now.monotonic, user).is_some() => self.await_turn.push(user, id),
-                Some(Budget::Proposals) if self.unsent.has_all(user) => self.await_answer_room.push(user, id),
+                Some(Budget::Proposals) if self.unsent.has_all(user) => self.await_response_room.push(user, id),
                 Some(Budget::Proposals) if !has_proposal_room => {
                     self.await_proposal_room.insert(id);
                 }
                 Some(Budget::Responses | Budget::Records | Budget::Login) if !self.unsent.has_room(user) => {
-                    self.await_answer_room.push(user, id);
+                    self.await_response_room.push(user, id);
                 }
                 Some(_) => match connection.start_next(now.monotonic) {
                     Some(request) => {
@@ -451,7 +452,7 @@ impl Sessions {
     }
 
     fn next_waiting(&mut self, now: Monotonic) -> Option<ConnectionId> {
-        let has_room = self.await_answer_room.pop(|user| self.unsent.has_room(user));
+        let has_room = self.await_response_room.pop(|user| self.unsent.has_room(user));
         has_room.or_else(|| self.await_turn.pop(|user| self.work.waits_until(now, user).is_none()))
     }
 
@@ -501,7 +502,8 @@ impl Sessions {
         while let Some((_, id)) = self.next_stalled().filter(|(at, _)| *at <= now.monotonic) {
             closed.push(self.abort(id, CloseReason::Stalled, effects));
         }
-        while let Some((&id, _)) = self.strangers.first_key_value().filter(|(_, until)| **until <= now.monotonic) {
+        while let Some((&id, _)) = self.unauthenticated.first_key_value().filter(|(_, until)| **until <= now.monotonic)
+        {
             closed.push(self.abort(id, CloseReason::NotLoggedIn, effects));
         }
         closed
@@ -518,7 +520,7 @@ impl Sessions {
     /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its
     /// user's turn.
     pub fn next_deadline(&self) -> Option<Monotonic> {
-        let login = self.strangers.values().next().copied();
+        let login = self.unauthenticated.values().next().copied();
         let throttled = self.throttled.keys().next().map(|(until, ..)| *until);
         let turn = self.await_turn.users().filter_map(|user| self.work.waits_until(self.turn, user)).min();
         [self.next_stalled().map(|(at, _)| at), login, throttled, turn, self.admission.next_deadline()]
@@ -531,6 +533,6 @@ impl Sessions {
     pub fn may_start(&self, has_proposal_room: bool) -> bool {
         !self.ready.is_empty()
             || has_proposal_room && !self.await_proposal_room.is_empty()
-            || self.await_answer_room.users().any(|user| self.unsent.has_room(user))
+            || self.await_response_room.users().any(|user| self.unsent.has_room(user))
     }
 }

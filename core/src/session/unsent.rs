@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 #[derive(Debug, Default)]
 pub(super) struct Unsent {
     /// Responses handed to the driver, in order.
-    given: VecDeque<Given>,
+    given: VecDeque<QueuedResponse>,
     /// The memory of all responses, including those that wait for an earlier one.
     held_bytes: usize,
 }
 
 #[derive(Debug)]
-struct Given {
+struct QueuedResponse {
     left_bytes: usize,
     held_bytes: usize,
 }
@@ -32,7 +32,7 @@ impl Unsent {
 
     /// Records that the next response was handed to the driver.
     pub(super) fn give(&mut self, bytes: usize, held_bytes: usize) {
-        self.given.push_back(Given { left_bytes: bytes, held_bytes });
+        self.given.push_back(QueuedResponse { left_bytes: bytes, held_bytes });
     }
 
     /// Records that `bytes` were written to the socket.

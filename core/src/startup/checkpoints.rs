@@ -22,7 +22,7 @@ use crate::{
         wal::WalKey,
     },
     replication::group::GroupStart,
-    storage::{CheckpointStart, Kept},
+    storage::{CheckpointStart, KeptCheckpoint},
 };
 
 /// A starting point for recovery.
@@ -301,7 +301,7 @@ impl Candidate {
     /// The checkpoint state for the running node.
     pub(super) fn start(&self, candidates: &Candidates, newest_named: CheckpointNumber) -> CheckpointStart {
         // The older checkpoint's dependencies were not read, so all earlier checkpoints stay on disk while it is kept.
-        let older = self.older.map(|(number, from)| Kept {
+        let older = self.older.map(|(number, from)| KeptCheckpoint {
             number,
             from,
             done: None,
@@ -309,7 +309,7 @@ impl Candidate {
             entries: BTreeMap::new(),
             needs: BTreeSet::new(),
         });
-        let own = self.checkpoint.as_ref().map(|checkpoint| Kept {
+        let own = self.checkpoint.as_ref().map(|checkpoint| KeptCheckpoint {
             number: checkpoint.done.number,
             from: checkpoint.done.from,
             done: Some(checkpoint.done),
@@ -317,7 +317,7 @@ impl Candidate {
             entries: BTreeMap::new(),
             needs: checkpoint.sections.iter().flat_map(|found| GroupStart::files_needed(&found.section)).collect(),
         });
-        let kept: Vec<Kept> = older.into_iter().chain(own).collect();
+        let kept: Vec<KeptCheckpoint> = older.into_iter().chain(own).collect();
         assert!(kept.len() <= CHECKPOINTS_KEPT, "this one and an older one");
         let newest = candidates.found.first().copied().unwrap_or_default().max(newest_named);
         let others = candidates.found[candidates.given_up..].iter();

@@ -10,7 +10,7 @@
 use crate::io::{DiskError, Exit, FileName};
 
 /// The start-up error for a directory that needs an operator's decision.
-pub(super) const BARRED: &str = "this disk lost what it had made durable, so this node must not go on as who it was; and \
+pub(super) const NEEDS_OPERATOR: &str = "this disk lost what it had made durable, so this node must not go on as who it was; and \
     it has replicas of partitions or of the metadata that no majority of others has, so it does not give them up by itself: \
     save what you need of it (kauri log dump), then empty the directory";
 

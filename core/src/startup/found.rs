@@ -270,7 +270,7 @@ impl Found {
             })?;
         // Keep the old log's entries after the snapshot, as the original switch did.
         let before = self.groups.remove(&group).expect("a group that is not here was handled above");
-        found.start.keep_behind(&before.start.log, before.start.hard_state.commit);
+        found.start.keep_suffix(&before.start.log, before.start.hard_state.commit);
         // Keep the old write number, so that later records of this write count too: start-up may merge several writes
         // into one.
         self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });
@@ -313,7 +313,7 @@ impl FoundGroup {
     }
 
     /// Keeps the quarantine only if this same build recorded it and the entry is still unapplied.
-    pub(super) fn judge_quarantine(&mut self, build: &str) {
+    pub(super) fn resolve_quarantine(&mut self, build: &str) {
         let quarantine = self.quarantine.take();
         let stays = quarantine.filter(|known| known.build == build && known.index > self.start.applied);
         self.hold = stays.map(|Quarantine { index, build }| Hold { index, build, found: None });

@@ -33,7 +33,7 @@ use crate::{
         segment::LogRecovery,
         wal::WalConfig,
     },
-    process::cluster_goes_on,
+    process::cluster_survives_loss,
     rng::Stream,
     storage::{CheckpointStart, OpeningLogs},
     time::{Monotonic, Now},
@@ -51,7 +51,7 @@ pub(crate) struct Startup {
     /// The first damage found.
     damage: Option<Exit>,
     /// The directory was already read a second time after an inconsistency.
-    has_looked_again: bool,
+    has_reread: bool,
     /// Start-up may have modified files, so reading them again would not show the original state.
     has_written: bool,
     /// Start-up has failed, and only waits for the identity file to record that.
@@ -67,21 +67,21 @@ enum Stage {
     Checkpoints(Box<Candidates>),
     Wal {
         recovery: Box<Recovery>,
-        base: Box<BaseFound>,
+        base: Box<RecoveryAttempt>,
     },
     /// Deletes the rejected checkpoints before the WAL is modified.
     Discard {
         recovery: Box<Recovery>,
-        base: Box<BaseFound>,
+        base: Box<RecoveryAttempt>,
     },
     Opening {
         opening: Box<Opening>,
-        base: Box<BaseFound>,
+        base: Box<RecoveryAttempt>,
     },
     /// Records in the identity file that the WAL exists, so that its absence later counts as damage.
     HasWal {
         recovered: Box<Recovered>,
-        base: Box<BaseFound>,
+        base: Box<RecoveryAttempt>,
     },
     Files {
         recovered: Box<Recovered>,
@@ -99,7 +99,7 @@ enum Stage {
 }
 
 /// A candidate checkpoint, and the state recovered from it and the WAL so far.
-struct BaseFound {
+struct RecoveryAttempt {
     candidates: Candidates,
     candidate: Candidate,
     found: Found,
@@ -116,7 +116,7 @@ impl Startup {
             keeper,
             stage: Stage::Identity,
             damage: None,
-            has_looked_again: false,
+            has_reread: false,
             has_written: false,
             is_over: false,
         }
@@ -128,7 +128,7 @@ impl Startup {
         operation: OperationId,
         result: Result<DiskOutput, DiskError>,
     ) -> Result<(), Exit> {
-        self.take(now, operation, result).or_else(|exit| self.cannot_go_on(exit))
+        self.take(now, operation, result).or_else(|exit| self.on_failure(exit))
     }
 
     /// Advances start-up. Returns the running node's initial state when done.
@@ -136,19 +136,19 @@ impl Startup {
         loop {
             match self.advance(now, effects) {
                 Ok(start) => return Ok(start),
-                Err(exit) => self.cannot_go_on(exit)?,
+                Err(exit) => self.on_failure(exit)?,
             }
         }
     }
 
     /// Handles a failure as [`damaged_directory`] describes. Returns the error if it is fatal.
-    fn cannot_go_on(&mut self, exit: Exit) -> Result<(), Exit> {
-        if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_goes_on(&self.config) {
+    fn on_failure(&mut self, exit: Exit) -> Result<(), Exit> {
+        if self.is_over || !damaged_directory::is_loss(&exit) || !cluster_survives_loss(&self.config) {
             return Err(exit);
         }
-        if !self.has_looked_again && !self.has_written {
+        if !self.has_reread && !self.has_written {
             warn!(self.logger, "the data directory is inconsistent: reading it again"; "reason" => %exit);
-            self.has_looked_again = true;
+            self.has_reread = true;
             self.damage = None;
             if self.keeper.identity().is_none() {
                 self.keeper.read_again();
@@ -236,13 +236,15 @@ impl Startup {
                     };
                     match identity.trust {
                         DirectoryState::Sound | DirectoryState::Suspect => {}
-                        DirectoryState::Unexplained if !cluster_goes_on(&self.config) => {}
-                        DirectoryState::Unexplained | DirectoryState::AcksLost if cluster_goes_on(&self.config) => {
+                        DirectoryState::Unexplained if !cluster_survives_loss(&self.config) => {}
+                        DirectoryState::Unexplained | DirectoryState::AcksLost
+                            if cluster_survives_loss(&self.config) =>
+                        {
                             self.stage = Stage::Leaving;
                             continue;
                         }
                         DirectoryState::Unexplained | DirectoryState::AcksLost | DirectoryState::NeedsOperator => {
-                            return Err(Exit::Refused(damaged_directory::BARRED.to_owned()));
+                            return Err(Exit::Refused(damaged_directory::NEEDS_OPERATOR.to_owned()));
                         }
                     }
                     info!(self.logger, "starting"; "node" => identity.node.0, "directory" => %identity.directory,
@@ -263,7 +265,7 @@ impl Startup {
                         return Ok(None);
                     }
                     Ok(Progress::Done) => self.decide(recovery, base),
-                    Err(exit) => self.pass_over(base, exit)?,
+                    Err(exit) => self.try_older_checkpoint(base, exit)?,
                 },
                 Stage::Discard { recovery, mut base } => {
                     let none = base.candidates.poll(effects, &mut self.ids);
@@ -299,7 +301,7 @@ impl Startup {
                         self.stage = Stage::HasWal { recovered, base };
                         return Ok(None);
                     }
-                    let BaseFound { candidates, candidate, mut found } = *base;
+                    let RecoveryAttempt { candidates, candidate, mut found } = *base;
                     let checkpoints = candidate.start(&candidates, found.newest_named());
                     info!(self.logger, "the write-ahead log is recovered"; "groups" => found.groups.len(), "last_write" => recovered.last.0);
                     let mut opening = Box::<OpeningLogs>::default();
@@ -387,7 +389,7 @@ impl Startup {
             None => Found::default(),
         };
         let recovery = Box::new(Recovery::new(config, identity.has_wal, candidate.base()));
-        Ok(Stage::Wal { recovery, base: Box::new(BaseFound { candidates, candidate, found }) })
+        Ok(Stage::Wal { recovery, base: Box::new(RecoveryAttempt { candidates, candidate, found }) })
     }
 
     fn read_wal(
@@ -404,7 +406,7 @@ impl Startup {
 
     /// Tries an older checkpoint after WAL damage, since the WAL may end before an incomplete checkpoint. If this one
     /// was valid, the older one fails too: it hits the same damage, or its WAL is gone.
-    fn pass_over(&mut self, mut base: Box<BaseFound>, exit: Exit) -> Result<Stage, Exit> {
+    fn try_older_checkpoint(&mut self, mut base: Box<RecoveryAttempt>, exit: Exit) -> Result<Stage, Exit> {
         let is_damage = matches!(exit, Exit::Damaged { .. });
         let first = if is_damage { self.damage.get_or_insert(exit).clone() } else { exit };
         if !is_damage || base.candidate.done().is_none() {
@@ -415,7 +417,7 @@ impl Startup {
     }
 
     /// Accepts the checkpoint if the WAL names it, and otherwise tries an older one.
-    fn decide(&mut self, recovery: Box<Recovery>, mut base: Box<BaseFound>) -> Stage {
+    fn decide(&mut self, recovery: Box<Recovery>, mut base: Box<RecoveryAttempt>) -> Stage {
         if names_checkpoint(&recovery, &base) {
             self.has_written = true;
             if let Some(done) = base.candidate.done() {
@@ -445,7 +447,7 @@ impl Startup {
 }
 
 /// Whether the WAL has the completion record of the candidate checkpoint. True if there is no checkpoint.
-fn names_checkpoint(recovery: &Recovery, base: &BaseFound) -> bool {
+fn names_checkpoint(recovery: &Recovery, base: &RecoveryAttempt) -> bool {
     let Some(done) = base.candidate.done() else { return true };
     // Records held back from the WAL's tail count too: they are rewritten durably before anything relies on them.
     let is_kept_back = recovery.kept_back().any(|record| match record {

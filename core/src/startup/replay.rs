@@ -21,7 +21,7 @@ use crate::{
         segment::PartitionLog,
         wal::Wal,
     },
-    replicas::{ApplyFailure, Hold, Machine, Met, Partition, Replica, State, entry_of},
+    replicas::{ApplyFailure, Hold, Machine, Partition, ReplayFailure, Replica, State, entry_of},
     replication::group::{Group, InlineEntry, Payload},
     rng::Stream,
     storage::{HasLog, LogWriter},
@@ -97,7 +97,7 @@ impl Replaying {
         self.build = config.build.clone();
         self.poison = config.poison.clone();
         for group in self.groups.values_mut() {
-            group.0.judge_quarantine(&self.build);
+            group.0.resolve_quarantine(&self.build);
             for InlineEntry { index, term, kind, location, payload } in std::mem::take(&mut group.0.inline) {
                 let record = EntryRecord {
                     group: group.0.creation.group,
@@ -217,10 +217,12 @@ fn apply(
                 let met = match entry_of(index, term, &record.context, record.data.clone()) {
                     Ok(entry) => match machine.apply(now, &entry, poison) {
                         Ok(_) => None,
-                        Err(ApplyFailure::PoisonEntry(poisonous)) => Some(Met { poisonous, is_intact: false }),
+                        Err(ApplyFailure::PoisonEntry(poisonous)) => {
+                            Some(ReplayFailure { poisonous, is_intact: false })
+                        }
                         Err(ApplyFailure::Exit(exit)) => return Err(exit),
                     },
-                    Err(poisonous) => Some(Met { poisonous, is_intact: true }),
+                    Err(poisonous) => Some(ReplayFailure { poisonous, is_intact: true }),
                 };
                 if met.is_some() {
                     let build = Bytes::copy_from_slice(build.as_bytes());

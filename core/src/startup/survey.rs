@@ -11,7 +11,7 @@ use bytes::Bytes;
 use slog::Logger;
 
 use super::{
-    BaseFound,
+    RecoveryAttempt,
     checkpoints::{Candidate, Candidates},
     found::{Found, FoundGroup},
     names_checkpoint,
@@ -41,14 +41,14 @@ pub(crate) struct Survey {
     logger: Logger,
     ids: OperationIds,
     stage: Stage,
-    kept: Kept,
+    kept: KeptEntries,
     /// The first damage found.
     damage: Option<Exit>,
 }
 
 enum Stage {
     Checkpoints(Box<Candidates>),
-    Wal { recovery: Box<Recovery>, base: Box<BaseFound> },
+    Wal { recovery: Box<Recovery>, base: Box<RecoveryAttempt> },
     Done,
 }
 
@@ -76,7 +76,7 @@ pub(crate) struct KeptEntry {
 }
 
 #[derive(Debug, Default)]
-struct Kept(BTreeMap<GroupId, KeptOfGroup>);
+struct KeptEntries(BTreeMap<GroupId, KeptOfGroup>);
 
 #[derive(Debug, Default)]
 struct KeptOfGroup {
@@ -98,7 +98,7 @@ impl KeptOfGroup {
     }
 }
 
-impl Kept {
+impl KeptEntries {
     fn take_in(&mut self, recovered: &RecoveredRecord) {
         match &recovered.record {
             WalRecord::Entry(entry) | WalRecord::Fill(entry) => {
@@ -133,7 +133,7 @@ impl Survey {
             logger,
             ids: OperationIds::default(),
             stage: Stage::Checkpoints(candidates),
-            kept: Kept::default(),
+            kept: KeptEntries::default(),
             damage: None,
         }
     }
@@ -198,14 +198,14 @@ impl Survey {
     }
 
     fn begin_with(&mut self, candidates: Candidates, mut candidate: Candidate) -> Result<Stage, Exit> {
-        self.kept = Kept::default();
+        self.kept = KeptEntries::default();
         let found = match &mut candidate.checkpoint {
             Some(checkpoint) => Found::from_checkpoint(checkpoint, |file| candidates.has(file))?,
             None => Found::default(),
         };
         slog::debug!(self.logger, "a directory is read"; "checkpoint" => candidate.done().map(|done| done.number.0));
         let recovery = Box::new(Recovery::new(self.wal, self.has_wal, candidate.base()));
-        Ok(Stage::Wal { recovery, base: Box::new(BaseFound { candidates, candidate, found }) })
+        Ok(Stage::Wal { recovery, base: Box::new(RecoveryAttempt { candidates, candidate, found }) })
     }
 
     fn read(&mut self, recovery: &mut Recovery, found: &mut Found, effects: &mut Effects) -> Result<Progress, Exit> {

@@ -54,7 +54,7 @@ pub(crate) struct CheckpointStart {
     pub(crate) key: WalKey,
     pub(crate) scrub: ScrubPosition,
     /// The kept checkpoints, oldest first.
-    pub(crate) kept: Vec<Kept>,
+    pub(crate) kept: Vec<KeptCheckpoint>,
     pub(crate) next: CheckpointNumber,
     /// Image files on disk. Those that no kept checkpoint refers to are deleted.
     pub(crate) images: Vec<FileName>,
@@ -64,7 +64,7 @@ pub(crate) struct CheckpointStart {
 
 /// A checkpoint that recovery can start from.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct KeptCheckpoint {
     pub(crate) number: CheckpointNumber,
     pub(crate) from: WalPosition,
     /// The checkpoint's WAL record; `None` if it was not read.
@@ -83,7 +83,7 @@ pub(crate) struct Checkpoints {
     key: WalKey,
     /// The scrubber position to store in the next checkpoint.
     pub(crate) scrub: ScrubPosition,
-    kept: Vec<Kept>,
+    kept: Vec<KeptCheckpoint>,
     next: CheckpointNumber,
     stage: Stage,
     /// Take a checkpoint even if nothing has changed.
@@ -105,7 +105,7 @@ pub(crate) struct Checkpoints {
     /// Obsolete checkpoints found at start-up. Each is deleted once no log refers to its entries.
     held: BTreeSet<CheckpointNumber>,
     /// Files that are no longer needed.
-    useless: Vec<FileName>,
+    obsolete: Vec<FileName>,
     removals: BTreeMap<OperationId, FileName>,
 }
 
@@ -157,7 +157,7 @@ impl Checkpoints {
             flush: VecDeque::new(),
             found_images: images,
             held,
-            useless: Vec::new(),
+            obsolete: Vec::new(),
             removals: BTreeMap::new(),
         }
     }
@@ -292,7 +292,7 @@ impl Storage {
         }
         self.release_logs(host, now, sent);
         let checkpoints = &mut self.checkpoints;
-        for file in checkpoints.useless.drain(..) {
+        for file in checkpoints.obsolete.drain(..) {
             let id = host.ids.next_id();
             checkpoints.removals.insert(id, file);
             effects.disk.push(DiskOperation { id, action: DiskAction::Remove { file } });
@@ -340,11 +340,11 @@ impl Storage {
         let kept = &self.checkpoints.kept;
         let Some(first) = kept.len().checked_sub(CHECKPOINTS_KEPT) else { return true };
         kept[first].from.file < replicas.wal().current_file()
-            || now.monotonic >= self.checkpoints.release_at && self.has_outlived_needs(replicas, &kept[first..])
+            || now.monotonic >= self.checkpoints.release_at && self.pins_applied_entries(replicas, &kept[first..])
     }
 
     /// Whether the remaining checkpoints pin WAL files only for entries that have since been applied.
-    fn has_outlived_needs(&self, replicas: &Replicas, remaining: &[Kept]) -> bool {
+    fn pins_applied_entries(&self, replicas: &Replicas, remaining: &[KeptCheckpoint]) -> bool {
         let is_wal = |file: &&EntryFile| matches!(file, EntryFile::Wal(_));
         let mut needs: BTreeSet<EntryFile> =
             remaining.iter().flat_map(|kept| kept.needs.iter().filter(is_wal)).copied().collect();
@@ -512,7 +512,7 @@ impl Storage {
         let checkpoints = &mut self.checkpoints;
         checkpoints.has_begun = true;
         checkpoints.release_at = now.monotonic;
-        checkpoints.kept.push(Kept { number, from, done, images: Some(images), entries, needs });
+        checkpoints.kept.push(KeptCheckpoint { number, from, done, images: Some(images), entries, needs });
         // Only the newest checkpoint's entry locations are needed.
         let older = checkpoints.kept.len() - 1;
         checkpoints.kept[..older].iter_mut().for_each(|kept| kept.entries.clear());
@@ -551,13 +551,13 @@ impl Storage {
         let checkpoints = &mut self.checkpoints;
         let dropped = checkpoints.kept.iter().position(|kept| kept.number >= checkpoint).unwrap_or(0).min(first);
         if dropped > 0 {
-            let useless = checkpoints.kept.drain(..dropped).map(|kept| FileName::Checkpoint(kept.number));
-            checkpoints.useless.extend(useless);
+            let obsolete = checkpoints.kept.drain(..dropped).map(|kept| FileName::Checkpoint(kept.number));
+            checkpoints.obsolete.extend(obsolete);
             self.forget_images();
         }
-        let Checkpoints { held, useless, .. } = &mut self.checkpoints;
+        let Checkpoints { held, obsolete, .. } = &mut self.checkpoints;
         let still_held = held.split_off(&checkpoint);
-        useless.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
+        obsolete.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
     }
 
     /// The oldest WAL file to keep for followers. Few are kept while all nodes are up, because reusing a file avoids
@@ -616,7 +616,7 @@ impl Storage {
 
     /// Deletes the images that no kept checkpoint refers to.
     fn forget_images(&mut self) {
-        let Checkpoints { kept, found_images, useless, .. } = &mut self.checkpoints;
+        let Checkpoints { kept, found_images, obsolete, .. } = &mut self.checkpoints;
         if kept.iter().any(|kept| kept.images.is_none()) {
             return;
         }
@@ -628,7 +628,7 @@ impl Storage {
         let (keep, go) = std::mem::take(found_images).into_iter().partition(|image| named.contains(image));
         *found_images = keep;
         let go: Vec<FileName> = go;
-        useless.extend(go);
+        obsolete.extend(go);
         // Track newly written images, so that a later call can delete them.
         for image in named {
             if !found_images.contains(&image) {

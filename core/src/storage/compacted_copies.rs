@@ -41,7 +41,7 @@ pub(super) struct CompactedCopies {
     copies: BTreeMap<GroupId, Copy>,
     last_number: u64,
     /// Responses to send.
-    answers: Vec<(NodeId, PeerResponse)>,
+    responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
     /// The number of copies completed since the start.
@@ -52,7 +52,7 @@ pub(super) struct CompactedCopies {
 struct Copy {
     /// The source replica and the file that it offers.
     source: Option<(ReplicaId, Offer)>,
-    asked: Option<Asked>,
+    asked: Option<PendingRequest>,
     /// Members that could not help in this round.
     tried: BTreeSet<ReplicaId>,
     /// The number of consecutive requests that timed out.
@@ -69,7 +69,7 @@ struct Copy {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     replica: ReplicaId,
     number: u64,
     until: Monotonic,
@@ -92,7 +92,7 @@ impl Copy {
     }
 
     /// Gives up on the current source, so that the next member is tried.
-    fn pass_on(&mut self) {
+    fn try_next_member(&mut self) {
         let asked = self.asked.take().map(|asked| asked.replica);
         let source = self.source.take().map(|(replica, _)| replica);
         self.tried.extend(asked.into_iter().chain(source));
@@ -131,9 +131,9 @@ impl CompactedCopies {
 
 impl Storage {
     pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
-        for (node, answer) in std::mem::take(&mut self.compacted_copies.answers) {
+        for (node, response) in std::mem::take(&mut self.compacted_copies.responses) {
             // The requester retries if the response is lost.
-            host.network.try_send_parts(now, node, PeerMessage::CompactedResponse, answer.encode());
+            host.network.try_send_parts(now, node, PeerMessage::CompactedResponse, response.encode());
         }
         for group in std::mem::take(&mut self.compacted_copies.wanted) {
             self.compacted_copies.copies.insert(group, Copy::new(now.monotonic));
@@ -196,8 +196,8 @@ impl Storage {
         };
         match ask {
             Some((to, ask)) => {
-                if !self.ask_for_compacted(host, now, group, to, ask) {
-                    self.compacted_copies.copies.get_mut(&group).expect("looked at above").pass_on();
+                if !self.request_compacted(host, now, group, to, ask) {
+                    self.compacted_copies.copies.get_mut(&group).expect("looked at above").try_next_member();
                 }
             }
             None => self.look_for_source(host, now, group, before),
@@ -215,7 +215,7 @@ impl Storage {
             members.into_iter().filter(|member| *member != own && !tried.contains(member)).collect();
         others.sort_by_key(|member| (Some(*member) != leader, *member < own, *member));
         for to in others {
-            if self.ask_for_compacted(host, now, group, to, Ask::Before(before)) {
+            if self.request_compacted(host, now, group, to, Ask::Before(before)) {
                 return;
             }
         }
@@ -228,15 +228,15 @@ impl Storage {
         partition.expect("looked at above").log.forget_compacted_damage();
     }
 
-    fn ask_for_compacted(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
+    fn request_compacted(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
         let replica = &host.replicas[&group];
         self.compacted_copies.last_number += 1;
         let number = self.compacted_copies.last_number;
-        let question = PeerRequest { group, from: replica.group.replica(), to, number, ask };
+        let request = PeerRequest { group, from: replica.group.replica(), to, number, ask };
         let node = replica.node_of(to);
         let copy = self.compacted_copies.copies.get_mut(&group).expect("the caller looked it up");
-        if host.network.try_request(now, node, PeerMessage::CompactedRequest, question.encode()) {
-            copy.asked = Some(Asked { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
+        if host.network.try_request(now, node, PeerMessage::CompactedRequest, request.encode()) {
+            copy.asked = Some(PendingRequest { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
             return true;
         }
         copy.tried.insert(to);
@@ -244,23 +244,23 @@ impl Storage {
     }
 
     pub(crate) fn on_copy_response(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
-        let answer = PeerResponse::decode(bytes)?;
-        let group = answer.group;
+        let response = PeerResponse::decode(bytes)?;
+        let group = response.group;
         let Some(replica) = host.replicas.get(&group) else { return Ok(()) };
-        if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
+        if replica.node_of(response.from) != Some(from) || response.to != replica.group.replica() {
             return Ok(());
         }
-        let is_move = is_moving(host.image, replica, answer.to);
+        let is_move = is_moving(host.image, replica, response.to);
         let sources = self.compacted_copies.copies.values().filter(|copy| copy.source.is_some()).count();
         let Some(copy) = self.compacted_copies.copies.get_mut(&group) else { return Ok(()) };
-        let is_answer = |asked: &mut Asked| (asked.replica, asked.number) == (answer.from, answer.number);
+        let is_answer = |asked: &mut PendingRequest| (asked.replica, asked.number) == (response.from, response.number);
         let Some(partition) = host.replicas.partition_mut(group).filter(|_| copy.asked.take_if(is_answer).is_some())
         else {
             return Ok(());
         };
         let log = &mut partition.log;
         copy.unanswered = 0;
-        match answer.reply {
+        match response.reply {
             Reply::Offer(_) if copy.source.is_none() && sources >= TRANSFERS_MAX => {
                 copy.ask_at = now.monotonic + SEGMENT_REPAIR_PAUSE_MAX;
             }
@@ -268,7 +268,7 @@ impl Storage {
             Reply::Offer(offer) if copy.source.is_none() && log.lacks_before().is_some_and(|b| offer.until >= b) => {
                 if !log.is_compacting() {
                     log.begin_copy(offer);
-                    copy.source = Some((answer.from, offer));
+                    copy.source = Some((response.from, offer));
                 }
             }
             Reply::Deleted if copy.source.is_none() => {
@@ -289,11 +289,11 @@ impl Storage {
                 if log.copy(bytes).is_err() {
                     warn!(host.logger, "a copied file does not match the offer"; "group" => group.0,
                         "from" => from.0);
-                    copy.pass_on();
+                    copy.try_next_member();
                 }
             }
             Reply::Offer(_) | Reply::Deleted | Reply::Bytes(_) | Reply::Unavailable => {
-                copy.tried.insert(answer.from);
+                copy.tried.insert(response.from);
                 copy.source = None;
             }
         }
@@ -319,18 +319,18 @@ impl Storage {
     }
 
     pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
-        let question = PeerRequest::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
-        if replica.node_of(question.from) != Some(from)
-            || question.to != replica.group.replica()
-            || !replica.group.membership().contains(question.from)
+        let request = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&request.group) else { return Ok(()) };
+        if replica.node_of(request.from) != Some(from)
+            || request.to != replica.group.replica()
+            || !replica.group.membership().contains(request.from)
         {
             return Ok(());
         }
-        let is_move = is_moving(host.image, replica, question.from);
+        let is_move = is_moving(host.image, replica, request.from);
         let budget = &mut self.moves.serving;
-        let Some(partition) = host.replicas.partition_mut(question.group) else { return Ok(()) };
-        let reply = match question.ask {
+        let Some(partition) = host.replicas.partition_mut(request.group) else { return Ok(()) };
+        let reply = match request.ask {
             Ask::Before(before) => match partition.log.offer(before) {
                 _ if partition.state.log_start() >= before => Reply::Deleted,
                 Some(offer) if partition.log.lacks_before().is_none() => Reply::Offer(offer),
@@ -346,14 +346,14 @@ impl Storage {
                             budget.spend(now.monotonic, plan.bytes());
                         }
                         self.compacted_copies.reads += 1;
-                        self.start_part_read(host, from, question, plan);
+                        self.start_part_read(host, from, request, plan);
                         return Ok(());
                     }
                     None => Reply::Unavailable,
                 }
             }
         };
-        self.answer_compacted_question(from, &question, reply);
+        self.queue_compacted_response(from, &request, reply);
         Ok(())
     }
 
@@ -362,21 +362,21 @@ impl Storage {
         &mut self,
         host: &mut Host<'_>,
         node: NodeId,
-        question: &PeerRequest,
+        request: &PeerRequest,
         plan: PartPlan,
         result: Result<DiskOutput, DiskError>,
     ) {
         self.compacted_copies.reads -= 1;
-        let partition = host.replicas.partition_mut(question.group);
+        let partition = host.replicas.partition_mut(request.group);
         let Some(partition) = partition else {
-            return self.removals.read_ended(question.group, |removal| removal.part_ended(plan));
+            return self.removals.read_ended(request.group, |removal| removal.part_ended(plan));
         };
         let bytes = partition.log.complete_offered(plan, result);
-        self.writer.scheduler.wake(question.group);
-        self.answer_compacted_question(node, question, bytes.map_or(Reply::Unavailable, Reply::Bytes));
+        self.writer.scheduler.wake(request.group);
+        self.queue_compacted_response(node, request, bytes.map_or(Reply::Unavailable, Reply::Bytes));
     }
 
-    fn answer_compacted_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        self.compacted_copies.answers.push((node, question.respond(reply)));
+    fn queue_compacted_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
+        self.compacted_copies.responses.push((node, request.respond(reply)));
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     config::NodeConfig,
     ids::{GroupId, Offset, OperationId},
     io::{DiskError, DiskOutput, Effects, Job, JobOutput},
-    log::segment::{Compaction, Dirt, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
+    log::segment::{Compaction, CompactionPolicy, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
     metadata::{MetadataImage, TopicConfigs},
     partition::PartitionCommand,
     replicas::{Machine, Partition, Replica},
@@ -35,7 +35,7 @@ pub(super) struct Compactions {
     /// The limit on compaction I/O, in bytes per second.
     throttle: Option<u64>,
     /// When partitions are checked next.
-    look_at: Monotonic,
+    scan_at: Monotonic,
     /// Replicas that are behind their compaction target and wait for a pass.
     due: WorkQueue,
     passes: BTreeMap<GroupId, Pass>,
@@ -73,7 +73,7 @@ impl Compactions {
         Self {
             threads: config.resources.compaction_threads,
             throttle: config.compaction_bytes_per_second,
-            look_at: now + config.compaction_check,
+            scan_at: now + config.compaction_check,
             due: WorkQueue::default(),
             passes: BTreeMap::new(),
             jobs: Vec::new(),
@@ -86,7 +86,7 @@ impl Compactions {
 
     pub(super) fn reconfigure(&mut self, now: Monotonic, config: &NodeConfig) {
         self.threads = config.resources.compaction_threads;
-        self.look_at = self.look_at.min(now + config.compaction_check);
+        self.scan_at = self.scan_at.min(now + config.compaction_check);
         if self.throttle != config.compaction_bytes_per_second {
             (self.throttle, self.step_at) = (config.compaction_bytes_per_second, now);
         }
@@ -95,7 +95,7 @@ impl Compactions {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let begin = self.due.next_at().filter(|_| self.passes.len() < self.threads).map(|at| at.max(self.begin_at));
         let step = self.passes.values().any(|pass| pass.state == State::Ready).then_some(self.step_at);
-        earliest(Some(self.look_at), earliest(begin, step))
+        earliest(Some(self.scan_at), earliest(begin, step))
     }
 
     pub(super) fn take_jobs(&mut self, effects: &mut Effects) {
@@ -203,8 +203,8 @@ fn wanted(partition: &Partition) -> Option<Compaction> {
 impl Storage {
     /// Schedules due compactions and advances the running passes.
     pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
-        if now.monotonic >= self.compactions.look_at {
-            self.compactions.look_at = now.monotonic + host.config.compaction_check;
+        if now.monotonic >= self.compactions.scan_at {
+            self.compactions.scan_at = now.monotonic + host.config.compaction_check;
             self.decide_compactions(host, now);
         }
         let (compactions, now) = (&mut self.compactions, now.monotonic);
@@ -351,7 +351,7 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
         return None;
     }
     let ago = |milliseconds: i64| now.0.saturating_sub(milliseconds);
-    let dirt = Dirt {
+    let dirt = CompactionPolicy {
         ratio: configs.min_cleanable_dirty_ratio(),
         settled_before: match configs.min_compaction_lag_ms() {
             0 => None,

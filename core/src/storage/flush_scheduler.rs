@@ -21,17 +21,17 @@ use crate::{
 /// small logs. Clients and peers need no memory yet.
 pub(super) const STARTUP_BUDGETS: usize = 4;
 /// The base interval between scans of all logs.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Added to the scan interval per log, so that scans take a constant share of the time.
-const LOOK_INTERVAL_PER_LOG: Duration = Duration::from_micros(20);
+const SCAN_INTERVAL_PER_LOG: Duration = Duration::from_micros(20);
 /// The minimum interval, per log, before an early scan.
-const LOOK_SOON_PER_LOG: Duration = Duration::from_micros(5);
+const EARLY_SCAN_PER_LOG: Duration = Duration::from_micros(5);
 /// Added to the scan interval per group, because a scan also checks every group's cached Raft entries.
-const LOOK_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
+const SCAN_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
 
 #[derive(Debug)]
 pub(super) struct FlushScheduler {
-    logs: BTreeMap<GroupId, Live>,
+    logs: BTreeMap<GroupId, TrackedLog>,
     /// Logs that changed since their sizes were last recorded.
     touched: BTreeSet<GroupId>,
     memory: usize,
@@ -55,10 +55,10 @@ pub(super) struct FlushScheduler {
     full: Full,
     /// The disk counts as full until this time.
     lacks_room_until: Monotonic,
-    looked_at: Monotonic,
-    look_at: Monotonic,
+    scanned_at: Monotonic,
+    scan_at: Monotonic,
     /// An early scan was requested, so it gets its own deadline rather than waiting for a tick.
-    is_look_wanted: bool,
+    is_scan_wanted: bool,
 }
 
 /// Whether the disk has room for segments.
@@ -72,7 +72,7 @@ enum Full {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Live {
+struct TrackedLog {
     /// When the last batch came.
     appended: Monotonic,
     memory: usize,
@@ -99,9 +99,9 @@ impl FlushScheduler {
             wanted: BTreeSet::new(),
             full: Full::No,
             lacks_room_until: now,
-            looked_at: now,
-            look_at: now,
-            is_look_wanted: true,
+            scanned_at: now,
+            scan_at: now,
+            is_scan_wanted: true,
         };
         groups.for_each(|group| live.appended(group, now));
         live
@@ -137,7 +137,7 @@ impl FlushScheduler {
     pub(super) fn wake(&mut self, group: GroupId) {
         self.logs.entry(group).or_default();
         self.touched.insert(group);
-        self.look_soon();
+        self.scan_soon();
     }
 
     /// Requests a flush of the log. The caller repeats this in every turn while it waits.
@@ -257,34 +257,34 @@ impl FlushScheduler {
     }
 
     /// Whether a scan of all logs is due. Unless one was requested, scans run only in turns with a Raft tick.
-    pub(super) fn is_look_due(&self, now: Monotonic, ticks: bool) -> bool {
-        now >= self.look_at && (ticks || self.is_look_wanted)
+    pub(super) fn is_scan_due(&self, now: Monotonic, ticks: bool) -> bool {
+        now >= self.scan_at && (ticks || self.is_scan_wanted)
     }
 
     /// The deadline of a requested scan.
-    pub(super) fn look_deadline(&self) -> Option<Monotonic> {
-        (self.is_look_wanted && !self.logs.is_empty()).then_some(self.look_at)
+    pub(super) fn scan_deadline(&self) -> Option<Monotonic> {
+        (self.is_scan_wanted && !self.logs.is_empty()).then_some(self.scan_at)
     }
 
     /// Records the result of a scan and schedules the next. `groups` is the number of groups on this node.
-    pub(super) fn looked(&mut self, now: Monotonic, groups: usize, writes: Writes) {
+    pub(super) fn scanned(&mut self, now: Monotonic, groups: usize, writes: Writes) {
         let many = |each: Duration, count: usize| each.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         // Shrink the start-up limit towards the budget, while leaving room for new batches.
         self.memory_max = self.memory_max.min(self.memory + self.budget / 2).max(self.budget);
-        self.looked_at = now;
-        self.is_look_wanted = false;
-        self.look_at =
-            now + LOOK_INTERVAL + many(LOOK_INTERVAL_PER_LOG, self.logs.len()) + many(LOOK_INTERVAL_PER_GROUP, groups);
+        self.scanned_at = now;
+        self.is_scan_wanted = false;
+        self.scan_at =
+            now + SCAN_INTERVAL + many(SCAN_INTERVAL_PER_LOG, self.logs.len()) + many(SCAN_INTERVAL_PER_GROUP, groups);
         self.chosen = writes.groups.into();
         self.at_once = writes.at_once;
         self.urgent = writes.urgent;
     }
 
     /// Requests an early scan, because memory was freed or is needed.
-    pub(super) fn look_soon(&mut self) {
-        let pause = LOOK_SOON_PER_LOG.saturating_mul(u32::try_from(self.logs.len()).unwrap_or(u32::MAX));
-        self.look_at = self.look_at.min(self.looked_at + pause);
-        self.is_look_wanted = true;
+    pub(super) fn scan_soon(&mut self) {
+        let pause = EARLY_SCAN_PER_LOG.saturating_mul(u32::try_from(self.logs.len()).unwrap_or(u32::MAX));
+        self.scan_at = self.scan_at.min(self.scanned_at + pause);
+        self.is_scan_wanted = true;
     }
 
     /// Whether memory is so short that flushes bypass the sync rate limit.
@@ -319,17 +319,17 @@ mod tests {
     fn the_scan_interval_grows_with_the_number_of_partitions() {
         let now = Monotonic(0) + Duration::from_secs(1);
         let mut many = FlushScheduler::new(now, BUDGET, (0..10_000).map(GroupId));
-        assert_eq!(many.look_at, now, "after a start at once");
-        many.looked(now, 10_000, Writes::default());
-        assert!(many.look_at.since(now) >= Duration::from_millis(250));
+        assert_eq!(many.scan_at, now, "after a start at once");
+        many.scanned(now, 10_000, Writes::default());
+        assert!(many.scan_at.since(now) >= Duration::from_millis(250));
         many.wake(GroupId(1));
-        assert!(many.look_at.since(now) >= Duration::from_millis(50), "ten thousand completions are not ten looks");
+        assert!(many.scan_at.since(now) >= Duration::from_millis(50), "ten thousand completions are not ten looks");
 
         let mut few = FlushScheduler::new(now, BUDGET, (0..3).map(GroupId));
-        few.looked(now, 3, Writes::default());
-        assert!(few.look_at.since(now) >= LOOK_INTERVAL);
+        few.scanned(now, 3, Writes::default());
+        assert!(few.scan_at.since(now) >= SCAN_INTERVAL);
         few.wake(GroupId(1));
-        assert!(few.look_at.since(now) < Duration::from_millis(1), "a busy partition does not wait for its next write");
+        assert!(few.scan_at.since(now) < Duration::from_millis(1), "a busy partition does not wait for its next write");
     }
 
     #[test]
@@ -337,12 +337,12 @@ mod tests {
         let now = Monotonic(0);
         let mut live = FlushScheduler::new(now, BUDGET, std::iter::empty());
         live.memory = STARTUP_BUDGETS * BUDGET;
-        live.looked(now, 0, Writes::default());
+        live.scanned(now, 0, Writes::default());
         assert!(!live.is_full(), "there is room for what comes");
         live.memory += BUDGET;
         assert!(live.is_full());
         live.memory = 0;
-        live.looked(now, 0, Writes::default());
+        live.scanned(now, 0, Writes::default());
         live.memory = BUDGET;
         assert!(!live.is_full());
         live.memory += 1;

@@ -48,7 +48,7 @@ use self::{
     segment_repair::SegmentRepairs,
 };
 pub(crate) use self::{
-    checkpoint::{CheckpointStart, Kept},
+    checkpoint::{CheckpointStart, KeptCheckpoint},
     coalesced_reads::Run,
     compaction::compaction_backlog,
     move_budget::MoveBudgets,
@@ -128,7 +128,7 @@ pub(crate) enum StorageEvent {
     EntryDamaged(EntryRead),
     /// A replica of a group that this node leads is intact.
     Verified(GroupId),
-    EntryReadForPeer(EntryRead, Box<AskedFor>, Option<Payload>),
+    EntryReadForPeer(EntryRead, Box<PendingRepairRead>, Option<Payload>),
     TransferRead(Box<PendingResponse>, Result<Vec<Bytes>, Option<ReadError>>),
     /// Check the Raft entry cache, and evict at least this many bytes.
     EvictEntries(usize),
@@ -138,16 +138,16 @@ pub(crate) enum StorageEvent {
 
 /// A peer's repair request that waits for a disk read.
 #[derive(Debug)]
-pub(crate) struct AskedFor {
+pub(crate) struct PendingRepairRead {
     pub(crate) node: NodeId,
-    pub(crate) question: repair::message::PeerRequest,
+    pub(crate) request: repair::message::PeerRequest,
 }
 
 /// A response that waits for a disk read.
 #[derive(Debug)]
 pub(crate) struct PendingResponse {
     pub(crate) node: NodeId,
-    pub(crate) question: transfer::message::PeerRequest,
+    pub(crate) request: transfer::message::PeerRequest,
     pub(crate) from: Offset,
     pub(crate) end: LogEnd,
     pub(crate) origin: BatchOrigin,
@@ -317,7 +317,13 @@ impl Storage {
     }
 
     /// Reads an entry that a peer has lost. A [`StorageEvent::EntryReadForPeer`] follows.
-    pub(crate) fn read_for_peer(&mut self, id: OperationId, action: DiskAction, read: EntryRead, asked: AskedFor) {
+    pub(crate) fn read_for_peer(
+        &mut self,
+        id: OperationId,
+        action: DiskAction,
+        read: EntryRead,
+        asked: PendingRepairRead,
+    ) {
         self.reads.start(id, action, Purpose::Repair { read, asked: Box::new(asked) });
     }
 

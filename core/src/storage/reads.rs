@@ -12,7 +12,7 @@ use kauri_protocol::{
     records::{BatchView, Batches as RecordBatches},
 };
 
-use super::{AskedFor, Host, PendingResponse, Storage, StorageEvent, coalesced_reads::Run};
+use super::{Host, PendingRepairRead, PendingResponse, Storage, StorageEvent, coalesced_reads::Run};
 use crate::{
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, SegmentFile},
@@ -98,7 +98,7 @@ pub(super) enum Purpose {
     /// An entry that another replica has lost.
     Repair {
         read: EntryRead,
-        asked: Box<AskedFor>,
+        asked: Box<PendingRepairRead>,
     },
     /// A second read of a damaged chunk.
     Look {
@@ -124,7 +124,7 @@ pub(super) enum Purpose {
     Part {
         plan: PartPlan,
         node: NodeId,
-        question: compacted::PeerRequest,
+        request: compacted::PeerRequest,
     },
     /// A read by the scrubber.
     Scrub {
@@ -140,7 +140,7 @@ pub(super) enum Purpose {
     Serve {
         plan: ServePlan,
         node: NodeId,
-        question: PeerRequest,
+        request: PeerRequest,
     },
 }
 
@@ -265,7 +265,7 @@ impl Storage {
                 None => return SearchStart::Found(None),
             },
         };
-        match self.look(host, group, from, goal, waiter) {
+        match self.continue_search(host, group, from, goal, waiter) {
             Ok(Some(outcome)) => match outcome {
                 ReadOutcome::Found(found) => SearchStart::Found(found),
                 ReadOutcome::Failed(error) => SearchStart::Failed(error),
@@ -277,7 +277,7 @@ impl Storage {
     }
 
     /// Continues a search from an offset. Returns `None` if it waits for the disk.
-    fn look(
+    fn continue_search(
         &mut self,
         host: &mut Host<'_>,
         group: GroupId,
@@ -396,7 +396,7 @@ impl Storage {
                 self.reads.fetch_bytes -= plan.bytes();
                 let Some(partition) = host.replicas.partition_mut(group) else {
                     self.read_of_removed(group, plan);
-                    self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
+                    self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
                     return Ok(());
                 };
                 let completed = partition.log.complete_read(plan, result);
@@ -405,21 +405,21 @@ impl Storage {
                     self.segment_repairs.damage_met(group);
                 }
                 match completed {
-                    Ok(ReadResult::Ready(batches)) => self.tell_read(waiter, ReadOutcome::Records(batches)),
+                    Ok(ReadResult::Ready(batches)) => self.notify_read(waiter, ReadOutcome::Records(batches)),
                     Ok(ReadResult::NeedsDisk(plan)) => {
                         let id = host.ids.next_id();
                         self.reads.start(id, plan.action(), Purpose::Fetch { group, plan, waiter });
                     }
                     Ok(ReadResult::Empty | ReadResult::OutOfRange) => {
-                        self.tell_read(waiter, ReadOutcome::Records(Batches::default()));
+                        self.notify_read(waiter, ReadOutcome::Records(Batches::default()));
                     }
                     Ok(ReadResult::Damaged) => {
                         self.damage_met(group);
-                        self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
+                        self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
                     }
                     Err(error) => {
                         self.damage_found(host, group, &error);
-                        self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
+                        self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
                     }
                 }
             }
@@ -451,18 +451,18 @@ impl Storage {
             }
             Purpose::Look { group, plan } => match host.replicas.partition_mut(group) {
                 Some(partition) => match partition.log.complete_piece(plan, result) {
-                    Ok(read) => self.looked_again(host, group, &read),
-                    Err(plan) => self.start_look(host, group, plan),
+                    Ok(read) => self.on_reread(host, group, &read),
+                    Err(plan) => self.start_reread(host, group, plan),
                 },
                 None => self.chunks_of_removed(group, plan),
             },
             Purpose::Learn { group, plan } => {
                 match host.replicas.partition_mut(group) {
                     Some(partition) => {
-                        let learnt = partition.log.complete_read(plan, result);
-                        self.learnt(group);
+                        let side_file_read = partition.log.complete_read(plan, result);
+                        self.side_file_read(group);
                         // An unknown format version cannot be repaired, so exit.
-                        learnt.map(drop).map_err(|error| match error {
+                        side_file_read.map(drop).map_err(|error| match error {
                             ReadError::Damaged(damage) => Exit::from(damage),
                             ReadError::Disk { file, error } => {
                                 Exit::DiskFailed { operation: "read", file: file.path(), error }
@@ -480,7 +480,7 @@ impl Storage {
                 None => self.chunks_of_removed(group, plan),
             },
             Purpose::Compact { group, plan } => self.pass_read_ended(host, group, plan, result),
-            Purpose::Part { plan, node, question } => self.part_read_ended(host, node, &question, plan, result),
+            Purpose::Part { plan, node, request } => self.part_read_ended(host, node, &request, plan, result),
             Purpose::Scrub { group, plan } => {
                 if host.replicas.get(&group).is_some_and(|replica| replica.partition().is_some()) {
                     self.scrubbed(host, now, group, plan, result);
@@ -490,24 +490,24 @@ impl Storage {
                 }
             }
             Purpose::Verify { group, plan } => self.finish_verification_read(host, now.monotonic, group, plan, result),
-            Purpose::Serve { plan, node, question } => match host.replicas.partition_mut(question.group) {
+            Purpose::Serve { plan, node, request } => match host.replicas.partition_mut(request.group) {
                 Some(partition) => {
                     let serving = partition.log.complete_serve(plan, result);
-                    self.served(host, node, question, serving);
+                    self.served(host, node, request, serving);
                 }
-                None => self.serve_of_removed(question.group, plan),
+                None => self.serve_of_removed(request.group, plan),
             },
             Purpose::Search { group, plan, waiter, goal } => {
                 let Some(partition) = host.replicas.partition_mut(group) else {
                     self.read_of_removed(group, plan);
-                    self.tell_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
+                    self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
                     return Ok(());
                 };
                 let log_start = partition.state.log_start();
                 let outcome = match partition.log.complete_read(plan, result) {
                     Ok(ReadResult::Ready(batches)) => match resolve(&batches, log_start, goal) {
                         Ok(Ok(found)) => Some(ReadOutcome::Found(Some(found))),
-                        Ok(Err(next)) => match self.look(host, group, next, goal, waiter) {
+                        Ok(Err(next)) => match self.continue_search(host, group, next, goal, waiter) {
                             Ok(outcome) => outcome,
                             Err(error) => Some(ReadOutcome::Failed(error)),
                         },
@@ -529,7 +529,7 @@ impl Storage {
                     }
                 };
                 if let Some(outcome) = outcome {
-                    self.tell_read(waiter, outcome);
+                    self.notify_read(waiter, outcome);
                 }
             }
         }
@@ -546,7 +546,7 @@ impl Storage {
         self.reads.start(id, plan.action(), Purpose::Transfer { group, plan, pending });
     }
 
-    fn tell_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
+    fn notify_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
         self.events.push(StorageEvent::Read(waiter, outcome));
     }
 
@@ -560,21 +560,21 @@ impl Storage {
         &mut self,
         host: &mut Host<'_>,
         node: NodeId,
-        question: compacted::PeerRequest,
+        request: compacted::PeerRequest,
         plan: PartPlan,
     ) {
         let id = host.ids.next_id();
-        self.reads.start(id, plan.action(), Purpose::Part { plan, node, question });
+        self.reads.start(id, plan.action(), Purpose::Part { plan, node, request });
     }
 
     /// Starts a second read of a damaged chunk.
-    pub(super) fn start_look(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
+    pub(super) fn start_reread(&mut self, host: &mut Host<'_>, group: GroupId, plan: ChunkPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Look { group, plan });
     }
 
     /// Starts reading a side file that may be damaged.
-    pub(super) fn start_learn(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
+    pub(super) fn start_side_file_read(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan) {
         let id = host.ids.next_id();
         self.reads.start(id, plan.action(), Purpose::Learn { group, plan });
     }
@@ -591,9 +591,9 @@ impl Storage {
     }
 
     /// Starts a read for another replica's repair.
-    pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, plan: ServePlan) {
+    pub(super) fn start_serve(&mut self, host: &mut Host<'_>, node: NodeId, request: PeerRequest, plan: ServePlan) {
         let id = host.ids.next_id();
-        self.reads.start(id, plan.action(), Purpose::Serve { plan, node, question });
+        self.reads.start(id, plan.action(), Purpose::Serve { plan, node, request });
     }
 
     fn chunks_of_removed(&mut self, group: GroupId, plan: ChunkPlan) {

@@ -89,7 +89,7 @@ impl Removals {
     ) -> Result<(), Exit> {
         if let Some(removal) = self.all.get_mut(&group) {
             removal.handle(operation, result)?;
-            self.went_on(group);
+            self.mark_due(group);
         }
         Ok(())
     }
@@ -98,11 +98,11 @@ impl Removals {
     pub(super) fn read_ended(&mut self, group: GroupId, give_back: impl FnOnce(&mut Removal)) {
         if let Some(removal) = self.all.get_mut(&group) {
             give_back(removal);
-            self.went_on(group);
+            self.mark_due(group);
         }
     }
 
-    fn went_on(&mut self, group: GroupId) {
+    fn mark_due(&mut self, group: GroupId) {
         if self.begun.contains(&group) {
             self.due.insert(group);
         }

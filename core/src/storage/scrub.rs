@@ -101,7 +101,7 @@ struct Comparison {
     digest: SegmentDigest,
     number: u64,
     asked: Vec<ReplicaId>,
-    answers: BTreeMap<ReplicaId, u32>,
+    responses: BTreeMap<ReplicaId, u32>,
     until: Monotonic,
 }
 
@@ -152,7 +152,7 @@ impl Scrub {
 impl Storage {
     /// Starts the scrubber's next read if it is due. Called in every turn.
     pub(super) fn advance_scrub(&mut self, host: &mut Host<'_>, now: Now) {
-        self.judge_comparison(host, now);
+        self.finish_comparison(host, now);
         let scrub = &self.scrub;
         if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
             return;
@@ -252,23 +252,23 @@ impl Storage {
         let mut asked = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
-            let question =
+            let request =
                 PeerRequest { group, from: own, to, number, ask: RangeAsk { position, bytes, kind: Ask::Digest } };
             let node = replica.node_of(to);
             if node.is_some_and(|node| {
-                host.network.try_send(now, node, PeerMessage::SegmentRequest, question.encode()).is_ok()
+                host.network.try_send(now, node, PeerMessage::SegmentRequest, request.encode()).is_ok()
             }) {
                 asked.push(to);
             }
         }
         if !asked.is_empty() {
-            let (answers, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
-            self.scrub.comparison = Some(Comparison { group, digest, number, asked, answers, until });
+            let (responses, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
+            self.scrub.comparison = Some(Comparison { group, digest, number, asked, responses, until });
         }
     }
 
     /// Handles a member's response to a digest request.
-    pub(super) fn heard_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
+    pub(super) fn on_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
         let comparison = self.scrub.comparison.as_mut();
         let Some(comparison) = comparison.filter(|open| (open.group, open.number) == (group, number)) else { return };
         if !comparison.asked.contains(&from) {
@@ -277,30 +277,30 @@ impl Storage {
         comparison.asked.retain(|asked| *asked != from);
         match reply {
             Reply::Digest(crc) => {
-                comparison.answers.insert(from, *crc);
+                comparison.responses.insert(from, *crc);
             }
             Reply::Bytes(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. } => {}
         }
     }
 
-    fn judge_comparison(&mut self, host: &mut Host<'_>, now: Now) {
+    fn finish_comparison(&mut self, host: &mut Host<'_>, now: Now) {
         let is_over = |open: &mut Comparison| open.asked.is_empty() || now.monotonic >= open.until;
-        let Some(Comparison { group, digest, answers, .. }) = self.scrub.comparison.take_if(is_over) else { return };
-        let others = || answers.iter().filter(|(_, crc)| **crc != digest.crc);
+        let Some(Comparison { group, digest, responses, .. }) = self.scrub.comparison.take_if(is_over) else { return };
+        let others = || responses.iter().filter(|(_, crc)| **crc != digest.crc);
         if others().next().is_none() {
-            self.scrub.counts.confirmed += u64::from(!answers.is_empty());
+            self.scrub.counts.confirmed += u64::from(!responses.is_empty());
             return;
         }
         self.scrub.counts.differences += 1;
-        let agree = answers.len() - others().count();
+        let agree = responses.len() - others().count();
         let verdict = match (agree, others().count()) {
-            (0, 2..) if others().all(|(_, crc)| Some(crc) == answers.values().next()) => {
+            (0, 2..) if others().all(|(_, crc)| Some(crc) == responses.values().next()) => {
                 "this replica differs from two that agree"
             }
             (1.., 1) => "one other replica differs from two that agree",
             _ => "which one is wrong cannot be told",
         };
-        let found: Vec<String> = answers.iter().map(|(replica, crc)| format!("{replica}: {crc:08x}")).collect();
+        let found: Vec<String> = responses.iter().map(|(replica, crc)| format!("{replica}: {crc:08x}")).collect();
         error!(host.logger, "replicas of a segment differ although each is whole: {verdict}"; "group" => group.0,
             "position" => digest.position, "bytes" => digest.bytes, "own" => format!("{:08x}", digest.crc),
             "others" => found.join(", "));

@@ -23,7 +23,7 @@ use crate::{
         SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_READS_MAX,
         SEGMENT_REPAIR_RESPONSE_BYTES_MAX, SEGMENT_REPAIR_RESPONSE_TIMEOUT, SEGMENT_SALVAGE_TIMEOUT,
     },
-    log::segment::{Care, ChunkRead, Look, Mended, ReadError, Serving, Want},
+    log::segment::{ChunkRead, DamagedRange, ReadError, RepairOutcome, RepairStep, ServeMode, Serving},
     network::{Decoded, PeerMessage},
     replicas::Replica,
     replication::segment_repair::{Ask, PeerRequest, PeerResponse, RangeAsk, Reply},
@@ -58,7 +58,7 @@ pub(super) struct SegmentRepairs {
     begin_at: Monotonic,
     last_number: u64,
     /// Responses to send.
-    answers: Vec<(NodeId, PeerResponse)>,
+    responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
     /// Bytes that rescued batches may still take.
@@ -75,23 +75,23 @@ struct Job {
 #[derive(Debug)]
 enum Stage {
     /// Reads the local file again.
-    Looking,
+    Rereading,
     Fetching(Fetching),
     /// No replica has an intact copy, so the local chunk is read piece by piece.
     Salvaging(Fetching),
     /// The repair failed. The batches around the chunk are read, to keep the intact ones.
-    Rescuing(Want),
+    Rescuing(DamagedRange),
     /// Writes this many repaired chunks.
     Mending(u64),
 }
 
 #[derive(Debug)]
 struct Fetching {
-    want: Want,
+    want: DamagedRange,
     got: Vec<Bytes>,
     got_bytes: usize,
     /// No replica has an intact copy, so unverified copies are requested.
-    as_it_is: bool,
+    accepts_unverified: bool,
     /// Members that were asked and did not help.
     tried: BTreeSet<ReplicaId>,
     /// The tried members that reported not having the bytes.
@@ -102,11 +102,11 @@ struct Fetching {
     sent: usize,
     /// Times that a busy member was asked again.
     repeats: usize,
-    asked: Option<Asked>,
+    asked: Option<PendingRequest>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     replica: ReplicaId,
     number: u64,
     until: Monotonic,
@@ -121,8 +121,8 @@ impl Fetching {
     }
 
     /// Gives up on the current member, so that the next one is tried.
-    fn pass_on(&mut self) {
-        if self.as_it_is {
+    fn try_next_member(&mut self) {
+        if self.accepts_unverified {
             self.drop_received();
         }
         if let Some(asked) = self.asked.take() {
@@ -149,7 +149,8 @@ impl SegmentRepairs {
             None => self.queue.next_at().map(|at| at.max(self.begin_at)),
             Some(Job { stage: Stage::Fetching(fetching), .. }) => fetching.asked.map(|asked| asked.until),
             Some(Job {
-                stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_), ..
+                stage: Stage::Rereading | Stage::Salvaging(_) | Stage::Rescuing(_) | Stage::Mending(_),
+                ..
             }) => None,
         }
     }
@@ -216,10 +217,10 @@ impl Storage {
     }
 
     pub(super) fn advance_segment_repairs(&mut self, host: &mut Host<'_>, now: Now) {
-        self.send_repair_answers(host, now);
+        self.send_repair_responses(host, now);
         match &mut self.segment_repairs.job {
             None => {}
-            Some(Job { stage: Stage::Looking | Stage::Salvaging(_) | Stage::Rescuing(_), .. }) => return,
+            Some(Job { stage: Stage::Rereading | Stage::Salvaging(_) | Stage::Rescuing(_), .. }) => return,
             Some(Job { group, stage: Stage::Mending(chunks) }) => {
                 let (group, chunks) = (*group, *chunks);
                 let log = host.replicas[&group].partition().map(|partition| &partition.log);
@@ -237,12 +238,12 @@ impl Storage {
             }
             Some(Job { stage: Stage::Fetching(fetching), .. }) => {
                 match fetching.asked.filter(|asked| now.monotonic >= asked.until) {
-                    Some(Asked { is_busy: true, .. }) => fetching.asked = None,
-                    Some(_) => fetching.pass_on(),
+                    Some(PendingRequest { is_busy: true, .. }) => fetching.asked = None,
+                    Some(_) => fetching.try_next_member(),
                     None => {}
                 }
                 if fetching.asked.is_none() {
-                    self.ask_next(host, now);
+                    self.request_next(host, now);
                 }
                 if self.segment_repairs.job.is_some() {
                     return;
@@ -264,22 +265,22 @@ impl Storage {
             return self.segment_repairs.forget(group);
         };
         match partition.log.look_again(from) {
-            Look::Chunks { plan, position, is_last } => {
+            RepairStep::Chunks { plan, position, is_last } => {
                 self.segment_repairs.damaged.insert(group, if is_last { 0 } else { position });
-                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
-                self.start_look(host, group, plan);
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Rereading });
+                self.start_reread(host, group, plan);
             }
-            Look::Learn(plan) => {
-                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
-                self.start_learn(host, group, plan);
+            RepairStep::Learn(plan) => {
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Rereading });
+                self.start_side_file_read(host, group, plan);
             }
-            Look::Rebuild(plan) => {
+            RepairStep::Rebuild(plan) => {
                 self.segment_repairs.begin_at =
                     self.segment_repairs.begin_at.max(now) + cost(host.config, plan.bytes());
-                self.segment_repairs.job = Some(Job { group, stage: Stage::Looking });
+                self.segment_repairs.job = Some(Job { group, stage: Stage::Rereading });
                 self.start_rebuild(host, group, plan);
             }
-            Look::Nothing => {
+            RepairStep::Nothing => {
                 // Side file entries that are known in memory are rewritten when the log is next polled.
                 self.writer.scheduler.wake(group);
                 self.segment_repairs.queue.push_at(group, now + SEGMENT_REPAIR_PAUSE_MIN);
@@ -288,7 +289,7 @@ impl Storage {
     }
 
     /// Handles the result of rereading, salvaging or rescuing a chunk.
-    pub(super) fn looked_again(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
+    pub(super) fn on_reread(&mut self, host: &mut Host<'_>, group: GroupId, read: &ChunkRead) {
         let is_rescue = |job: &mut Job| job.group == group && matches!(job.stage, Stage::Rescuing(_));
         if let Some(Job { stage: Stage::Rescuing(want), .. }) = self.segment_repairs.job.take_if(is_rescue) {
             return self.finish_rescue(host, group, &want, read);
@@ -308,7 +309,7 @@ impl Storage {
                     want,
                     got,
                     got_bytes: 0,
-                    as_it_is: false,
+                    accepts_unverified: false,
                     tried,
                     lacking,
                     begin,
@@ -325,7 +326,7 @@ impl Storage {
     }
 
     /// Ends the job that reread a possibly damaged side file.
-    pub(super) fn learnt(&mut self, group: GroupId) {
+    pub(super) fn side_file_read(&mut self, group: GroupId) {
         self.segment_repairs.job.take_if(|job| job.group == group);
     }
 
@@ -348,7 +349,7 @@ impl Storage {
     }
 
     /// Requests the missing bytes from the next member.
-    fn ask_next(&mut self, host: &mut Host<'_>, now: Now) {
+    fn request_next(&mut self, host: &mut Host<'_>, now: Now) {
         let Some(Job { group, stage: Stage::Fetching(fetching) }) = &mut self.segment_repairs.job else { return };
         let group = *group;
         if fetching.want.skipped == fetching.want.bytes {
@@ -358,8 +359,8 @@ impl Storage {
                 &fetching.got[0],
                 false,
             ) {
-                Mended::Accepted => self.mending(group),
-                Mended::Mismatch | Mended::NeedsWitness | Mended::Moot => {
+                RepairOutcome::Accepted => self.mending(group),
+                RepairOutcome::Mismatch | RepairOutcome::NeedsWitness | RepairOutcome::Moot => {
                     self.segment_repairs.give_up(now.monotonic, group);
                 }
             };
@@ -375,7 +376,7 @@ impl Storage {
         for to in candidates {
             let number = self.segment_repairs.last_number + 1;
             self.segment_repairs.last_number = number;
-            let question = PeerRequest {
+            let request = PeerRequest {
                 group,
                 from: own,
                 to,
@@ -383,38 +384,38 @@ impl Storage {
                 ask: RangeAsk {
                     position: fetching.want.position + fetching.got_bytes as u64,
                     bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
-                    kind: if fetching.as_it_is { Ask::BytesAsTheyAre } else { Ask::Bytes },
+                    kind: if fetching.accepts_unverified { Ask::UnverifiedBytes } else { Ask::Bytes },
                 },
             };
             let node = replica.node_of(to);
-            let sent = host.network.try_request(now, node, PeerMessage::SegmentRequest, question.encode());
+            let sent = host.network.try_request(now, node, PeerMessage::SegmentRequest, request.encode());
             if sent {
-                let patience =
-                    if fetching.as_it_is { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
-                let until = now.monotonic + patience;
-                fetching.asked = Some(Asked { replica: to, number: question.number, until, is_busy: false });
+                let timeout =
+                    if fetching.accepts_unverified { SEGMENT_SALVAGE_TIMEOUT } else { SEGMENT_REPAIR_RESPONSE_TIMEOUT };
+                let until = now.monotonic + timeout;
+                fetching.asked = Some(PendingRequest { replica: to, number: request.number, until, is_busy: false });
                 return;
             }
             fetching.tried.insert(to);
         }
         let log = &replica.partition().expect("only segments are repaired").log;
-        let may_discard = !fetching.as_it_is && !fetching.want.discards() && fetching.sent == 0;
+        let may_discard = !fetching.accepts_unverified && !fetching.want.discards() && fetching.sent == 0;
         if may_discard && log.skip_deleted(&mut fetching.want, fetching.begin) {
             debug!(host.logger, "discarding deleted records at the start of a damaged chunk"; "group" => group.0,
                 "position" => fetching.want.position, "bytes" => fetching.want.skipped);
             fetching.drop_received();
             fetching.tried.clear();
             fetching.lacking.clear();
-            return self.ask_next(host, now);
+            return self.request_next(host, now);
         }
         let offsets = log.offsets_of(&fetching.want);
-        if !fetching.as_it_is && !fetching.want.discards() && fetching.want.witnesses.is_empty() {
+        if !fetching.accepts_unverified && !fetching.want.discards() && fetching.want.witnesses.is_empty() {
             debug!(host.logger, "no replica has what is lost of a segment as it was"; "group" => group.0,
                 "position" => fetching.want.position);
-            fetching.as_it_is = true;
+            fetching.accepts_unverified = true;
             fetching.tried.clear();
             fetching.drop_received();
-            return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.ask_next(host, now) };
+            return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.request_next(host, now) };
         }
         // Accept a single verified copy if no other member has one: a member that is catching up may depend on this
         // repair.
@@ -425,7 +426,7 @@ impl Storage {
         if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
             let partition = host.replicas.partition_mut(group);
             let partition = partition.expect("only segments are repaired");
-            if partition.log.mend(&fetching.want, &copy, true) == Mended::Accepted {
+            if partition.log.mend(&fetching.want, &copy, true) == RepairOutcome::Accepted {
                 return self.mending(group);
             }
         }
@@ -436,7 +437,7 @@ impl Storage {
         self.start_rescue(host, group, want);
     }
 
-    fn start_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: Want) {
+    fn start_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: DamagedRange) {
         let replica = host.replicas.get(&group).expect("its repair just failed");
         // Rescue needs two damaged copies, unless the group has only one member.
         if want.copies.len() >= replica.group.membership().members().len().clamp(1, 2)
@@ -444,11 +445,11 @@ impl Storage {
                 host.replicas.partition_mut(group).and_then(|partition| partition.log.plan_rescue(&want))
         {
             self.segment_repairs.job = Some(Job { group, stage: Stage::Rescuing(want) });
-            self.start_look(host, group, plan);
+            self.start_reread(host, group, plan);
         }
     }
 
-    fn finish_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: &Want, read: &ChunkRead) {
+    fn finish_rescue(&mut self, host: &mut Host<'_>, group: GroupId, want: &DamagedRange, read: &ChunkRead) {
         let Some(partition) = host.replicas.partition_mut(group) else { return };
         let epoch_at = |offset| partition.state.epochs().epoch_at(offset);
         for lost in
@@ -478,7 +479,7 @@ impl Storage {
         // There is no plan if the segment has changed meanwhile.
         if let Some(plan) = partition.and_then(|partition| partition.log.plan_salvage(&fetching.want)) {
             self.segment_repairs.job = Some(Job { group, stage: Stage::Salvaging(fetching) });
-            self.start_look(host, group, plan);
+            self.start_reread(host, group, plan);
         }
     }
 
@@ -497,48 +498,51 @@ impl Storage {
         from: NodeId,
         bytes: &Bytes,
     ) -> Decoded {
-        let answer = PeerResponse::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&answer.group) else { return Ok(()) };
-        if replica.node_of(answer.from) != Some(from) || answer.to != replica.group.replica() {
+        let response = PeerResponse::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&response.group) else { return Ok(()) };
+        if replica.node_of(response.from) != Some(from) || response.to != replica.group.replica() {
             return Ok(());
         }
-        self.heard_digest(answer.group, answer.from, answer.number, &answer.reply);
-        let Some(replica) = host.replicas.get(&answer.group) else { return Ok(()) };
-        let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == answer.group) else {
+        self.on_digest(response.group, response.from, response.number, &response.reply);
+        let Some(replica) = host.replicas.get(&response.group) else { return Ok(()) };
+        let Some(job) = self.segment_repairs.job.as_mut().filter(|job| job.group == response.group) else {
             return Ok(());
         };
         let Stage::Fetching(fetching) = &mut job.stage else { return Ok(()) };
-        let is_answer = |asked: &Asked| (asked.replica, asked.number) == (answer.from, answer.number);
+        let is_answer = |asked: &PendingRequest| (asked.replica, asked.number) == (response.from, response.number);
         if !fetching.asked.as_ref().is_some_and(is_answer) {
             return Ok(());
         }
-        let slices = match answer.reply {
+        let slices = match response.reply {
             Reply::Bytes(slices) => slices,
             // The member's log ends within the chunk; keep the partial copy.
-            Reply::Unavailable if fetching.as_it_is && fetching.got_bytes > fetching.want.skipped => Vec::new(),
+            Reply::Unavailable if fetching.accepts_unverified && fetching.got_bytes > fetching.want.skipped => {
+                Vec::new()
+            }
             // Retry: replicas with the same damage repair in lockstep, so one could always find the others busy.
-            Reply::Busy if fetching.as_it_is && fetching.repeats < BUSY_REPEATS_MAX => {
+            Reply::Busy if fetching.accepts_unverified && fetching.repeats < BUSY_REPEATS_MAX => {
                 fetching.repeats += 1;
                 let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;
-                fetching.asked = Some(Asked { replica: answer.from, number: answer.number, until, is_busy: true });
+                fetching.asked =
+                    Some(PendingRequest { replica: response.from, number: response.number, until, is_busy: true });
                 return Ok(());
             }
             reply @ (Reply::Digest(_) | Reply::Unavailable | Reply::Busy | Reply::Begins { .. }) => {
                 if reply == Reply::Unavailable {
-                    fetching.lacking.insert(answer.from);
+                    fetching.lacking.insert(response.from);
                 }
                 if let Reply::Begins { offset, position } = reply {
-                    fetching.lacking.insert(answer.from);
+                    fetching.lacking.insert(response.from);
                     fetching.begin = Some((offset, position));
                 }
-                fetching.pass_on();
+                fetching.try_next_member();
                 return Ok(());
             }
         };
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         if bytes > fetching.want.bytes - fetching.got_bytes {
             warn!(host.logger, "a segment repair response is larger than requested"; "from" => from.0);
-            fetching.pass_on();
+            fetching.try_next_member();
             return Ok(());
         }
         fetching.got.extend(slices);
@@ -551,34 +555,34 @@ impl Storage {
         }
         let mut whole = Bytes::from(fetching.got.concat());
         let is_only_other = replica.group.membership().members().len() <= 2;
-        let partition = host.replicas.partition_mut(answer.group).expect("only segments are repaired");
-        if fetching.as_it_is {
+        let partition = host.replicas.partition_mut(response.group).expect("only segments are repaired");
+        if fetching.accepts_unverified {
             fetching.want.copies.push(whole);
             let Some(merged) = partition.log.merge(&fetching.want) else {
-                fetching.pass_on();
+                fetching.try_next_member();
                 return Ok(());
             };
             sometimes!(CopiesMerged);
-            info!(host.logger, "reconstructed a chunk from damaged copies"; "group" => answer.group.0,
+            info!(host.logger, "reconstructed a chunk from damaged copies"; "group" => response.group.0,
                 "position" => fetching.want.position);
             whole = merged;
         }
         match partition.log.mend(&fetching.want, &whole, is_only_other) {
-            Mended::Accepted => self.mending(answer.group),
-            Mended::Mismatch => {
-                warn!(host.logger, "bytes from another replica do not match the damaged chunk"; "group" => answer.group.0,
+            RepairOutcome::Accepted => self.mending(response.group),
+            RepairOutcome::Mismatch => {
+                warn!(host.logger, "bytes from another replica do not match the damaged chunk"; "group" => response.group.0,
                     "from" => from.0, "position" => fetching.want.position);
                 fetching.drop_received();
-                fetching.pass_on();
+                fetching.try_next_member();
             }
-            Mended::NeedsWitness => {
+            RepairOutcome::NeedsWitness => {
                 fetching.sent += 1;
                 fetching.want.witnesses.push(whole);
                 fetching.drop_received();
-                fetching.pass_on();
+                fetching.try_next_member();
             }
-            Mended::Moot => {
-                debug!(host.logger, "what was to be repaired has changed meanwhile"; "group" => answer.group.0);
+            RepairOutcome::Moot => {
+                debug!(host.logger, "what was to be repaired has changed meanwhile"; "group" => response.group.0);
                 self.segment_repairs.job = None;
             }
         }
@@ -586,87 +590,87 @@ impl Storage {
     }
 
     pub(crate) fn on_segment_request(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
-        let question = PeerRequest::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
-        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+        let request = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&request.group) else { return Ok(()) };
+        if replica.node_of(request.from) != Some(from) || request.to != replica.group.replica() {
             return Ok(());
         }
         // Reads of damaged data can be slow, and must not use up the slots for intact data.
-        let reads_max = if question.ask.kind == Ask::BytesAsTheyAre { 1 } else { SEGMENT_REPAIR_READS_MAX };
+        let reads_max = if request.ask.kind == Ask::UnverifiedBytes { 1 } else { SEGMENT_REPAIR_READS_MAX };
         let is_busy = self.segment_repairs.reads >= reads_max;
         let membership = replica.group.membership();
         if membership.members().is_empty() {
             // This replica awaits its first snapshot, so it has no copy that could contradict another.
-            self.answer_segment_question(from, &question, Reply::Unavailable);
+            self.queue_segment_response(from, &request, Reply::Unavailable);
             return Ok(());
         }
-        let is_member = membership.contains(question.from);
-        let Some(partition) = host.replicas.partition_mut(question.group).filter(|_| is_member) else { return Ok(()) };
+        let is_member = membership.contains(request.from);
+        let Some(partition) = host.replicas.partition_mut(request.group).filter(|_| is_member) else { return Ok(()) };
         let (offset, position) = partition.log.served_from();
-        let serving = match question.ask.kind {
-            Ask::Bytes | Ask::BytesAsTheyAre if question.ask.position < position => {
-                self.answer_segment_question(from, &question, Reply::Begins { offset, position });
+        let serving = match request.ask.kind {
+            Ask::Bytes | Ask::UnverifiedBytes if request.ask.position < position => {
+                self.queue_segment_response(from, &request, Reply::Begins { offset, position });
                 return Ok(());
             }
-            Ask::Bytes | Ask::BytesAsTheyAre => {
-                let care = if question.ask.kind == Ask::Bytes { Care::Verified } else { Care::AsItIs };
+            Ask::Bytes | Ask::UnverifiedBytes => {
+                let care = if request.ask.kind == Ask::Bytes { ServeMode::Verified } else { ServeMode::AsItIs };
                 let length =
-                    usize::try_from(question.ask.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
-                partition.log.serve(question.ask.position, length, care)
+                    usize::try_from(request.ask.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
+                partition.log.serve(request.ask.position, length, care)
             }
             Ask::Digest => {
-                let digest = partition.log.digest(question.ask.position, question.ask.bytes);
-                self.answer_segment_question(from, &question, digest.map_or(Reply::Unavailable, Reply::Digest));
+                let digest = partition.log.digest(request.ask.position, request.ask.bytes);
+                self.queue_segment_response(from, &request, digest.map_or(Reply::Unavailable, Reply::Digest));
                 return Ok(());
             }
         };
         match serving {
             Serving::NeedsDisk(plan) if is_busy => {
                 partition.log.cancel_serve(plan);
-                self.answer_segment_question(from, &question, Reply::Busy);
+                self.queue_segment_response(from, &request, Reply::Busy);
             }
             Serving::NeedsDisk(plan) => {
                 self.segment_repairs.reads += 1;
-                self.start_serve(host, from, question, plan);
+                self.start_serve(host, from, request, plan);
             }
-            Serving::Ready(slices) => self.answer_segment_question(from, &question, Reply::Bytes(slices)),
+            Serving::Ready(slices) => self.queue_segment_response(from, &request, Reply::Bytes(slices)),
             Serving::Unavailable => {
-                self.answer_segment_question(from, &question, Reply::Unavailable);
+                self.queue_segment_response(from, &request, Reply::Unavailable);
             }
         }
         Ok(())
     }
 
     /// Completes a disk read for another replica's repair.
-    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, question: PeerRequest, serving: Serving) {
+    pub(super) fn served(&mut self, host: &mut Host<'_>, node: NodeId, request: PeerRequest, serving: Serving) {
         let reply = match serving {
-            Serving::NeedsDisk(plan) => return self.start_serve(host, node, question, plan),
+            Serving::NeedsDisk(plan) => return self.start_serve(host, node, request, plan),
             Serving::Ready(slices) => Reply::Bytes(slices),
             Serving::Unavailable => Reply::Unavailable,
         };
         // This read may have discovered local damage, even if unverified bytes were requested.
-        let partition = host.replicas.get(&question.group).and_then(|replica| replica.partition());
+        let partition = host.replicas.get(&request.group).and_then(|replica| replica.partition());
         let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
         let is_damaged = is_damaged && !planted!(HelperHidesDamage);
         if is_damaged {
-            self.damage_met(question.group);
+            self.damage_met(request.group);
         }
         self.serve_ended();
-        self.answer_segment_question(node, &question, reply);
+        self.queue_segment_response(node, &request, reply);
     }
 
     pub(super) fn serve_ended(&mut self) {
         self.segment_repairs.reads -= 1;
     }
 
-    fn answer_segment_question(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        self.segment_repairs.answers.push((node, question.respond(reply)));
+    fn queue_segment_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
+        self.segment_repairs.responses.push((node, request.respond(reply)));
     }
 
-    fn send_repair_answers(&mut self, host: &mut Host<'_>, now: Now) {
-        for (node, answer) in std::mem::take(&mut self.segment_repairs.answers) {
+    fn send_repair_responses(&mut self, host: &mut Host<'_>, now: Now) {
+        for (node, response) in std::mem::take(&mut self.segment_repairs.responses) {
             // If the response is lost, the requester tries another replica.
-            host.network.try_send_parts(now, node, PeerMessage::SegmentResponse, answer.encode());
+            host.network.try_send_parts(now, node, PeerMessage::SegmentResponse, response.encode());
         }
     }
 }

@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 use crate::{ids::GroupId, time::Monotonic};
 
 /// When a partition may start, and the number of its arrival.
-type Place = (Monotonic, u64);
+type QueueKey = (Monotonic, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
-    order: BTreeMap<Place, GroupId>,
-    places: BTreeMap<GroupId, Place>,
+    order: BTreeMap<QueueKey, GroupId>,
+    places: BTreeMap<GroupId, QueueKey>,
     /// The last pause of the partitions whose last attempt failed.
     pauses: BTreeMap<GroupId, Duration>,
     /// The time of the last [`WorkQueue::pop`].

@@ -28,8 +28,8 @@ impl Storage {
     /// Writes applied batches to segments.
     pub(crate) fn write_behind(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         self.settle_logs(host, now, effects);
-        if self.writer.scheduler.is_look_due(now.monotonic, host.replicas.schedule().has_ticked_at(now.monotonic)) {
-            self.look_at_logs(host, now, effects);
+        if self.writer.scheduler.is_scan_due(now.monotonic, host.replicas.schedule().has_ticked_at(now.monotonic)) {
+            self.scan_logs(host, now, effects);
         }
         self.begin_writes(host, now, effects);
         // While memory is full, batches stay unapplied in the Raft log, whose budget then slows producers.
@@ -42,7 +42,7 @@ impl Storage {
         if !self.pauses_apply() {
             host.replicas.resume_apply();
         } else if !self.writer.scheduler.is_urgent() {
-            self.writer.scheduler.look_soon();
+            self.writer.scheduler.scan_soon();
         }
     }
 
@@ -65,7 +65,7 @@ impl Storage {
     }
 
     /// Scans all tracked logs and chooses the next ones to flush.
-    fn look_at_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
+    fn scan_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let frames = self.frames.bytes();
         let budget = self.writer.scheduler.budget();
         let frames_max = budget + host.config.resources.entry_cache_bytes;
@@ -76,13 +76,13 @@ impl Storage {
         let logs = self.writer.scheduler.groups().filter_map(|id| Some(&host.replicas.get(&id)?.partition()?.log));
         let unwritten: Vec<Unwritten> = logs.map(|log| log.unwritten()).collect();
         let writes = writes_due(&unwritten, self.writer.scheduler.memory(), budget, self.frames_held, now.monotonic);
-        self.writer.scheduler.looked(now.monotonic, host.replicas.len(), writes);
+        self.writer.scheduler.scanned(now.monotonic, host.replicas.len(), writes);
         self.events.push(StorageEvent::EvictEntries(frames.saturating_sub(frames_max)));
     }
 
     /// When [`Storage::write_behind`] has something to do, if nothing changes until then.
     pub(super) fn write_deadline(&self) -> Option<Monotonic> {
-        let look = self.writer.scheduler.look_deadline();
+        let look = self.writer.scheduler.scan_deadline();
         if let Some(retry_at) = self.writer.scheduler.retry_at() {
             return earliest(look, Some(retry_at));
         }

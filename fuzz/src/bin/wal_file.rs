@@ -19,7 +19,7 @@ const SEQUENCE_AT: usize = 24;
 const OFFSET_AT: usize = 32;
 const PREVIOUS_AT: usize = 56;
 /// Flag in the length byte: do not correct this write's link to the previous write.
-const STRANGE: u8 = 16;
+const KEEP_LINK: u8 = 16;
 const DIRECTORIES: [(usize, usize); 2] = [(80, 84), (88, 92)];
 
 fuzz_target!(|input: &[u8]| {
@@ -30,7 +30,7 @@ fuzz_target!(|input: &[u8]| {
         let (write, after) = tail.split_at(tail.len().min(256 * (1 + usize::from(*first % 16))));
         let start = file.len();
         file.extend(write);
-        let checksum = seal(&mut file[start..], start as u64, previous.filter(|_| first & STRANGE == 0));
+        let checksum = seal(&mut file[start..], start as u64, previous.filter(|_| first & KEEP_LINK == 0));
         file.resize(file.len().next_multiple_of(BLOCK), 0);
         previous = checksum.map(|checksum| (file.len() as u64, checksum));
         rest = after;

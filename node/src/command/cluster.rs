@@ -22,9 +22,9 @@ use super::{
 };
 
 /// How long a list waits for one node.
-const NODE_PATIENCE: Duration = Duration::from_secs(3);
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// If every connection is closed for this long, the TLS or login flags are wrong. A restart takes less time.
-const HANG_UP_PATIENCE: Duration = Duration::from_secs(3);
+const HANG_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
 
 /// The flags that all client commands have.
@@ -55,7 +55,7 @@ impl Cluster {
         if bootstrap.is_empty() {
             bootstrap.push((DEFAULT_BOOTSTRAP.0.to_owned(), DEFAULT_BOOTSTRAP.1));
         }
-        let hang_up_patience = Some(HANG_UP_PATIENCE);
+        let hang_up_patience = Some(HANG_UP_TIMEOUT);
         let config = ClusterConfig { tls, login, hang_up_patience, ..ClusterConfig::new(bootstrap, "kauri") };
         Ok(self.config.get_or_init(|| config).clone())
     }
@@ -108,7 +108,7 @@ impl Cluster {
         }
         let mut answers = JoinSet::new();
         for node in nodes.into_keys() {
-            let listed = list(self.admin_within(self.timeout().min(NODE_PATIENCE))?, node);
+            let listed = list(self.admin_within(self.timeout().min(NODE_TIMEOUT))?, node);
             answers.spawn(async move { (node, listed.await) });
         }
         let mut all = Vec::new();

@@ -20,7 +20,7 @@ use super::{
 /// How often `--exit` checks for the end. It must poll, because empty partitions deliver no records.
 const END_CHECK: Duration = Duration::from_millis(20);
 /// How often a consumer without `--exit` checks whether all its partitions are failing.
-const HOPE_CHECK: Duration = Duration::from_millis(250);
+const STALL_CHECK: Duration = Duration::from_millis(250);
 
 /// Records that are taken and printed at a time.
 const BATCH_RECORDS_MAX: usize = 1000;
@@ -193,7 +193,7 @@ impl Reading<'_> {
     /// The next batch, or `None` once all partitions are read to their ends. Waits indefinitely while at least one
     /// partition responds.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
-        let check = if self.ends.is_some() { END_CHECK } else { HOPE_CHECK };
+        let check = if self.ends.is_some() { END_CHECK } else { STALL_CHECK };
         loop {
             let unfinished: Vec<i32> = self.unfinished().collect();
             if unfinished.is_empty() {
@@ -205,7 +205,7 @@ impl Reading<'_> {
                 () = sleep_until(Instant::now() + check) => {}
             }
             let state = unfinished.into_iter().map(|at| (at, self.records.stalled(self.topic, at)));
-            if let Some((partition, last)) = without_hope(state, self.timeout) {
+            if let Some((partition, last)) = all_stalled(state, self.timeout) {
                 let (topic, seconds) = (self.topic.to_owned(), self.timeout.as_secs());
                 return Err(Failure::NotReadInTime { topic, partition, seconds, last });
             }
@@ -224,7 +224,7 @@ impl Reading<'_> {
 }
 
 /// If all partitions have been failing for `timeout`, returns the first one and its last error.
-fn without_hope(
+fn all_stalled(
     partitions: impl IntoIterator<Item = (i32, Option<(Duration, String)>)>,
     timeout: Duration,
 ) -> Option<(i32, String)> {
@@ -255,10 +255,10 @@ mod tests {
     fn reading_fails_once_all_partitions_have_failed_for_the_timeout() {
         let timeout = Duration::from_secs(20);
         let failing = |seconds, last: &str| Some((Duration::from_secs(seconds), last.to_owned()));
-        let without_hope = |states: &[Option<(Duration, String)>]| without_hope((0..).zip(states.to_vec()), timeout);
-        assert_eq!(without_hope(&[failing(20, "a"), failing(30, "b")]), Some((0, "a".to_owned())));
-        assert_eq!(without_hope(&[failing(20, "a"), failing(19, "b")]), None, "one of them may still come back");
-        assert_eq!(without_hope(&[None, failing(30, "b")]), None, "one of them answers");
+        let all_stalled = |states: &[Option<(Duration, String)>]| all_stalled((0..).zip(states.to_vec()), timeout);
+        assert_eq!(all_stalled(&[failing(20, "a"), failing(30, "b")]), Some((0, "a".to_owned())));
+        assert_eq!(all_stalled(&[failing(20, "a"), failing(19, "b")]), None, "one of them may still come back");
+        assert_eq!(all_stalled(&[None, failing(30, "b")]), None, "one of them answers");
     }
 
     #[test]

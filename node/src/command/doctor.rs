@@ -1,6 +1,6 @@
 //! `kauri doctor`: why partitions cannot be written, what holds their consumers back, and what to do.
 //!
-//! Combines what the replicas on all nodes report: [`Seen::findings`]. Invariant: a partition counts as writable only
+//! Combines what the replicas on all nodes report: [`ClusterView::findings`]. Invariant: a partition counts as writable only
 //! if its leader says so itself, has a majority of working voters, and applies what it has appended. Changes nothing.
 
 use std::{
@@ -66,7 +66,7 @@ impl Doctor {
         let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let mut seen = self.look(&admin, &nodes).await?;
         let until = Instant::now() + ELECTION;
-        if seen.nodes.values().any(|node| matches!(node, NodeSeen::OutOfReach { .. })) {
+        if seen.nodes.values().any(|node| matches!(node, NodeView::OutOfReach { .. })) {
             // The other nodes responded before the unreachable one timed out, and may not have noticed its failure.
             seen = self.look(&admin, &nodes).await?.after(&seen);
         }
@@ -79,7 +79,7 @@ impl Doctor {
         let mut findings = seen.findings();
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings.extend(self.old_transactions(&seen).await);
-        let stopped: BTreeSet<&Place> =
+        let stopped: BTreeSet<&TopicPartition> =
             findings.iter().filter(|finding| finding.cause.stops()).flat_map(|finding| &finding.partitions).collect();
         let is_metadata_stopped = stopped.contains(&metadata_place());
         let (all, stopped) = (seen.partitions.len() - 1, stopped.len() - usize::from(is_metadata_stopped));
@@ -110,7 +110,7 @@ impl Doctor {
     }
 
     /// Finds long-running transactions. Other findings cover coordinators that do not respond.
-    async fn old_transactions(&self, seen: &Seen) -> Vec<Finding> {
+    async fn old_transactions(&self, seen: &ClusterView) -> Vec<Finding> {
         let cluster = self.cluster.within(NODE_TIMEOUT);
         let old = transaction::older_than(&cluster, OLD_TRANSACTION_SECONDS).await.unwrap_or_default();
         let findings = old.into_iter().map(|found| {
@@ -126,7 +126,7 @@ impl Doctor {
         findings.filter(|finding| !finding.partitions.is_empty()).collect()
     }
 
-    async fn look(&self, admin: &Admin, nodes: &Admin) -> Result<Seen, Failure> {
+    async fn look(&self, admin: &Admin, nodes: &Admin) -> Result<ClusterView, Failure> {
         let cluster = admin.describe_cluster().await.map_err(Failure::Cluster)?;
         let topics = match &self.topic {
             Some(topic) => vec![self.cluster.topic(topic).await?],
@@ -135,13 +135,13 @@ impl Doctor {
                 topics.into_values().filter_map(Result::ok).collect()
             }
         };
-        let mut seen = Seen::default();
-        seen.partitions.insert(metadata_place(), PartitionSeen::default());
+        let mut seen = ClusterView::default();
+        seen.partitions.insert(metadata_place(), PartitionView::default());
         for topic in topics {
             for (index, partition) in topic.partitions {
-                seen.nodes.extend(partition.replicas.iter().map(|node| (*node, NodeSeen::Down)));
+                seen.nodes.extend(partition.replicas.iter().map(|node| (*node, NodeView::Down)));
                 let partition =
-                    PartitionSeen { leader: partition.leader, nodes: partition.replicas, ..Default::default() };
+                    PartitionView { leader: partition.leader, nodes: partition.replicas, ..Default::default() };
                 seen.partitions.insert((topic.name.to_string(), index), partition);
             }
         }
@@ -163,7 +163,7 @@ impl Doctor {
                             partition.reports.insert(id, report);
                         }
                     }
-                    NodeSeen::Up { disk_is_full: response.is_disk_full }
+                    NodeView::Up { disk_is_full: response.is_disk_full }
                 }
                 Err(error @ Error::Admin(AdminError::Refused { .. } | AdminError::Unsendable(_))) => {
                     return Err(Failure::Administration {
@@ -171,7 +171,7 @@ impl Doctor {
                         error,
                     });
                 }
-                Err(error) => NodeSeen::OutOfReach { address, error: reason(&error) },
+                Err(error) => NodeView::OutOfReach { address, error: reason(&error) },
             };
             seen.nodes.insert(id, node);
         }
@@ -180,23 +180,23 @@ impl Doctor {
 }
 
 /// Topic and partition.
-type Place = (String, i32);
+type TopicPartition = (String, i32);
 
 #[derive(Debug, Default)]
-struct Seen {
-    nodes: BTreeMap<i32, NodeSeen>,
+struct ClusterView {
+    nodes: BTreeMap<i32, NodeView>,
     /// Includes the metadata group.
-    partitions: BTreeMap<Place, PartitionSeen>,
+    partitions: BTreeMap<TopicPartition, PartitionView>,
     /// The diverged replicas that each node has given up.
     given_up: BTreeMap<i32, Vec<GivenUpReport>>,
 }
 
-fn metadata_place() -> Place {
+fn metadata_place() -> TopicPartition {
     (METADATA_TOPIC.to_owned(), 0)
 }
 
 #[derive(Debug, Default)]
-struct PartitionSeen {
+struct PartitionView {
     /// The leader that clients are sent to.
     leader: Option<i32>,
     /// The nodes of its replicas, whether they vote or not.
@@ -206,7 +206,7 @@ struct PartitionSeen {
     has_advanced: bool,
 }
 
-impl PartitionSeen {
+impl PartitionView {
     /// The leader with the highest epoch. A deposed leader that is cut off may still claim to lead.
     fn leader_report(&self) -> Option<(i32, &ReplicaReport)> {
         let leaders = self.reports.iter().filter(|(_, report)| report.is_leader);
@@ -241,7 +241,7 @@ fn sorted(nodes: impl Iterator<Item = i32>) -> Vec<i32> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum NodeSeen {
+enum NodeView {
     /// The cluster metadata does not list the node.
     Down,
     /// The cluster lists the node, but this machine cannot reach it.
@@ -447,13 +447,13 @@ impl Cause {
 #[derive(Debug, PartialEq, Eq)]
 struct Finding {
     cause: Cause,
-    partitions: Vec<Place>,
+    partitions: Vec<TopicPartition>,
 }
 
-impl Seen {
+impl ClusterView {
     /// The findings, worst first. Each partition has at most one cause, apart from [`Cause::GivenUp`].
     fn findings(&self) -> Vec<Finding> {
-        let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
+        let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         let mut of_metadata = None;
         for (place, partition) in &self.partitions {
             match self.cause(partition) {
@@ -476,7 +476,7 @@ impl Seen {
 
     /// Notes which partitions have advanced since an earlier check.
     fn after(mut self, earlier: &Self) -> Self {
-        let applied = |partition: &PartitionSeen| partition.newest_report().map(|report| report.applied_index);
+        let applied = |partition: &PartitionView| partition.newest_report().map(|report| report.applied_index);
         for (place, partition) in &mut self.partitions {
             partition.has_advanced = earlier
                 .partitions
@@ -488,7 +488,7 @@ impl Seen {
 
     /// Findings from the controller: blocked moves, and nodes that need an operator.
     fn findings_of(&self, balance: &Balance) -> Vec<Finding> {
-        let mut findings: BTreeMap<Cause, Vec<Place>> = BTreeMap::new();
+        let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         for it in &balance.moves {
             let place = (it.topic.clone(), it.partition);
             if let Some(obstacle) = it.obstacle.clone().filter(|_| self.partitions.contains_key(&place)) {
@@ -511,13 +511,13 @@ impl Seen {
     }
 
     fn responds(&self, node: i32) -> bool {
-        matches!(self.nodes.get(&node), Some(NodeSeen::Up { .. }))
+        matches!(self.nodes.get(&node), Some(NodeView::Up { .. }))
     }
 
-    fn cause(&self, partition: &PartitionSeen) -> Option<Cause> {
+    fn cause(&self, partition: &PartitionView) -> Option<Cause> {
         let Some((leader, report)) = partition.leader_report() else { return Some(self.without_leader(partition)) };
         let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
-        let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeSeen::Up { disk_is_full: true });
+        let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeView::Up { disk_is_full: true });
         let works = |voter: &VoterReport| voter.is_up && !is_held(voter);
         if !has_majority(report, works) {
             // The leader is about to step down.
@@ -539,12 +539,12 @@ impl Seen {
             .then_some(Cause::NotInSync { nodes: behind })
     }
 
-    fn without_leader(&self, partition: &PartitionSeen) -> Cause {
+    fn without_leader(&self, partition: &PartitionView) -> Cause {
         // An idle follower still names a leader that has come back with an empty disk.
         let lost = partition.newest_report().map_or_else(Vec::new, |report| voter_nodes(report, |voter| voter.is_lost));
         if let Some(node) = partition.leader
             && !lost.contains(&node)
-            && let Some(NodeSeen::OutOfReach { address, error }) = self.nodes.get(&node)
+            && let Some(NodeView::OutOfReach { address, error }) = self.nodes.get(&node)
         {
             return Cause::LeaderOutOfReach { node, address: address.clone(), error: error.clone() };
         }
@@ -621,17 +621,17 @@ fn given_up_range(report: &GivenUpReport) -> String {
 mod tests {
     use super::*;
 
-    const UP: NodeSeen = NodeSeen::Up { disk_is_full: false };
-    const FULL: NodeSeen = NodeSeen::Up { disk_is_full: true };
+    const UP: NodeView = NodeView::Up { disk_is_full: false };
+    const FULL: NodeView = NodeView::Up { disk_is_full: true };
 
     /// One partition with voters on the nodes 1, 2 and 3. `change` edits the report of each node.
     fn seen(
-        nodes: [NodeSeen; 3],
+        nodes: [NodeView; 3],
         leader: Option<i32>,
         in_sync: &[i32],
         change: impl Fn(i32, &mut ReplicaReport),
-    ) -> Seen {
-        let mut seen = Seen { nodes: (1..).zip(nodes).collect(), ..Seen::default() };
+    ) -> ClusterView {
+        let mut seen = ClusterView { nodes: (1..).zip(nodes).collect(), ..ClusterView::default() };
         let voter = |node_id| {
             let is_in_sync = leader.is_some() && in_sync.contains(&node_id);
             VoterReport { node_id, is_up: is_in_sync || seen.responds(node_id), is_in_sync, is_lost: false }
@@ -643,25 +643,25 @@ mod tests {
             (node, report)
         };
         let reports = (1..=3).filter(|node| seen.responds(*node)).map(report).collect();
-        let partition = PartitionSeen { leader, nodes: vec![1, 2, 3], reports, has_advanced: false };
+        let partition = PartitionView { leader, nodes: vec![1, 2, 3], reports, has_advanced: false };
         seen.partitions.insert(("orders".to_owned(), 0), partition);
         seen
     }
 
-    fn only_cause(seen: &Seen) -> Option<Cause> {
+    fn only_cause(seen: &ClusterView) -> Option<Cause> {
         let mut findings = seen.findings();
         assert!(findings.len() <= 1);
         findings.pop().map(|finding| finding.cause)
     }
 
-    fn cause(nodes: [NodeSeen; 3], leader: Option<i32>, in_sync: &[i32]) -> Option<Cause> {
+    fn cause(nodes: [NodeView; 3], leader: Option<i32>, in_sync: &[i32]) -> Option<Cause> {
         only_cause(&seen(nodes, leader, in_sync, |_, _| {}))
     }
 
     #[test]
     fn differing_histories_name_recover_or_the_offsets_that_were_given_up() {
         let stopped =
-            only_cause(&seen([UP, UP, NodeSeen::Down], None, &[], |node, it| it.has_conflict = node == 2)).unwrap();
+            only_cause(&seen([UP, UP, NodeView::Down], None, &[], |node, it| it.has_conflict = node == 2)).unwrap();
         assert_eq!(stopped, Cause::HistoriesDiffer { down: vec![3] });
         assert!(stopped.stops() && stopped.advice().contains("kauri recover"));
 
@@ -686,7 +686,7 @@ mod tests {
         assert_eq!(lost([UP, UP, UP], 1), Some(Cause::MajorityLost));
         assert!(Cause::MajorityLost.advice().contains("kauri recover"));
         for from in [1, 2] {
-            assert_eq!(lost([UP, NodeSeen::Down, UP], from), Some(Cause::NoMajority { down: vec![2], of: 3 }));
+            assert_eq!(lost([UP, NodeView::Down, UP], from), Some(Cause::NoMajority { down: vec![2], of: 3 }));
         }
         assert_eq!(only_cause(&seen([UP, UP, UP], None, &[], |_, it| it.voters.clear())), Some(Cause::AllCopiesLost));
         assert_eq!(
@@ -699,8 +699,8 @@ mod tests {
     fn a_leader_needs_a_majority_of_its_real_voters() {
         let led = |nodes, change: fn(i32, &mut ReplicaReport)| only_cause(&seen(nodes, Some(1), &[1, 3], change));
         let stopped = Some(Cause::NoMajority { down: vec![2], of: 3 });
-        assert_eq!(led([UP, NodeSeen::Down, UP], |_, it| it.voters[2] = LOST), stopped, "node 3 is a learner");
-        assert_eq!(led([UP, NodeSeen::Down, UP], |_, it| it.outgoing_voters = it.voters[..2].to_vec()), stopped);
+        assert_eq!(led([UP, NodeView::Down, UP], |_, it| it.voters[2] = LOST), stopped, "node 3 is a learner");
+        assert_eq!(led([UP, NodeView::Down, UP], |_, it| it.outgoing_voters = it.voters[..2].to_vec()), stopped);
         assert_eq!(led([UP, UP, UP], |node, it| it.is_held = node > 1), Some(Cause::Held { nodes: vec![2, 3] }));
         assert_eq!(led([UP, UP, UP], |_, it| it.voters.retain(|it| it.node_id != 2)), None, "a move fills node 2");
     }
@@ -712,7 +712,7 @@ mod tests {
         };
         assert_eq!(only_cause(&at(7).after(&at(7))), Some(Cause::Stalled { nodes: vec![1, 2, 3] }));
         assert_eq!(only_cause(&at(8).after(&at(7))), None);
-        assert_eq!(cause([UP, NodeSeen::Down, UP], Some(1), &[1]), Some(Cause::Stalled { nodes: vec![1, 3] }));
+        assert_eq!(cause([UP, NodeView::Down, UP], Some(1), &[1]), Some(Cause::Stalled { nodes: vec![1, 3] }));
     }
 
     #[test]
@@ -727,7 +727,7 @@ mod tests {
                 nodes: BTreeMap::new(),
                 moves: Vec::new(),
             };
-            Seen::default().findings_of(&balance).iter().map(Finding::text).collect::<String>()
+            ClusterView::default().findings_of(&balance).iter().map(Finding::text).collect::<String>()
         };
         assert_eq!(findings(6), "");
         assert!(findings(7).contains("kauri upgrade finalize"));
@@ -740,7 +740,7 @@ mod tests {
 
     #[test]
     fn two_of_three_nodes_that_are_down_are_named() {
-        let found = cause([UP, NodeSeen::Down, NodeSeen::Down], None, &[1]);
+        let found = cause([UP, NodeView::Down, NodeView::Down], None, &[1]);
         assert_eq!(found, Some(Cause::NoMajority { down: vec![2, 3], of: 3 }));
         let finding = Finding { cause: found.unwrap(), partitions: vec![("orders".to_owned(), 0)] };
         let text = "no-majority: orders-0\n  why: of the 3 nodes that hold them, 2 do not answer: 2, 3\n  do:  start them again";
@@ -751,19 +751,19 @@ mod tests {
     /// Without a majority, the last node cannot remove the others from the metadata.
     #[test]
     fn listed_but_unreachable_nodes_count_as_down() {
-        let gone = || NodeSeen::OutOfReach { address: "n:9092".to_owned(), error: "refused".to_owned() };
+        let gone = || NodeView::OutOfReach { address: "n:9092".to_owned(), error: "refused".to_owned() };
         assert_eq!(cause([gone(), UP, gone()], None, &[1, 2, 3]), Some(Cause::NoMajority { down: vec![1, 3], of: 3 }));
     }
 
     #[test]
     fn a_majority_that_elects_nobody_is_not_blamed_on_nodes_that_are_down() {
-        let found = cause([UP, UP, NodeSeen::Down], None, &[1, 2]);
+        let found = cause([UP, UP, NodeView::Down], None, &[1, 2]);
         assert_eq!(found, Some(Cause::NoLeader { nodes: vec![1, 2] }));
     }
 
     #[test]
     fn a_leader_that_only_other_nodes_reach_is_out_of_reach() {
-        let far = NodeSeen::OutOfReach { address: "inside:9092".to_owned(), error: "refused".to_owned() };
+        let far = NodeView::OutOfReach { address: "inside:9092".to_owned(), error: "refused".to_owned() };
         let found = cause([far.clone(), UP, UP], Some(1), &[1, 2, 3]);
         let expected =
             Cause::LeaderOutOfReach { node: 1, address: "inside:9092".to_owned(), error: "refused".to_owned() };
@@ -774,14 +774,14 @@ mod tests {
     #[test]
     fn full_disks_stop_a_partition_if_its_leader_or_its_majority_has_no_room() {
         assert_eq!(cause([FULL, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1, 2] }));
-        assert_eq!(cause([UP, FULL, NodeSeen::Down], Some(1), &[1, 2]), Some(Cause::DisksFull { nodes: vec![2] }));
+        assert_eq!(cause([UP, FULL, NodeView::Down], Some(1), &[1, 2]), Some(Cause::DisksFull { nodes: vec![2] }));
         assert_eq!(cause([UP, FULL, UP], Some(1), &[1, 2, 3]), Some(Cause::NotInSync { nodes: vec![2] }));
         assert_eq!(cause([FULL, UP, UP], Some(1), &[1, 2, 3]), Some(Cause::DisksFull { nodes: vec![1] }));
     }
 
     #[test]
     fn a_replica_that_is_behind_stops_nothing() {
-        let found = cause([UP, UP, NodeSeen::Down], Some(1), &[1, 2]).unwrap();
+        let found = cause([UP, UP, NodeView::Down], Some(1), &[1, 2]).unwrap();
         assert_eq!(found, Cause::NotInSync { nodes: vec![3] });
         assert!(!found.stops());
     }

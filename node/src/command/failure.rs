@@ -8,7 +8,7 @@ use kauri_client::{
     offsets::OffsetError,
     producer::{ProduceFailure, SendError},
 };
-use kauri_core::{config::Endpoint, io::Exit, recover::NoWayBack};
+use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
 
 use super::{access::AccessFlagError, acl::RulesError, lines::LineError, moves::list};
 use crate::{
@@ -57,7 +57,7 @@ pub(crate) enum Failure {
     #[error("the nodes did not stop within {seconds} s and were aborted; nothing that was acknowledged is lost")]
     NotStopped { seconds: u64 },
     #[error("a second signal aborted the shutdown; nothing that was acknowledged is lost")]
-    Hurried,
+    SecondSignal,
     #[error("--bootstrap: {}", reason(.0))]
     Cluster(Error),
     #[error("topic {topic} could not be {action}: {}", reason(.error))]
@@ -157,7 +157,7 @@ pub(crate) enum Failure {
     #[error("{}: {exit}; unfinished groups are unchanged; run the same command again to resume", path.display())]
     RecoverStopped { path: PathBuf, exit: Exit },
     #[error("{}: {why}", path.display())]
-    NotTakenBack { path: PathBuf, why: NoWayBack },
+    NotTakenBack { path: PathBuf, why: TakeBackError },
     #[error("groups that were not recovered: {0}")]
     NotRecovered(usize),
     #[error("partitions that cannot be written: {0}")]
@@ -227,7 +227,7 @@ impl Failure {
             | Self::NoConsentToDelete
             | Self::NoConsentToDeleteInternal { .. }
             | Self::GroupHasMembers { .. }
-            | Self::NotTakenBack { why: NoWayBack::NothingBefore | NoWayBack::Replaced, .. }
+            | Self::NotTakenBack { why: TakeBackError::NothingBefore | TakeBackError::Replaced, .. }
             | Self::ServerDirectory { .. }
             | Self::NodeEnded { end: NodeEnd::Exit(Exit::Refused(_)), .. } => 3,
             Self::DataDirectory(_)
@@ -237,7 +237,7 @@ impl Failure {
             | Self::Write { .. }
             | Self::NodeEnded { .. }
             | Self::NotStopped { .. }
-            | Self::Hurried
+            | Self::SecondSignal
             | Self::Cluster(_)
             | Self::Topic { .. }
             | Self::Administration { .. }
@@ -272,7 +272,7 @@ impl Failure {
             | Self::DamageFound(_)
             | Self::NothingReadable
             | Self::RecoverStopped { .. }
-            | Self::NotTakenBack { why: NoWayBack::Disk(_), .. }
+            | Self::NotTakenBack { why: TakeBackError::Disk(_), .. }
             | Self::NotRecovered(_)
             | Self::NotWritable(_) => 1,
         })

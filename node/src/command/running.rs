@@ -23,11 +23,11 @@ use super::failure::Failure;
 use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files, random_seed};
 
 /// How long a graceful shutdown may take.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A signal that follows another within this time is the same request.
 const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// How long to wait for the threads of stopped nodes. A thread may hang in disk I/O.
-const JOIN_PATIENCE: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Running {
     nodes: Vec<(NodeId, Node)>,
@@ -85,7 +85,7 @@ impl Running {
         runtime.shutdown_background();
         match &result {
             // After a second signal, exit without waiting for the threads.
-            Err(Failure::Hurried) => {}
+            Err(Failure::SecondSignal) => {}
             Ok(()) | Err(_) => self.join(),
         }
         result
@@ -159,11 +159,11 @@ impl Running {
             result
         };
         let given_up = tokio::select! {
-            result = timeout(STOP_PATIENCE, all_ended) => match result {
+            result = timeout(STOP_TIMEOUT, all_ended) => match result {
                 Ok(result) => return result,
-                Err(_elapsed) => Failure::NotStopped { seconds: STOP_PATIENCE.as_secs() },
+                Err(_elapsed) => Failure::NotStopped { seconds: STOP_TIMEOUT.as_secs() },
             },
-            () = another_request(async || signals.next().await) => Failure::Hurried,
+            () = another_request(async || signals.next().await) => Failure::SecondSignal,
         };
         self.nodes.iter().for_each(|(_, node)| node.abandon());
         Err(given_up)
@@ -186,7 +186,7 @@ impl Running {
             let _ = done.send(());
         };
         if Builder::new().name("join".to_owned()).spawn(join).is_ok() {
-            let _ = is_done.recv_timeout(JOIN_PATIENCE);
+            let _ = is_done.recv_timeout(JOIN_TIMEOUT);
         }
     }
 }

@@ -123,9 +123,9 @@ struct Status {
     topics: usize,
     partitions: usize,
     /// Partitions that can be neither written nor read.
-    leaderless: Vec<Troubled>,
+    leaderless: Vec<UnhealthyPartition>,
     /// Partitions that one more failure may leave without a leader.
-    under_replicated: Vec<Troubled>,
+    under_replicated: Vec<UnhealthyPartition>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -140,7 +140,7 @@ struct NodeStatus {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Troubled {
+struct UnhealthyPartition {
     topic: String,
     partition: i32,
     /// Nodes with a replica that is not in sync.
@@ -188,7 +188,7 @@ impl Status {
             Some(_) if !missing.is_empty() => &mut self.under_replicated,
             Some(_) => return,
         };
-        list.push(Troubled { topic: topic.to_owned(), partition: index, missing });
+        list.push(UnhealthyPartition { topic: topic.to_owned(), partition: index, missing });
     }
 
     fn text(&self) -> String {
@@ -239,9 +239,8 @@ impl Status {
                 "replicas": node.replicas,
             })
         });
-        let troubled = |list: &[Troubled]| {
-            let one =
-                |one: &Troubled| json!({ "topic": one.topic, "partition": one.partition, "not_in_sync": one.missing });
+        let troubled = |list: &[UnhealthyPartition]| {
+            let one = |one: &UnhealthyPartition| json!({ "topic": one.topic, "partition": one.partition, "not_in_sync": one.missing });
             list.iter().map(one).collect::<Vec<_>>()
         };
         json!({

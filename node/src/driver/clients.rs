@@ -38,8 +38,8 @@ use tokio::{
 
 use super::{
     crypto::{Crypto, Handshakes},
-    event::{Event, Events, Farewell, tell},
-    places::{Place, Places},
+    event::{Event, Events, SendOnDrop, tell},
+    places::{ConnectionSlot, ConnectionSlots},
     socket::{self, Reader},
 };
 use crate::security::{Accepted, Socket};
@@ -115,7 +115,7 @@ enum End {
     #[error("the client closed the connection")]
     Closed,
     #[error("everything was answered and the core closed the connection")]
-    Answered,
+    ClosedByCore,
     #[error("the core aborted the connection")]
     Aborted,
     #[error("nothing arrived for {} s", IDLE.as_secs())]
@@ -123,7 +123,7 @@ enum End {
     #[error("a frame stopped arriving")]
     Stalled,
     #[error("it sent too much before it logged in")]
-    Stranger,
+    TooMuchBeforeLogin,
     #[error("its certificate has expired")]
     Expired,
     #[error("{0}")]
@@ -144,7 +144,7 @@ struct Listener {
 /// Accepts connections until it is aborted.
 pub(crate) async fn accept(
     listener: TcpListener,
-    places: Places,
+    places: ConnectionSlots,
     crypto: Option<Arc<Crypto>>,
     events: Events,
     logger: Logger,
@@ -171,7 +171,7 @@ pub(crate) async fn accept(
 }
 
 impl Listener {
-    fn adopt(self: &Arc<Self>, accepted: Accepted, address: SocketAddr, place: Place) {
+    fn adopt(self: &Arc<Self>, accepted: Accepted, address: SocketAddr, place: ConnectionSlot) {
         let listener = Arc::clone(self);
         self.runtime.spawn(async move {
             let (_place, connection) = (place, ConnectionId(listener.connections.fetch_add(1, Relaxed) + 1));
@@ -195,7 +195,7 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
         is_known: Arc::clone(&is_known),
     };
     drop(events.send(Event::ClientConnected { connection, address, transport, client }));
-    let _farewell = Farewell::new(events.clone(), Input::ClientClosed { connection });
+    let _on_close = SendOnDrop::new(events.clone(), Input::ClientClosed { connection });
     let (mut reader, mut writer) = socket.split();
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {
         tell(events, Input::ClientWritten { connection, bytes });
@@ -204,21 +204,21 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     let end = tokio::select! {
         read = read_frames(&mut reader, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
         () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,
-        written = write => written.map_or_else(End::Socket, |()| End::Answered),
+        written = write => written.map_or_else(End::Socket, |()| End::ClosedByCore),
         () = aborted.notified() => End::Aborted,
     };
     drop((reader, writer));
     match end {
         // These are routine, or the core has logged the reason.
-        End::Closed | End::Answered | End::Aborted | End::Idle | End::Socket(_) => {
+        End::Closed | End::ClosedByCore | End::Aborted | End::Idle | End::Socket(_) => {
             debug!(logger, "closed"; "reason" => %end);
         }
-        End::Stalled | End::Stranger | End::Expired | End::Frame(_) => {
+        End::Stalled | End::TooMuchBeforeLogin | End::Expired | End::Frame(_) => {
             info!(logger, "a client's connection is closed"; "reason" => %end);
         }
     }
     match end {
-        End::Answered => {
+        End::ClosedByCore => {
             if !is_known.load(SeqCst) {
                 // kafka-python drops a response that arrives together with the end of the stream, and with it the
                 // reason why its login failed. So the client may close first.
@@ -228,7 +228,13 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
         }
         // Also discard the kernel's send buffer.
         End::Aborted => drop(socket.tcp().set_zero_linger()),
-        End::Closed | End::Idle | End::Stalled | End::Stranger | End::Expired | End::Frame(_) | End::Socket(_) => {}
+        End::Closed
+        | End::Idle
+        | End::Stalled
+        | End::TooMuchBeforeLogin
+        | End::Expired
+        | End::Frame(_)
+        | End::Socket(_) => {}
     }
 }
 
@@ -240,17 +246,17 @@ async fn read_frames(
     grants: &Grants,
     is_known: &AtomicBool,
 ) -> Result<(), End> {
-    const STRANGER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::LOGIN_BYTES_MAX };
+    const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::LOGIN_BYTES_MAX };
     const KNOWN: FrameLimits = FrameLimits::ByApi {
         produce_bytes_max: limits::PRODUCE_FRAME_BYTES_MAX,
         other_bytes_max: limits::SMALL_FRAME_BYTES_MAX,
     };
-    let (mut frames, mut stranger_bytes) = (FrameSplitter::new(STRANGER), limits::LOGIN_BYTES_MAX);
+    let (mut frames, mut login_bytes_left) = (FrameSplitter::new(UNVERIFIED), limits::LOGIN_BYTES_MAX);
     let mut credit = ReadCredit::default();
     // When the connection last received bytes, or credit that it was waiting for.
     let mut progressed = Instant::now();
     loop {
-        frames.set_limits(if is_known.load(SeqCst) { KNOWN } else { STRANGER });
+        frames.set_limits(if is_known.load(SeqCst) { KNOWN } else { UNVERIFIED });
         while let Some(frame) = frames.next_frame()? {
             credit.deliver(frame.len());
             tell(events, Input::ClientFrame { connection, frame });
@@ -261,9 +267,9 @@ async fn read_frames(
         for report in [credit.recall(recalled, &frames), credit.exhausted(&frames)].into_iter().flatten() {
             tell(events, Input::ClientCredit { connection, report });
         }
-        let allowed = if is_known.load(SeqCst) { usize::MAX } else { stranger_bytes };
+        let allowed = if is_known.load(SeqCst) { usize::MAX } else { login_bytes_left };
         if allowed == 0 {
-            return Err(End::Stranger);
+            return Err(End::TooMuchBeforeLogin);
         }
         let room = credit.room(&frames).min(allowed);
         if room == 0 {
@@ -280,15 +286,15 @@ async fn read_frames(
             return Ok(());
         }
         frames.commit(count);
-        (stranger_bytes, progressed) = (stranger_bytes.saturating_sub(count), Instant::now());
+        (login_bytes_left, progressed) = (login_bytes_left.saturating_sub(count), Instant::now());
     }
 }
 
 /// Reads up to `room` bytes into the splitter. Dropping the future loses none.
 async fn read(socket: &mut Reader<'_>, frames: &mut FrameSplitter, room: usize, since: Instant) -> Result<usize, End> {
     let is_idle = frames.is_idle();
-    let patience = if is_idle { BUFFER_KEPT } else { FRAME_PAUSE_MAX };
-    if let Ok(count) = timeout_at(since + patience, socket.read(frames.spare_up_to(room))).await {
+    let wait_max = if is_idle { BUFFER_KEPT } else { FRAME_PAUSE_MAX };
+    if let Ok(count) = timeout_at(since + wait_max, socket.read(frames.spare_up_to(room))).await {
         return Ok(count?);
     }
     if !is_idle {

@@ -1,6 +1,6 @@
 //! Events that a node's threads and tasks send to the core's thread.
 //!
-//! Invariant: the end of every connection and link is reported exactly once. [`Farewell`] ensures that even if a task
+//! Invariant: the end of every connection and link is reported exactly once. [`SendOnDrop`] ensures that even if a task
 //! is aborted or panics.
 
 use std::{net::IpAddr, sync::mpsc};
@@ -42,18 +42,18 @@ pub(crate) enum Event {
 }
 
 /// Sends an input when it is dropped.
-pub(crate) struct Farewell {
+pub(crate) struct SendOnDrop {
     events: Events,
     input: Option<Input>,
 }
 
-impl Farewell {
+impl SendOnDrop {
     pub(crate) fn new(events: Events, input: Input) -> Self {
         Self { events, input: Some(input) }
     }
 }
 
-impl Drop for Farewell {
+impl Drop for SendOnDrop {
     fn drop(&mut self) {
         if let Some(input) = self.input.take() {
             tell(&self.events, input);

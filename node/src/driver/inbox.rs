@@ -37,7 +37,7 @@ impl Inbox {
             None => self.queue.recv().ok(),
             Some(deadline) => match deadline.since(clock.monotonic()) {
                 Duration::ZERO => None,
-                patience => self.queue.recv_timeout(patience).ok(),
+                wait_max => self.queue.recv_timeout(wait_max).ok(),
             },
         };
         let came = event.is_some();

@@ -32,7 +32,7 @@ use tokio::{
 
 use super::{
     crypto::{Crypto, Handshakes},
-    event::{Event, Events, Farewell, tell},
+    event::{Event, Events, SendOnDrop, tell},
     socket::{self, Reader, Shortcut},
 };
 use crate::security::Socket;
@@ -40,9 +40,9 @@ use crate::security::Socket;
 /// Concurrent accepted links, far more than the peers of a cluster need.
 const ACCEPTED_MAX: usize = 256;
 /// The timeout of a dial. The core decides when to retry.
-const DIAL_PATIENCE: Duration = Duration::from_secs(2);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a write may stall. The core closes unresponsive links much earlier.
-const WRITE_PATIENCE: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of one link that wait for the core's thread.
 const QUEUED_BYTES_MAX: usize = 2 * limits::PEER_FRAME_BYTES_MAX;
 
@@ -81,10 +81,10 @@ impl Link {
         let shortcut = Arc::<Shortcut>::default();
         let shared = Arc::clone(&shortcut);
         // Created outside the task, so that `LinkDown` is sent even if the task is aborted before its first poll.
-        let farewell = Farewell::new(events.clone(), Input::LinkDown { link: id });
+        let on_close = SendOnDrop::new(events.clone(), Input::LinkDown { link: id });
         let task = runtime.spawn(async move {
-            let _farewell = farewell;
-            let connect = timeout(DIAL_PATIENCE, connect(&dial, crypto.as_deref())).await;
+            let _on_close = on_close;
+            let connect = timeout(DIAL_TIMEOUT, connect(&dial, crypto.as_deref())).await;
             match connect.unwrap_or_else(|_elapsed| Err(io::ErrorKind::TimedOut.into())) {
                 Ok(stream) => {
                     tell(&events, Input::LinkUp { link: id });
@@ -165,19 +165,19 @@ fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events
     let (sends, outgoing) = mpsc::unbounded_channel();
     let shortcut = Arc::<Shortcut>::default();
     let shared = Arc::clone(&shortcut);
-    let (known, is_known) = oneshot::channel::<Farewell>();
+    let (known, is_known) = oneshot::channel::<SendOnDrop>();
     let task = runtime.spawn({
         let events = events.clone();
         async move {
             let _slot = slot;
             // The core must receive `LinkAccepted` before the first frame.
-            let Ok(_farewell) = is_known.await else { return };
+            let Ok(_on_close) = is_known.await else { return };
             serve(socket, id, outgoing, &shared, &events, &logger).await;
         }
     });
     let link = Link { sends, shortcut, task: task.abort_handle() };
     drop(events.send(Event::LinkAccepted { id, link }));
-    drop(known.send(Farewell::new(events.clone(), Input::LinkDown { link: id })));
+    drop(known.send(SendOnDrop::new(events.clone(), Input::LinkDown { link: id })));
 }
 
 async fn serve(
@@ -197,7 +197,7 @@ async fn serve(
         }
     };
     let (mut reader, mut writer) = socket.split();
-    let write = socket::write_all(&mut writer, &mut outgoing, WRITE_PATIENCE, |bytes| {
+    let write = socket::write_all(&mut writer, &mut outgoing, WRITE_TIMEOUT, |bytes| {
         shortcut.task_wrote(bytes);
         tell(events, Input::LinkWritten { link: id, bytes });
     });
@@ -211,9 +211,9 @@ async fn serve(
 
 async fn read_frames(socket: &mut Reader<'_>, link: LinkId, events: &Events) -> Result<(), End> {
     const PEER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX };
-    const STRANGER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
+    const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
     // The small limit for the first frame also applies to dialled links, where no large frame is expected.
-    let mut frames = FrameSplitter::new(STRANGER);
+    let mut frames = FrameSplitter::new(UNVERIFIED);
     let queue = Arc::new(Semaphore::new(QUEUED_BYTES_MAX));
     loop {
         while let Some(frame) = frames.next_frame()? {

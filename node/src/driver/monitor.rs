@@ -81,7 +81,7 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
         {
             connection.abort();
         }
-        oldest.push_back(connections.spawn(monitor.clone().converse(stream)));
+        oldest.push_back(connections.spawn(monitor.clone().serve_http(stream)));
     }
 }
 
@@ -90,7 +90,7 @@ impl Monitor {
         Self { events, logger, measured: Arc::default(), checked: Arc::default(), tokens: tokens.map(Arc::from) }
     }
 
-    async fn converse(self, stream: TcpStream) {
+    async fn serve_http(self, stream: TcpStream) {
         let answer = service_fn(|request: Request<_>| {
             let monitor = self.clone();
             async move {

@@ -37,7 +37,7 @@ use super::{
     job_threads::JobThreads,
     links,
     monitor::{self, Monitor},
-    places::Places,
+    places::ConnectionSlots,
     thread,
 };
 use crate::security::NodeSecurity;
@@ -51,7 +51,7 @@ const BLOCKING_THREADS: usize = 2;
 /// net.core.somaxconn.
 const LISTEN_BACKLOG: u32 = 65_535;
 /// How long clients of a stopped node get to read their remaining responses.
-const FLUSH_PATIENCE: Duration = Duration::from_millis(1500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The resources of a node. The caller opens them, so that its errors can name the responsible flag.
 pub struct NodeSetup {
@@ -95,7 +95,7 @@ pub struct Node {
     clients_runtime: Runtime,
     links_runtime: Runtime,
     crypto_runtime: Option<Runtime>,
-    places: Places,
+    places: ConnectionSlots,
     threads: Vec<JoinHandle<()>>,
     disk: Arc<Counts>,
     logger: Logger,
@@ -134,7 +134,7 @@ impl Node {
         let crypto = security
             .zip(crypto_runtime.as_ref())
             .map(|(security, runtime)| Crypto::start(security, runtime.handle().clone(), logger.clone()));
-        let places = Places::new(resources.machine);
+        let places = ConnectionSlots::new(resources.machine);
         let mut listeners = vec![{
             let _entered = links_runtime.enter();
             links_runtime.spawn(links::accept(listen(peer_listener)?, crypto.clone(), events.clone(), logger.clone()))
@@ -215,10 +215,10 @@ impl Node {
 
     /// Waits until nothing of the node is left. To be called after the end, and outside asynchronous code.
     pub fn join(self) {
-        self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_PATIENCE));
-        self.clients_runtime.block_on(self.places.all_left(FLUSH_PATIENCE));
-        self.clients_runtime.shutdown_timeout(FLUSH_PATIENCE);
-        self.links_runtime.shutdown_timeout(FLUSH_PATIENCE);
+        self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_TIMEOUT));
+        self.clients_runtime.block_on(self.places.all_left(FLUSH_TIMEOUT));
+        self.clients_runtime.shutdown_timeout(FLUSH_TIMEOUT);
+        self.links_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         for thread in self.threads {
             // A panic was reported when it happened.
             drop(thread.join());

@@ -14,31 +14,31 @@ use tokio::{
 const SURPLUS: usize = 256;
 
 #[derive(Clone)]
-pub(crate) struct Places {
+pub(crate) struct ConnectionSlots {
     free: Arc<Semaphore>,
     count: u32,
 }
 
 /// Taken while a connection lives.
-pub(crate) type Place = OwnedSemaphorePermit;
+pub(crate) type ConnectionSlot = OwnedSemaphorePermit;
 
-impl Places {
+impl ConnectionSlots {
     pub(crate) fn new(machine: Machine) -> Self {
         let count = u32::try_from(Resources::connections_max(machine) + SURPLUS).unwrap_or(u32::MAX);
         Self { free: Arc::new(Semaphore::new(count as usize)), count }
     }
 
     /// Waits for a free slot.
-    pub(crate) async fn take(&self) -> Place {
+    pub(crate) async fn take(&self) -> ConnectionSlot {
         Arc::clone(&self.free).acquire_owned().await.expect("the places are never closed")
     }
 
-    pub(crate) fn try_take(&self) -> Option<Place> {
+    pub(crate) fn try_take(&self) -> Option<ConnectionSlot> {
         Arc::clone(&self.free).try_acquire_owned().ok()
     }
 
     /// Waits a bounded time until all connections are closed.
-    pub(crate) async fn all_left(&self, patience: Duration) {
-        drop(timeout(patience, self.free.acquire_many(self.count)).await);
+    pub(crate) async fn all_left(&self, wait_max: Duration) {
+        drop(timeout(wait_max, self.free.acquire_many(self.count)).await);
     }
 }

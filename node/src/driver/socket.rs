@@ -143,11 +143,11 @@ impl Shortcut {
 }
 
 /// Writes the slices from `sends` until the channel is closed and empty, and calls `written` with the size of each
-/// write. Fails if a write stalls for `patience`.
+/// write. Fails if a write stalls for `wait_max`.
 pub(crate) async fn write_all(
     socket: &mut (impl AsyncWrite + Unpin),
     sends: &mut UnboundedReceiver<Vec<Bytes>>,
-    patience: Duration,
+    wait_max: Duration,
     mut written: impl FnMut(usize),
 ) -> io::Result<()> {
     let mut queue: VecDeque<Bytes> = VecDeque::new();
@@ -170,7 +170,7 @@ pub(crate) async fn write_all(
             *slot = IoSlice::new(bytes);
             count += 1;
         }
-        let bytes = match timeout(patience, socket.write_vectored(&slices[..count])).await {
+        let bytes = match timeout(wait_max, socket.write_vectored(&slices[..count])).await {
             Ok(result) => result?,
             Err(_elapsed) => return Err(io::ErrorKind::TimedOut.into()),
         };
@@ -181,7 +181,7 @@ pub(crate) async fn write_all(
         written(bytes);
         if queue.is_empty() {
             // TLS buffers the bytes that the socket did not accept.
-            timeout(patience, socket.flush()).await??;
+            timeout(wait_max, socket.flush()).await??;
         }
     }
 }

@@ -89,7 +89,7 @@ pub enum SettingsError {
     #[error("{origin}: node {node} cannot be reached at {address}: port 0 is not valid")]
     PeerPort { origin: Origin, node: NodeId, address: String },
     #[error("{origin}: nodes {first} and {second} cannot both be at {address}")]
-    PeersAtOnePlace { origin: Origin, first: NodeId, second: NodeId, address: String },
+    DuplicatePeerAddress { origin: Origin, first: NodeId, second: NodeId, address: String },
     #[error("{first} {first_at} and {second} {second_at} are the same port: give each a port of its own")]
     OnePort { first: &'static str, first_at: Endpoint, second: &'static str, second_at: Endpoint },
     #[error("{origin}: {key} has no effect without {needs}: set that too, or remove it")]
@@ -283,7 +283,7 @@ impl Values {
                 return Err(SettingsError::PeerPort { origin, node, address });
             }
             if let Some(first) = places.insert(&peer.address, node) {
-                return Err(SettingsError::PeersAtOnePlace { origin, first, second: node, address });
+                return Err(SettingsError::DuplicatePeerAddress { origin, first, second: node, address });
             }
         }
         Ok(())

@@ -37,9 +37,9 @@ use crate::{
 };
 
 /// How long a method waits for the cluster. It allows for a machine that runs many tests at once.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of a request to one node, after which the cluster rechecks which nodes are healthy.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests to the nodes.
 const POLL_PAUSE: Duration = Duration::from_millis(5);
 
@@ -68,13 +68,13 @@ pub enum Error {
     DataDirectory(#[from] DataDirectoryError),
     #[error("node {node} ended: {end}")]
     NodeEnded { node: i32, end: NodeEnd },
-    #[error("the nodes were not ready after {} s; their log says what they wait for", PATIENCE.as_secs())]
+    #[error("the nodes were not ready after {} s; their log says what they wait for", WAIT_TIMEOUT.as_secs())]
     NotReady,
     #[error(transparent)]
     Client(#[from] kauri_client::Error),
     #[error(
         "partition {partition} of {topic} had no healthy leader for {} s: a majority of its replicas must be healthy",
-        PATIENCE.as_secs()
+        WAIT_TIMEOUT.as_secs()
     )]
     NoLeader { topic: String, partition: i32 },
 }
@@ -133,7 +133,7 @@ impl Cluster {
                 }
             }
         };
-        timeout(PATIENCE, agreed).await.map_err(|_| Error::NoLeader { topic: topic.to_owned(), partition })?
+        timeout(WAIT_TIMEOUT, agreed).await.map_err(|_| Error::NoLeader { topic: topic.to_owned(), partition })?
     }
 
     /// Ends a node as `kill -9` does: it hands over no leadership and writes no checkpoint. When this returns, its
@@ -153,7 +153,7 @@ impl Cluster {
         if self.members.iter().all(Member::is_healthy) {
             return self.wait_until_ready().await;
         }
-        timeout(PATIENCE, member.wait_for(|state| state.recovered)).await.map_err(|_| Error::NotReady)?
+        timeout(WAIT_TIMEOUT, member.wait_for(|state| state.recovered)).await.map_err(|_| Error::NotReady)?
     }
 
     /// Stops a node as SIGSTOP does: its connections stay open, and it responds to no client and no peer. Does nothing
@@ -199,7 +199,7 @@ impl Cluster {
             }
             Ok(())
         };
-        timeout(PATIENCE, ready).await.map_err(|_| Error::NotReady)?
+        timeout(WAIT_TIMEOUT, ready).await.map_err(|_| Error::NotReady)?
     }
 }
 
@@ -212,7 +212,7 @@ impl fmt::Debug for Cluster {
 /// A new client each time, because one that has learned of other nodes might send its request to them.
 fn admin(member: &Member) -> Result<Admin, Error> {
     let builder = Client::builder(member.client_port.address.to_string()).client_id("kauri-testing");
-    Ok(builder.timeout(REQUEST_PATIENCE).connect_lazy()?.admin())
+    Ok(builder.timeout(REQUEST_TIMEOUT).connect_lazy()?.admin())
 }
 
 /// `None` if the node names no leader, or does not respond in time.

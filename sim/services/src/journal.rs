@@ -61,7 +61,7 @@ pub(crate) fn note(text: impl Display) {
     if let Some(Turn { instance, now }) = host::turn().filter(|turn| turn.instance != observer::NAME)
         && !host::is_killed()
     {
-        event(now, Event::Said { text: format!("{instance}: {text}") });
+        event(now, Event::ClientNote { text: format!("{instance}: {text}") });
     }
 }
 

@@ -14,11 +14,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn the_first_breach_is_reported() {
-        let mut story = Story::default().acknowledged(1, 1, 0);
+        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0);
         story.clone().passes(check);
         story.history.breach("first".to_owned());
         story.history.breach("second".to_owned());

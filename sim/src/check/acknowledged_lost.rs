@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use super::Log;
 use crate::{
     failure::Failure,
-    history::{History, Outcome, READS_AGAIN},
+    history::{FINAL_READER, History, Outcome},
 };
 
 pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
-    let mut reads_again = history.reads().iter().filter(|read| read.consumer >= READS_AGAIN).peekable();
+    let mut reads_again = history.reads().iter().filter(|read| read.consumer >= FINAL_READER).peekable();
     let again = reads_again.peek().is_some().then(|| Log::of_reads(reads_again));
     let log = again.as_ref().unwrap_or(log);
     for (send, offset) in history.acknowledged() {
@@ -41,14 +41,14 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{P, Story, value},
+        super::story::{HistoryBuilder, P, value},
         *,
     };
     use crate::time::Instant;
 
     #[test]
     fn an_acknowledged_record_that_nobody_reads_is_lost() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .acknowledged(1, 2, 1)
             .read(1, 0, &[(1, 1)], 1)
@@ -57,26 +57,26 @@ mod tests {
 
     #[test]
     fn a_record_that_was_read_once_and_is_gone_is_lost() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .acknowledged(1, 2, 1)
             .read(1, 0, &[(1, 1), (1, 2)], 2)
-            .read(READS_AGAIN, 1, &[(1, 2)], 2)
+            .read(FINAL_READER, 1, &[(1, 2)], 2)
             .caught_by(check, "p1-1 was acknowledged at offset 0 of partition 3 and is not there");
     }
 
     #[test]
     fn an_empty_final_read_means_that_all_records_are_lost() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1)], 1)
-            .read(READS_AGAIN, 0, &[], 0)
+            .read(FINAL_READER, 0, &[], 0)
             .caught_by(check, "p1-1 was acknowledged at offset 0 of partition 3 and is not there");
     }
 
     #[test]
     fn a_record_reported_as_delivered_must_be_in_its_partition() {
-        let mut story = Story::default().unknown(1, 1).acknowledged(1, 2, 1);
+        let mut story = HistoryBuilder::default().unknown(1, 1).acknowledged(1, 2, 1);
         let send = story.history.send(P, value(1, 3), Instant(9));
         story.history.deliver(send);
         story.clone().read(1, 0, &[(1, 3), (1, 2)], 2).passes(check);
@@ -88,19 +88,19 @@ mod tests {
 
     #[test]
     fn earlier_reads_count_without_a_final_read() {
-        Story::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1)], 1).read(2, 0, &[], 1).passes(check);
+        HistoryBuilder::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1)], 1).read(2, 0, &[], 1).passes(check);
     }
 
     #[test]
     fn a_final_read_may_be_empty_at_first_or_if_nothing_was_acknowledged() {
-        let story = Story::default().acknowledged(1, 1, 0).read(READS_AGAIN, 0, &[], 1);
-        story.read(READS_AGAIN, 0, &[(1, 1)], 1).passes(check);
-        Story::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).read(READS_AGAIN, 0, &[], 1).passes(check);
+        let story = HistoryBuilder::default().acknowledged(1, 1, 0).read(FINAL_READER, 0, &[], 1);
+        story.read(FINAL_READER, 0, &[(1, 1)], 1).passes(check);
+        HistoryBuilder::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).read(FINAL_READER, 0, &[], 1).passes(check);
     }
 
     #[test]
     fn unacknowledged_records_may_be_present_or_absent() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .unknown(1, 2)
             .unknown(1, 3)

@@ -36,11 +36,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{P, Story},
+        super::story::{HistoryBuilder, P},
         *,
     };
 
-    impl Story {
+    impl HistoryBuilder {
         fn committed(mut self, position: i64, is_acknowledged: bool) -> Self {
             let now = self.now();
             let commit = self.history.commit(P, position, now);
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_fetch_must_return_the_committed_offset() {
-        let story = Story::default().fetched(-1).committed(5, true);
+        let story = HistoryBuilder::default().fetched(-1).committed(5, true);
         story.clone().fetched(5).passes(check);
         story
             .clone()
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn an_unacknowledged_commit_may_appear_but_not_disappear_again() {
-        let story = Story::default().committed(5, true).committed(6, false);
+        let story = HistoryBuilder::default().committed(5, true).committed(6, false);
         story.clone().fetched(5).fetched(6).passes(check);
         story
             .fetched(6)

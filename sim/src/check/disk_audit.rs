@@ -33,7 +33,7 @@ impl<C: Core> World<C> {
         let views: Vec<Option<NodeView>> = (0..self.nodes.len()).map(|node| self.view(node)).collect();
         // Copies cannot be counted after WAL damage, which may have hit a counted copy, or after a disaster, whose
         // survivors are a minority until the other nodes are refilled.
-        let counts = !self.copies.is_anyone_hurt_beyond_segments() && !self.aftermath.has_come;
+        let counts = !self.copies.any_damage_beyond_segments() && !self.aftermath.has_happened;
         let (committed, of_moving) = match (counts, self.plan.elastic) {
             (false, _) => (Vec::new(), Vec::new()),
             (true, None) => (self.committed(&views), Vec::new()),
@@ -44,7 +44,7 @@ impl<C: Core> World<C> {
             // A log has no entry at its initial index.
             let oldest = newest.0.saturating_sub(AUDITED_ENTRIES).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
             let durable_bytes = &durable_bytes;
-            (oldest..=newest.0).map(LogIndex).map(move |index| committed_is_durable::Found {
+            (oldest..=newest.0).map(LogIndex).map(move |index| committed_is_durable::Durability {
                 group,
                 index,
                 copies: durable_bytes.copies(group, index),
@@ -58,7 +58,7 @@ impl<C: Core> World<C> {
         };
         let applied = applied.flat_map(|(node, view)| self.applied(node, view, end(node)));
         // After a restore, terms may repeat, and the WAL still holds the entries of abandoned replicas.
-        let verdict = if self.restore.has_come() { Ok(()) } else { log_matching::check(durable_bytes.named()) };
+        let verdict = if self.restore.has_happened() { Ok(()) } else { log_matching::check(durable_bytes.named()) };
         let verdict = verdict
             .and_then(|()| committed_is_durable::check(found.chain(of_moving)))
             .and_then(|()| applied_is_durable::check(applied));
@@ -93,9 +93,9 @@ impl<C: Core> World<C> {
         node: usize,
         view: &'a NodeView,
         end: impl Fn(GroupId) -> Option<LogIndex> + 'a,
-    ) -> impl Iterator<Item = applied_is_durable::Found> + 'a {
-        let groups = if self.copies.is_hurt_beyond_segments(node) { &[][..] } else { &view.groups };
-        groups.iter().map(move |group| applied_is_durable::Found {
+    ) -> impl Iterator<Item = applied_is_durable::Durability> + 'a {
+        let groups = if self.copies.has_damage_beyond_segments(node) { &[][..] } else { &view.groups };
+        groups.iter().map(move |group| applied_is_durable::Durability {
             node,
             group: group.group,
             applied: group.applied,

@@ -22,12 +22,12 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
     use crate::time::Span;
 
     #[test]
     fn a_record_at_two_offsets_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (2, 1), (1, 1)], 3)
             .caught_by(check, "p1-1 is at offset 0 of partition 3 and again at offset 2 of partition 3");
@@ -35,7 +35,7 @@ mod tests {
 
     #[test]
     fn a_record_marked_as_repeatable_may_be_stored_twice() {
-        let mut story = Story::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1), (1, 1)], 2);
+        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1), (1, 1)], 2);
         story.history.may_repeat([super::super::story::value(1, 1)]);
         story.passes(check);
     }
@@ -43,7 +43,7 @@ mod tests {
     #[test]
     fn a_duplicate_passes_only_if_its_producer_may_have_expired() {
         let story = |seconds: u64| {
-            let mut story = Story::default();
+            let mut story = HistoryBuilder::default();
             story.history = History::with_expiry(Some(Span::seconds(40)));
             let story = story.unknown(1, 1).read(1, 0, &[(1, 1)], 1);
             (0..seconds * 1_000).fold(story, |story, _| story.later()).read(1, 1, &[(1, 1)], 2)
@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn two_consumers_may_read_the_same_record_and_one_may_read_it_again() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1)], 1)
             .read(2, 0, &[(1, 1)], 1)

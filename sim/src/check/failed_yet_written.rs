@@ -26,11 +26,11 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn a_failed_record_in_the_log_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .failed(1, 1)
             .read(1, 0, &[(1, 1)], 1)
             .caught_by(check, "p1-1 failed, and is at offset 0 of partition 3");
@@ -38,6 +38,6 @@ mod tests {
 
     #[test]
     fn a_record_with_an_unknown_outcome_may_be_in_the_log() {
-        Story::default().failed(1, 1).unknown(1, 2).read(1, 0, &[(1, 2)], 1).passes(check);
+        HistoryBuilder::default().failed(1, 1).unknown(1, 2).read(1, 0, &[(1, 2)], 1).passes(check);
     }
 }

@@ -48,11 +48,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn a_decreasing_high_watermark_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[], 5)
             .read(1, 0, &[], 4)
             .caught_by(check, "consumer 1 of partition 3 was told the high watermark 5 and then 4");
@@ -60,19 +60,19 @@ mod tests {
 
     #[test]
     fn a_record_beyond_the_high_watermark_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 1)
             .caught_by(check, "consumer 1 of partition 3 got p1-2 at offset 1 with a high watermark of 1");
     }
 
     #[test]
     fn another_consumer_may_be_behind() {
-        Story::default().read(1, 0, &[], 5).read(2, 0, &[], 4).read(1, 0, &[(1, 1)], 5).passes(check);
+        HistoryBuilder::default().read(1, 0, &[], 5).read(2, 0, &[], 4).read(1, 0, &[(1, 1)], 5).passes(check);
     }
 
     #[test]
     fn a_leader_that_was_deposed_may_be_behind() {
-        Story::default()
+        HistoryBuilder::default()
             .read_of(Source::Leader { epoch: 3 }, 1, 0, &[], 5)
             .read_of(Source::Leader { epoch: 2 }, 1, 0, &[], 4)
             .read_of(Source::Leader { epoch: 3 }, 1, 0, &[], 5)
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_later_leader_that_is_behind_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read_of(Source::Leader { epoch: 2 }, 1, 0, &[], 5)
             .read_of(Source::Leader { epoch: 3 }, 1, 0, &[], 4)
             .caught_by(check, "consumer 1 of partition 3 was told the high watermark 5 and then 4");
@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn without_epochs_a_decrease_on_one_node_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read_of(Source::Node(0), 1, 0, &[], 5)
             .read_of(Source::Node(1), 1, 0, &[], 3)
             .read_of(Source::Node(1), 1, 0, &[], 2)

@@ -36,13 +36,13 @@ mod tests {
     use kauri_core::ids::Offset;
 
     use super::{
-        super::story::{P, Story, value},
+        super::story::{HistoryBuilder, P, value},
         *,
     };
 
     #[test]
     fn two_readers_that_see_different_records_are_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(2, 0, &[(1, 1), (2, 1)], 2)
             .caught_by(check, "offset 1 of partition 3 is p1-2 and p2-1");
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn an_acknowledgement_with_the_wrong_offset_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(2, 1), (1, 1)], 2)
             .caught_by(check, "offset 0 of partition 3 is p1-1 and p2-1");
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn a_group_that_processed_something_else_is_caught() {
-        let mut story = Story::default().read(1, 0, &[(1, 1)], 1);
+        let mut story = HistoryBuilder::default().read(1, 0, &[(1, 1)], 1);
         story.history.process(P, Offset(0), value(1, 1));
         story.clone().passes(check);
         story.history.process(P, Offset(1), value(1, 2));
@@ -67,6 +67,6 @@ mod tests {
 
     #[test]
     fn readers_that_agree_pass() {
-        Story::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1)], 1).read(2, 0, &[(1, 1)], 1).passes(check);
+        HistoryBuilder::default().acknowledged(1, 1, 0).read(1, 0, &[(1, 1)], 1).read(2, 0, &[(1, 1)], 1).passes(check);
     }
 }

@@ -8,10 +8,10 @@
 
 use kauri_core::ids::Offset;
 
-use super::{Log, ends::Ends, places::Places};
+use super::{Log, ends::Ends, places::RecordOffsets};
 use crate::{
     failure::Failure,
-    history::{Found, History, Search, Send, Sought},
+    history::{Found, History, Search, SearchTarget, Send},
     time::Instant,
 };
 
@@ -19,17 +19,17 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
     if history.searches().is_empty() {
         return Ok(());
     }
-    let (ends, partitions) = (Ends::of(history), Places::of(history, log));
-    let none = Places::default();
+    let (ends, partitions) = (Ends::of(history), RecordOffsets::of(history, log));
+    let none = RecordOffsets::default();
     for search in history.searches() {
         let Some((at, found)) = search.answer else { continue };
         let places = partitions.get(&search.partition).unwrap_or(&none);
         let end = ends.before(search.partition, search.invoked).map_or(Offset(0), |end| end.end);
         let impossible = found.and_then(|found| why_not_there(found, at, places));
-        if let Some(wrong) = impossible.or_else(|| what_is_better(search, found, end, places)) {
+        if let Some(wrong) = impossible.or_else(|| better_match(search, found, end, places)) {
             let asked = match search.sought {
-                Sought::Since(time) => format!("the first record since {time} ms"),
-                Sought::Latest => "the latest record".to_owned(),
+                SearchTarget::Since(time) => format!("the first record since {time} ms"),
+                SearchTarget::Latest => "the latest record".to_owned(),
             };
             let answered = found.map_or_else(
                 || "there is none".to_owned(),
@@ -65,7 +65,7 @@ fn check_epochs(history: &History) -> Result<(), Failure> {
 }
 
 /// Why the returned record cannot have been in the log when the response arrived, if so.
-fn why_not_there(found: Found, at: Instant, places: &Places<'_>) -> Option<String> {
+fn why_not_there(found: Found, at: Instant, places: &RecordOffsets<'_>) -> Option<String> {
     if let Some(send) = places.known.get(&found.offset)
         && send.timestamp() != found.timestamp
     {
@@ -87,21 +87,21 @@ fn why_not_there(found: Found, at: Instant, places: &Places<'_>) -> Option<Strin
 }
 
 /// Describes a better match than `found`, if any. `end` is a lower bound of the log's end at the time of the request.
-fn what_is_better(search: &Search, found: Option<Found>, end: Offset, places: &Places<'_>) -> Option<String> {
+fn better_match(search: &Search, found: Option<Found>, end: Offset, places: &RecordOffsets<'_>) -> Option<String> {
     let is_better = |send: &Send| match (search.sought, found) {
-        (Sought::Since(time), _) => send.timestamp() >= time,
-        (Sought::Latest, Some(found)) => send.timestamp() > found.timestamp,
-        (Sought::Latest, None) => true,
+        (SearchTarget::Since(time), _) => send.timestamp() >= time,
+        (SearchTarget::Latest, Some(found)) => send.timestamp() > found.timestamp,
+        (SearchTarget::Latest, None) => true,
     };
-    if let (Sought::Since(time), Some(found)) = (search.sought, found)
+    if let (SearchTarget::Since(time), Some(found)) = (search.sought, found)
         && found.timestamp < time
     {
         return Some("that is too early".to_owned());
     }
     // All records before the result existed during the search. In a search by time, no later record is a better match.
     let end = match (search.sought, found) {
-        (Sought::Since(_), Some(found)) => found.offset,
-        (Sought::Latest, Some(found)) => end.max(found.offset),
+        (SearchTarget::Since(_), Some(found)) => found.offset,
+        (SearchTarget::Latest, Some(found)) => end.max(found.offset),
         (_, None) => end,
     };
     let (offset, send) = places.known.range(..end).find(|(_, send)| is_better(send))?;
@@ -111,18 +111,23 @@ fn what_is_better(search: &Search, found: Option<Found>, end: Offset, places: &P
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{P, Story},
+        super::story::{HistoryBuilder, P},
         *,
     };
 
     /// Offsets 0 and 1 hold records of 0 ms, 2 and 3 of 1 ms.
-    fn story() -> Story {
-        Story::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).later().acknowledged(1, 3, 2).acknowledged(1, 4, 3)
+    fn story() -> HistoryBuilder {
+        HistoryBuilder::default()
+            .acknowledged(1, 1, 0)
+            .acknowledged(1, 2, 1)
+            .later()
+            .acknowledged(1, 3, 2)
+            .acknowledged(1, 4, 3)
     }
 
     #[test]
     fn a_response_that_skips_an_earlier_record_is_caught() {
-        story().searched(Sought::Since(1), Some((3, 1))).caught_by(
+        story().searched(SearchTarget::Since(1), Some((3, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 3, of 1 ms; but p1-3 of \
              1 ms is at offset 2",
@@ -131,7 +136,7 @@ mod tests {
 
     #[test]
     fn an_empty_response_despite_an_acknowledged_match_is_caught() {
-        story().searched(Sought::Since(1), None).caught_by(
+        story().searched(SearchTarget::Since(1), None).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p1-3 of 1 ms is at \
              offset 2",
@@ -140,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_wrong_timestamp_is_caught() {
-        story().searched(Sought::Since(1), Some((1, 1))).caught_by(
+        story().searched(SearchTarget::Since(1), Some((1, 1))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 1 ms; but p1-2, \
              which is there, is of 0 ms",
@@ -151,10 +156,10 @@ mod tests {
     fn a_record_that_nobody_sent_is_caught() {
         let answered = "the answer was: it is at offset 99, of 7 ms; but no record of that time can be there";
         story()
-            .searched(Sought::Since(5), Some((99, 7)))
+            .searched(SearchTarget::Since(5), Some((99, 7)))
             .caught_by(check, &format!("asked for the first record since 5 ms of partition 3, {answered}"));
         story()
-            .searched(Sought::Latest, Some((99, 7)))
+            .searched(SearchTarget::Latest, Some((99, 7)))
             .caught_by(check, &format!("asked for the latest record of partition 3, {answered}"));
     }
 
@@ -163,12 +168,12 @@ mod tests {
         let asked = "asked for the latest record of partition 3, the answer was: it is at offset";
         // Records with that timestamp were sent, but all have other offsets.
         story()
-            .searched(Sought::Latest, Some((99, 1)))
+            .searched(SearchTarget::Latest, Some((99, 1)))
             .caught_by(check, &format!("{asked} 99, of 1 ms; but no record of that time can be there"));
         let story = story().unknown(2, 1).unknown(2, 2);
-        story.clone().searched(Sought::Latest, Some((5, 1))).passes(check);
+        story.clone().searched(SearchTarget::Latest, Some((5, 1))).passes(check);
         story
-            .searched(Sought::Latest, Some((6, 1)))
+            .searched(SearchTarget::Latest, Some((6, 1)))
             .caught_by(check, &format!("{asked} 6, of 1 ms; but there can have been 6 records at most"));
     }
 
@@ -176,21 +181,21 @@ mod tests {
     fn a_record_that_was_not_sent_yet_is_caught() {
         let asked = "asked for the latest record of partition 3, the answer was: it is at offset";
         story()
-            .searched(Sought::Latest, Some((4, 1)))
+            .searched(SearchTarget::Latest, Some((4, 1)))
             .acknowledged(1, 5, 4)
             .caught_by(check, &format!("{asked} 4, of 1 ms; but p1-5, which is at offset 4, was sent after that"));
         story()
             .unknown(2, 1)
-            .searched(Sought::Latest, Some((5, 1)))
+            .searched(SearchTarget::Latest, Some((5, 1)))
             .acknowledged(1, 5, 4)
             .caught_by(check, &format!("{asked} 5, of 1 ms; but p1-5, which is at offset 4, was sent after that"));
     }
 
     #[test]
     fn skipping_an_unacknowledged_record_below_a_known_end_is_caught() {
-        let story = Story::default().later().unknown(2, 1).later().acknowledged(1, 1, 1);
+        let story = HistoryBuilder::default().later().unknown(2, 1).later().acknowledged(1, 1, 1);
         story
-            .searched(Sought::Since(1), Some((1, 2)))
+            .searched(SearchTarget::Since(1), Some((1, 2)))
             .read(1, 0, &[(2, 1), (1, 1)], 2)
             .caught_by(
                 check,
@@ -198,7 +203,7 @@ mod tests {
                  of 1 ms is at offset 0",
             );
         // A record below a returned latest offset exists, even if it was never acknowledged.
-        Story::default().later().unknown(2, 1).probed(1).searched(Sought::Since(1), None).read(1, 0, &[(2, 1)], 1).caught_by(
+        HistoryBuilder::default().later().unknown(2, 1).probed(1).searched(SearchTarget::Since(1), None).read(1, 0, &[(2, 1)], 1).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: there is none; but p2-1 of 1 ms is at \
              offset 0",
@@ -207,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_record_that_is_too_early_is_caught() {
-        story().searched(Sought::Since(1), Some((1, 0))).caught_by(
+        story().searched(SearchTarget::Since(1), Some((1, 0))).caught_by(
             check,
             "asked for the first record since 1 ms of partition 3, the answer was: it is at offset 1, of 0 ms; but that is \
              too early",
@@ -216,7 +221,7 @@ mod tests {
 
     #[test]
     fn a_wrong_maximum_timestamp_is_caught() {
-        story().searched(Sought::Latest, Some((0, 0))).caught_by(
+        story().searched(SearchTarget::Latest, Some((0, 0))).caught_by(
             check,
             "asked for the latest record of partition 3, the answer was: it is at offset 0, of 0 ms; but p1-3 of 1 ms is at \
              offset 2",
@@ -226,9 +231,12 @@ mod tests {
     #[test]
     fn epochs_that_fall_along_the_log_or_change_are_caught() {
         let found = |offset, timestamp, epoch| {
-            (Sought::Since(timestamp), Some(Found { offset: Offset(offset), timestamp, leader_epoch: Some(epoch) }))
+            (
+                SearchTarget::Since(timestamp),
+                Some(Found { offset: Offset(offset), timestamp, leader_epoch: Some(epoch) }),
+            )
         };
-        let searched = |answers: &[(Sought, Option<Found>)]| {
+        let searched = |answers: &[(SearchTarget, Option<Found>)]| {
             answers.iter().fold(story(), |story, (sought, found)| story.searched_for(*sought, *found))
         };
         searched(&[found(2, 1, 5), found(0, 0, 4), found(2, 1, 5)]).passes(check);
@@ -240,19 +248,20 @@ mod tests {
 
     #[test]
     fn correct_responses_pass() {
-        let story = story().searched(Sought::Since(0), Some((0, 0))).searched(Sought::Since(1), Some((2, 1)));
-        let story = story.searched(Sought::Since(2), None).searched(Sought::Latest, Some((2, 1)));
-        story.searched(Sought::Latest, Some((3, 1))).passes(check);
+        let story =
+            story().searched(SearchTarget::Since(0), Some((0, 0))).searched(SearchTarget::Since(1), Some((2, 1)));
+        let story = story.searched(SearchTarget::Since(2), None).searched(SearchTarget::Latest, Some((2, 1)));
+        story.searched(SearchTarget::Latest, Some((3, 1))).passes(check);
     }
 
     #[test]
     fn a_search_may_miss_a_concurrently_acknowledged_record() {
-        let mut story = Story::default();
+        let mut story = HistoryBuilder::default();
         let invoked = story.now();
-        let search = story.history.search(P, Sought::Since(0), invoked);
+        let search = story.history.search(P, SearchTarget::Since(0), invoked);
         let mut story = story.acknowledged(1, 1, 0);
         let at = story.now();
         story.history.found(search, None, at);
-        story.unknown(1, 2).searched(Sought::Since(1), None).passes(check);
+        story.unknown(1, 2).searched(SearchTarget::Since(1), None).passes(check);
     }
 }

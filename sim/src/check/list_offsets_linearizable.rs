@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Log, ends::Ends, places::Places};
+use super::{Log, ends::Ends, places::RecordOffsets};
 use crate::{
     failure::Failure,
     history::{History, Partition},
@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
-    let (ends, places) = (Ends::of(history), Places::of(history, log));
+    let (ends, places) = (Ends::of(history), RecordOffsets::of(history, log));
     let mut sent: BTreeMap<Partition, Vec<Instant>> = BTreeMap::new();
     for send in history.sends() {
         sent.entry(send.partition).or_default().push(send.invoked);
@@ -50,13 +50,13 @@ mod tests {
     use kauri_core::ids::Offset;
 
     use super::{
-        super::story::{P, Story},
+        super::story::{HistoryBuilder, P},
         *,
     };
 
     #[test]
     fn a_response_that_misses_an_acknowledged_record_is_caught() {
-        Story::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).probed(1).caught_by(
+        HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).probed(1).caught_by(
             check,
             "the latest offset of partition 3 was 1 although before p1-2 was acknowledged at offset 1",
         );
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_response_below_an_earlier_one_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .unknown(1, 1)
             .probed(1)
             .probed(0)
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_response_beyond_the_sent_records_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .unknown(1, 1)
             .probed(2)
             .caught_by(check, "the latest offset of partition 3 was 2 when 1 records had been sent");
@@ -81,16 +81,16 @@ mod tests {
 
     #[test]
     fn a_response_that_covers_a_record_sent_later_is_caught() {
-        Story::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 1).caught_by(
+        HistoryBuilder::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 1).caught_by(
             check,
             "the latest offset of partition 3 was 2, and p2-1 was sent after that and stands at offset 1",
         );
-        Story::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 2).passes(check);
+        HistoryBuilder::default().unknown(1, 1).unknown(1, 2).probed(2).acknowledged(2, 1, 2).passes(check);
     }
 
     #[test]
     fn a_response_may_miss_a_concurrently_acknowledged_record() {
-        let mut story = Story::default();
+        let mut story = HistoryBuilder::default();
         let invoked = story.now();
         let probe = story.history.probe(P, invoked);
         let mut story = story.acknowledged(1, 1, 0);
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_record_with_an_unknown_outcome_may_count_or_not() {
-        Story::default().unknown(1, 1).probed(0).probed(1).passes(check);
-        Story::default().unknown(1, 1).probed(0).probed(0).passes(check);
+        HistoryBuilder::default().unknown(1, 1).probed(0).probed(1).passes(check);
+        HistoryBuilder::default().unknown(1, 1).probed(0).probed(0).passes(check);
     }
 }

@@ -23,7 +23,7 @@ pub struct Stopped<'a> {
     /// For each client that waits: the partitions it waits for.
     pub stuck: Vec<Vec<Partition>>,
     /// Nodes that exited because of their disk and have not served since, with their exit messages.
-    pub loud: Vec<(usize, &'a str)>,
+    pub disk_exit: Vec<(usize, &'a str)>,
 }
 
 /// Checks a run within the damage budget: all damage must have been repaired.
@@ -32,7 +32,7 @@ pub fn within_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
         let explanation = format!("group {group} lost an entry, as a node says");
         return Err(Failure::new("stopped_within_budget", explanation));
     }
-    match stopped.loud.first() {
+    match stopped.disk_exit.first() {
         None => Ok(()),
         Some((node, exit)) => {
             Err(Failure::new("stopped_within_budget", format!("node {node} does not serve any more: {exit}")))
@@ -61,7 +61,7 @@ pub fn over_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
             }
         }
     }
-    if stopped.loud.is_empty() && stopped.said.is_empty() && !stopped.damaged && !stopped.stuck.is_empty() {
+    if stopped.disk_exit.is_empty() && stopped.said.is_empty() && !stopped.damaged && !stopped.stuck.is_empty() {
         let why = forfeited.values().next().map_or("", String::as_str);
         return Err(Failure::new("silent_stop", format!("no node said that something is lost: {why}")));
     }
@@ -79,19 +79,19 @@ mod tests {
             damaged: false,
             groups: BTreeMap::from([(Partition(0), GroupId(7)), (Partition(1), GroupId(8))]),
             stuck: vec![vec![Partition(0)]],
-            loud: vec![(1, "damaged")],
+            disk_exit: vec![(1, "damaged")],
         }
     }
 
     #[test]
     fn a_group_without_an_intact_copy_may_stop_if_a_node_reports_it() {
         assert_eq!(over_budget(&story()), Ok(()));
-        let silent = Stopped { loud: Vec::new(), ..story() };
+        let silent = Stopped { disk_exit: Vec::new(), ..story() };
         let failure = over_budget(&silent).unwrap_err();
         assert_eq!(failure.explanation, "no node said that something is lost: no copy of entry 3");
-        let said = Stopped { loud: Vec::new(), said: BTreeSet::from([GroupId(7)]), ..story() };
+        let said = Stopped { disk_exit: Vec::new(), said: BTreeSet::from([GroupId(7)]), ..story() };
         assert_eq!(over_budget(&said), Ok(()), "its other partitions go on, so the process does");
-        let damaged = Stopped { loud: Vec::new(), damaged: true, ..story() };
+        let damaged = Stopped { disk_exit: Vec::new(), damaged: true, ..story() };
         assert_eq!(over_budget(&damaged), Ok(()), "who reads what is gone gets an error");
     }
 

@@ -82,7 +82,7 @@ mod story {
 
     use super::{Check, Log};
     use crate::{
-        history::{Found, History, Partition, Read, Sought, Source, Value},
+        history::{Found, History, Partition, Read, SearchTarget, Source, Value},
         time::Instant,
     };
 
@@ -90,7 +90,7 @@ mod story {
 
     /// Builds a history. Each event happens one nanosecond after the previous one.
     #[derive(Clone, Default)]
-    pub(super) struct Story {
+    pub(super) struct HistoryBuilder {
         pub(super) history: History,
         now: u64,
     }
@@ -99,7 +99,7 @@ mod story {
         Value { producer, number }
     }
 
-    impl Story {
+    impl HistoryBuilder {
         pub(super) fn now(&mut self) -> Instant {
             self.now += 1;
             Instant(self.now)
@@ -153,13 +153,13 @@ mod story {
         }
 
         /// `found`: offset and time.
-        pub(super) fn searched(self, sought: Sought, found: Option<(i64, i64)>) -> Self {
+        pub(super) fn searched(self, sought: SearchTarget, found: Option<(i64, i64)>) -> Self {
             let found =
                 found.map(|(offset, timestamp)| Found { offset: Offset(offset), timestamp, leader_epoch: None });
             self.searched_for(sought, found)
         }
 
-        pub(super) fn searched_for(mut self, sought: Sought, found: Option<Found>) -> Self {
+        pub(super) fn searched_for(mut self, sought: SearchTarget, found: Option<Found>) -> Self {
             let (invoked, at) = (self.now(), self.now());
             let search = self.history.search(P, sought, invoked);
             self.history.found(search, found, at);

@@ -22,11 +22,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn an_invented_record_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .acknowledged(1, 1, 0)
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .caught_by(check, "p1-2 at offset 1 of partition 3 was never sent there");
@@ -34,6 +34,6 @@ mod tests {
 
     #[test]
     fn a_record_may_be_read_before_it_is_acknowledged() {
-        Story::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).passes(check);
+        HistoryBuilder::default().unknown(1, 1).read(1, 0, &[(1, 1)], 1).passes(check);
     }
 }

@@ -27,11 +27,11 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn a_gap_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1)], 3)
             .read(1, 2, &[(1, 3)], 3)
             .caught_by(check, "consumer 1 of partition 3 got offset 2 where 1 follows");
@@ -39,7 +39,7 @@ mod tests {
 
     #[test]
     fn a_repeated_offset_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 2)], 2)
             .read(1, 1, &[(1, 2)], 2)
             .caught_by(check, "consumer 1 of partition 3 got offset 1 where 2 follows");
@@ -47,7 +47,7 @@ mod tests {
 
     #[test]
     fn each_consumer_reads_at_its_own_pace() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1)], 2)
             .read(2, 0, &[(1, 1), (1, 2)], 2)
             .read(1, 1, &[], 2)

@@ -39,7 +39,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
 /// Whether the group of `before` may have ended before that of `after` began.
 fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Ownership) -> bool {
     // Committed offsets keep a consumer group alive, including those from before this generation.
-    let lasted = history.lasts_since(&before.group).is_some_and(|since| since + RESPONSE_MAX <= before.at);
+    let lasted = history.has_offsets_since(&before.group).is_some_and(|since| since + RESPONSE_MAX <= before.at);
     let has_left = history.departure(&before.member).is_some_and(|left| left <= after.at);
     !lasted && !history.is_committer(&before.member) && (has_left || after.at.since(before.at) >= SESSION_MIN)
 }
@@ -47,11 +47,11 @@ fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Owner
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{P, Story},
+        super::story::{HistoryBuilder, P},
         *,
     };
 
-    impl Story {
+    impl HistoryBuilder {
         fn owns(mut self, group: &str, generation: i32, member: &str) -> Self {
             let at = self.now();
             self.history.own(group, generation, member, [P].into_iter(), at);
@@ -61,18 +61,18 @@ mod tests {
 
     #[test]
     fn two_owners_in_one_generation_are_caught() {
-        let story = Story::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
+        let story = HistoryBuilder::default().owns("g", 1, "a").owns("g", 1, "a").owns("g", 2, "b").owns("h", 2, "a");
         story.clone().passes(check);
         story.owns("g", 2, "a").caught_by(check, "partition 3 belongs to b and to a in generation 2 of g");
     }
 
     #[test]
     fn a_deleted_group_restarts_at_generation_1() {
-        let mut left = Story::default().owns("g", 1, "a");
+        let mut left = HistoryBuilder::default().owns("g", 1, "a");
         let at = left.now();
         left.history.leave("a", at);
         left.owns("g", 1, "b").passes(check);
-        let mut expired = Story::default().owns("g", 1, "a");
+        let mut expired = HistoryBuilder::default().owns("g", 1, "a");
         for _ in 0..6_000 {
             expired = expired.later();
         }
@@ -80,12 +80,12 @@ mod tests {
         again.clone().passes(check);
         // The next incarnation of the group may commit offsets.
         let at = again.now();
-        again.history.know_committer("g", "b", at);
+        again.history.record_committer("g", "b", at);
         again.passes(check);
     }
 
     /// Assigns the partition to a second owner in generation 1, a minute later.
-    fn much_later(mut story: Story) -> Story {
+    fn much_later(mut story: HistoryBuilder) -> HistoryBuilder {
         for _ in 0..60_000 {
             story = story.later();
         }
@@ -95,18 +95,18 @@ mod tests {
     #[test]
     fn a_group_with_committed_offsets_is_not_deleted() {
         let caught = "partition 3 belongs to a and to b in generation 1 of g";
-        let mut story = Story::default().owns("g", 1, "a");
+        let mut story = HistoryBuilder::default().owns("g", 1, "a");
         let at = story.now();
-        story.history.know_committer("g", "a", at);
+        story.history.record_committer("g", "a", at);
         much_later(story.clone()).caught_by(check, caught);
         let at = story.now();
         story.history.leave("a", at);
         much_later(story).caught_by(check, caught);
 
         // Another member committed long before the first owner got its assignment.
-        let mut story = Story::default();
+        let mut story = HistoryBuilder::default();
         let at = story.now();
-        story.history.know_lasting("g", at);
+        story.history.record_has_offsets("g", at);
         let mut story = much_later(story).owns("g", 2, "a");
         for _ in 0..60_000 {
             story = story.later();
@@ -116,10 +116,10 @@ mod tests {
 
     #[test]
     fn an_owner_that_commits_after_a_second_assignment_is_caught() {
-        let mut story = much_later(Story::default().owns("g", 1, "a"));
+        let mut story = much_later(HistoryBuilder::default().owns("g", 1, "a"));
         story.clone().passes(check);
         let at = story.now();
-        story.history.know_committer("g", "a", at);
+        story.history.record_committer("g", "a", at);
         story.caught_by(check, "partition 3 belongs to a and to b in generation 1 of g");
     }
 }

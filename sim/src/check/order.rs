@@ -23,17 +23,17 @@ pub fn check(_history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn reordered_records_of_one_producer_are_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .read(1, 0, &[(1, 1), (1, 3), (1, 2)], 3)
             .caught_by(check, "in partition 3, p1-3 at offset 1 stands before p1-2 at offset 2");
     }
 
     #[test]
     fn producers_may_interleave_and_records_may_be_missing() {
-        Story::default().unknown(1, 2).read(1, 0, &[(1, 1), (2, 1), (1, 3), (2, 5), (1, 4)], 5).passes(check);
+        HistoryBuilder::default().unknown(1, 2).read(1, 0, &[(1, 1), (2, 1), (1, 3), (2, 5), (1, 4)], 5).passes(check);
     }
 }

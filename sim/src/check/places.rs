@@ -14,7 +14,7 @@ use crate::{
 
 /// The record offsets of one partition.
 #[derive(Default)]
-pub(super) struct Places<'a> {
+pub(super) struct RecordOffsets<'a> {
     pub(super) known: BTreeMap<Offset, &'a Send>,
     /// Records with an unknown outcome that were never read.
     pub(super) unknown: Vec<&'a Send>,
@@ -22,7 +22,7 @@ pub(super) struct Places<'a> {
     steps: Vec<(Offset, &'a Send)>,
 }
 
-impl<'a> Places<'a> {
+impl<'a> RecordOffsets<'a> {
     pub(super) fn of(history: &'a History, log: &Log) -> BTreeMap<Partition, Self> {
         let sends: BTreeMap<Value, &Send> = history.sends().iter().map(|send| (send.value, send)).collect();
         let read = log.records().filter_map(|(partition, at, value)| Some((partition, at, *sends.get(&value)?)));
@@ -57,17 +57,17 @@ impl<'a> Places<'a> {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::story::{P, Story, value},
+        super::story::{HistoryBuilder, P, value},
         *,
     };
 
     #[test]
     fn offsets_come_from_acknowledgements_and_reads() {
-        let mut story = Story::default().acknowledged(1, 1, 1).unknown(2, 1).unknown(2, 2).failed(2, 3);
+        let mut story = HistoryBuilder::default().acknowledged(1, 1, 1).unknown(2, 1).unknown(2, 2).failed(2, 3);
         let between = story.now();
         let story = story.acknowledged(1, 2, 3).acknowledged(1, 3, 2).read(1, 0, &[(2, 1), (1, 1)], 4);
         let log = Log::of(&story.history);
-        let places = Places::of(&story.history, &log);
+        let places = RecordOffsets::of(&story.history, &log);
         let known = |offset| places[&P].known[&Offset(offset)].value;
         assert_eq!([0, 1, 2, 3].map(known), [value(2, 1), value(1, 1), value(1, 3), value(1, 2)]);
         assert_eq!(places[&P].unknown.iter().map(|send| send.value).collect::<Vec<_>>(), [value(2, 2)]);

@@ -33,19 +33,23 @@ pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::story::Story, *};
+    use super::{super::story::HistoryBuilder, *};
 
     #[test]
     fn a_record_before_one_that_was_acknowledged_earlier_is_caught() {
-        Story::default().acknowledged(1, 1, 1).acknowledged(2, 1, 0).read(1, 0, &[(2, 1), (1, 1)], 2).caught_by(
-            check,
-            "p2-1 stands at offset 0 of partition 3, and was sent after p1-1 was acknowledged at offset 1",
-        );
+        HistoryBuilder::default()
+            .acknowledged(1, 1, 1)
+            .acknowledged(2, 1, 0)
+            .read(1, 0, &[(2, 1), (1, 1)], 2)
+            .caught_by(
+                check,
+                "p2-1 stands at offset 0 of partition 3, and was sent after p1-1 was acknowledged at offset 1",
+            );
     }
 
     #[test]
     fn a_record_below_an_earlier_latest_offset_is_caught() {
-        Story::default()
+        HistoryBuilder::default()
             .unknown(1, 1)
             .probed(1)
             .acknowledged(1, 2, 0)
@@ -54,7 +58,7 @@ mod tests {
 
     #[test]
     fn unacknowledged_records_that_were_read_are_ordered_too() {
-        Story::default()
+        HistoryBuilder::default()
             .unknown(1, 1)
             .read(1, 1, &[(1, 1)], 2)
             .unknown(2, 1)
@@ -64,9 +68,9 @@ mod tests {
 
     #[test]
     fn concurrent_records_may_have_any_order() {
-        let mut story = Story::default();
+        let mut story = HistoryBuilder::default();
         let (one, other) = (story.now(), story.now());
-        let send = |story: &mut Story, producer, at| {
+        let send = |story: &mut HistoryBuilder, producer, at| {
             story.history.send(super::super::story::P, super::super::story::value(producer, 1), at)
         };
         let (one, other) = (send(&mut story, 1, one), send(&mut story, 2, other));

@@ -25,14 +25,14 @@ mod tests {
     use super::{
         super::{
             acknowledged_lost,
-            story::{Story, value},
+            story::{HistoryBuilder, value},
         },
         *,
     };
 
     /// Two records were acknowledged, and the first was read. The records in `left` survive the disaster.
-    fn story(left: &[u32]) -> Story {
-        let mut story = Story::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).read(1, 0, &[(1, 1)], 1);
+    fn story(left: &[u32]) -> HistoryBuilder {
+        let mut story = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1).read(1, 0, &[(1, 1)], 1);
         let left: BTreeSet<_> = left.iter().map(|number| value(1, *number)).collect();
         story.history.begin_again(&left);
         story

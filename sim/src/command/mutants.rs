@@ -39,7 +39,7 @@ const CAMPAIGNS_MAX: u64 = 10_000;
 const TURN: Duration = Duration::from_secs(20);
 
 /// A plan from a file.
-struct Kept {
+struct SavedPlan {
     file: String,
     plan: Plan,
 }
@@ -145,19 +145,19 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
 }
 
 /// The plans of a directory, in the order of their names.
-fn kept_plans(directory: &str) -> Result<Vec<Kept>, Failed> {
+fn kept_plans(directory: &str) -> Result<Vec<SavedPlan>, Failed> {
     let unreadable = |error| Failed::Usage(format!("{directory} cannot be read: {error}"));
     let entries = fs::read_dir(directory).map_err(unreadable)?.collect::<Result<Vec<_>, _>>().map_err(unreadable)?;
     let files = entries.iter().map(|entry| entry.path().display().to_string());
     let mut files: Vec<String> = files.filter(|file| file.ends_with(".plan")).collect();
     files.sort();
-    files.into_iter().map(|file| Ok(Kept { plan: source::read(&file)?, file })).collect()
+    files.into_iter().map(|file| Ok(SavedPlan { plan: source::read(&file)?, file })).collect()
 }
 
-fn try_plans<'a>(bug: &str, plans: &'a [Kept]) -> Option<FoundByPlan<'a>> {
+fn try_plans<'a>(bug: &str, plans: &'a [SavedPlan]) -> Option<FoundByPlan<'a>> {
     mutant::plant(bug).expect("its name is known");
     let began = now();
-    plans.iter().find_map(|Kept { file, plan }| {
+    plans.iter().find_map(|SavedPlan { file, plan }| {
         let failure = cluster::run_quietly(plan).failure?;
         Some(FoundByPlan { file, seconds: began.elapsed().as_secs_f64(), failure })
     })
@@ -216,7 +216,7 @@ impl Search {
 }
 
 /// The mean and the 90th percentile.
-fn mean_and_most(values: impl Iterator<Item = f64>) -> (f64, f64) {
+fn mean_and_p90(values: impl Iterator<Item = f64>) -> (f64, f64) {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
     let mean = values.iter().sum::<f64>() / values.len() as f64;
@@ -226,8 +226,8 @@ fn mean_and_most(values: impl Iterator<Item = f64>) -> (f64, f64) {
 fn tell(bug: &str, searches: &[Search], by_plan: Option<&FoundByPlan<'_>>, json: bool) {
     let found_by = searches.iter().filter(|search| search.found.is_some()).count();
     let first = searches.iter().find_map(|search| search.found.as_ref());
-    let (seeds, seeds_most) = mean_and_most(searches.iter().map(|search| search.tried() as f64));
-    let (seconds, seconds_most) = mean_and_most(searches.iter().map(|search| search.seconds));
+    let (seeds, seeds_most) = mean_and_p90(searches.iter().map(|search| search.tried() as f64));
+    let (seconds, seconds_most) = mean_and_p90(searches.iter().map(|search| search.seconds));
     if json {
         let failure = first.map(|(_, failure)| failure).or(by_plan.map(|found| &found.failure));
         let object = json!({
@@ -274,8 +274,8 @@ mod tests {
 
     #[test]
     fn mean_and_90th_percentile_are_computed() {
-        assert_eq!(mean_and_most([3.0].into_iter()), (3.0, 3.0));
-        assert_eq!(mean_and_most((1..=10).map(f64::from)), (5.5, 9.0));
-        assert_eq!(mean_and_most((1..=20).rev().map(f64::from)), (10.5, 18.0));
+        assert_eq!(mean_and_p90([3.0].into_iter()), (3.0, 3.0));
+        assert_eq!(mean_and_p90((1..=10).map(f64::from)), (5.5, 9.0));
+        assert_eq!(mean_and_p90((1..=20).rev().map(f64::from)), (10.5, 18.0));
     }
 }

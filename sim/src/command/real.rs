@@ -18,7 +18,7 @@ use serde_json::json;
 use super::{Failed, arguments, print::say, source, with_parent};
 
 /// The interval between progress reports.
-const TOLD: Span = Span::seconds(20);
+const PROGRESS_INTERVAL: Span = Span::seconds(20);
 
 /// Runs the same clients, checks and faults on real processes, one seed after the other
 ///
@@ -101,7 +101,7 @@ fn find(named: Option<&Path>) -> Result<PathBuf, Failed> {
 fn run_one(plan: &Plan, target: &Target) -> Result<Report, RealError> {
     let mut told = Span::ZERO;
     real::run(plan, target, &mut |elapsed, history| {
-        if elapsed >= told + TOLD {
+        if elapsed >= told + PROGRESS_INTERVAL {
             told = elapsed;
             let acknowledged = history.written();
             let (seed, seconds) = (plan.seed, elapsed.0 / 1_000_000_000);

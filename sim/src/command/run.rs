@@ -88,7 +88,7 @@ pub(super) struct Options {
 pub(super) fn run(options: Options) -> Result<(), Failed> {
     options.mutant.plant()?;
     if let Some(program) = &options.against {
-        must_be_able(program, &options)?;
+        check_other_build(program, &options)?;
     }
     let unwritable = |error| {
         let file = options.junit.as_deref().unwrap_or(Path::new("")).display();
@@ -162,7 +162,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
 }
 
 /// Checks up front that `program` is a build of `kauri-sim` that can run these seeds.
-fn must_be_able(program: &Path, options: &Options) -> Result<(), Failed> {
+fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     let refused = |why: String| Failed::Usage(format!("--against {}: {why}", program.display()));
     let spawn = |command: &mut Command| {
         let quiet = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -348,7 +348,7 @@ mod tests {
     #[test]
     fn against_refuses_programs_other_than_kauri_sim() {
         for program in ["/nonexistent", "/", "true", "yes"] {
-            let error = must_be_able(Path::new(program), &options("")).expect_err(program).to_string();
+            let error = check_other_build(Path::new(program), &options("")).expect_err(program).to_string();
             assert!(error.starts_with(&format!("--against {program}: it ")), "{error}");
         }
     }

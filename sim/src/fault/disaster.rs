@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// The operator's polling interval.
-const LOOK: Span = Span::milliseconds(500);
+const POLL_INTERVAL: Span = Span::milliseconds(500);
 /// The delay from the disaster until the surviving nodes start. The other nodes start later.
 const LEFT_UP: Span = Span::seconds(1);
 const OTHERS_UP: Span = Span::seconds(3);
 
 /// The recovery steps that remain after a disaster.
 #[derive(Debug, Default)]
-pub(crate) struct Aftermath {
-    pub(crate) has_come: bool,
+pub(crate) struct DisasterRecovery {
+    pub(crate) has_happened: bool,
     /// Per node, the readable replicas that recovery abandoned.
     given_up: BTreeMap<usize, BTreeSet<(GroupId, ReplicaId)>>,
 }
@@ -53,13 +53,13 @@ impl<C: Core> World<C> {
         let now = self.schedule.now();
         if let Some(group) = self.group_without_copy(&left) {
             self.note(None, || format!("the disaster waits: nothing of {group} would be left"));
-            if now + LOOK < Instant::default() + self.plan.chaos {
-                self.schedule.after(LOOK, Event::Disaster { entry });
+            if now + POLL_INTERVAL < Instant::default() + self.plan.chaos {
+                self.schedule.after(POLL_INTERVAL, Event::Disaster { entry });
             }
             return Ok(());
         }
         self.fault_effects.add(FaultEffect::Disaster);
-        self.aftermath.has_come = true;
+        self.aftermath.has_happened = true;
         let survivors = self.lose_disks(&left);
         // Check the history so far separately, because some of its records are now lost.
         check::history(&self.history, false)?;
@@ -72,7 +72,7 @@ impl<C: Core> World<C> {
             self.schedule.at(up, Event::Boot { node });
         }
         self.replace_clients();
-        self.schedule.after(LOOK, Event::Aftermath);
+        self.schedule.after(POLL_INTERVAL, Event::DisasterRecovery);
         Ok(())
     }
 
@@ -114,7 +114,7 @@ impl<C: Core> World<C> {
         for index in 0..self.nodes.len() {
             self.crash(index, CrashKind::Power, OTHERS_UP);
             // Drop responses in flight: the history restarts here, and they could refer to lost records.
-            self.network.forget_flight(Site(index));
+            self.network.drop_in_flight(Site(index));
             if !left.contains(&index) {
                 self.empty_disk(index);
             }
@@ -198,12 +198,12 @@ impl<C: Core> World<C> {
                     "its directory is emptied, because it holds copies that were given up".to_owned()
                 });
                 self.aftermath.given_up.remove(&node);
-                self.crash(node, CrashKind::Power, LOOK);
+                self.crash(node, CrashKind::Power, POLL_INTERVAL);
                 self.empty_disk(node);
                 self.deliver();
             }
         }
-        self.schedule.after(LOOK, Event::Aftermath);
+        self.schedule.after(POLL_INTERVAL, Event::DisasterRecovery);
     }
 
     /// Whether every group has all its replicas, except the abandoned ones.

@@ -14,7 +14,7 @@ use crate::{
     check::{may_stop::Stopped, refilled},
     failure::Failure,
     fault::{
-        budget::{DurableBytes, HEADER_BYTES, Harm},
+        budget::{DamageKind, DurableBytes, HEADER_BYTES},
         effect::FaultEffect,
     },
     plan::{CrashKind, DiskFault, Fault, Place},
@@ -25,7 +25,7 @@ use crate::{
     world::{
         World,
         core::Core,
-        disk::{Disk, Trap, damage::UNREADABLE_BYTES},
+        disk::{Disk, OneShotFault, damage::UNREADABLE_BYTES},
         node::Node,
     },
 };
@@ -59,26 +59,28 @@ impl<C: Core> World<C> {
             | DiskFault::HeadRot { .. } => None,
         };
         if let Some(reason) = spends
-            && !self.may_spend(node, reason)
+            && !self.try_charge_node(node, reason)
         {
             return None;
         }
         let queue = &mut self.nodes[node].queue;
         match fault {
-            DiskFault::SyncError { within, draw } => queue.arm(Trap::SyncError, now + within, rng(draw)),
-            DiskFault::LateSyncError { within, draw } => queue.arm(Trap::LateSyncError, now + within, rng(draw)),
+            DiskFault::SyncError { within, draw } => queue.arm(OneShotFault::SyncError, now + within, rng(draw)),
+            DiskFault::LateSyncError { within, draw } => {
+                queue.arm(OneShotFault::LateSyncError, now + within, rng(draw))
+            }
             DiskFault::PhantomWrite { place, within, draw } => {
-                queue.arm(Trap::PhantomWrite(place), now + within, rng(draw));
+                queue.arm(OneShotFault::PhantomWrite(place), now + within, rng(draw));
             }
             DiskFault::MisdirectedWrite { place, within, draw } => {
-                queue.arm(Trap::MisdirectedWrite(place), now + within, rng(draw));
+                queue.arm(OneShotFault::MisdirectedWrite(place), now + within, rng(draw));
             }
             DiskFault::MisdirectedRead { place, within, draw } => {
-                queue.arm(Trap::MisdirectedRead(place), now + within, rng(draw));
+                queue.arm(OneShotFault::MisdirectedRead(place), now + within, rng(draw));
             }
             DiskFault::StaleRead { place, within, draw } => {
                 let before = Box::new(queue.disk().durable_state());
-                queue.arm(Trap::StaleRead(place, before), now + within, rng(draw));
+                queue.arm(OneShotFault::StaleRead(place, before), now + within, rng(draw));
             }
             DiskFault::Broken { read_only, lasting } => {
                 queue.set_broken(Some(read_only));
@@ -91,7 +93,7 @@ impl<C: Core> World<C> {
             DiskFault::SectorError { place, sectors, draw } => {
                 let mut rng = rng(draw);
                 for _ in 0..sectors {
-                    if let Some((file, at)) = self.deal_place(node, place, Harm::Unreadable, &mut rng) {
+                    if let Some((file, at)) = self.charge_position(node, place, DamageKind::Unreadable, &mut rng) {
                         self.nodes[node].queue.disk_mut().make_unreadable(file, at);
                     }
                 }
@@ -99,7 +101,7 @@ impl<C: Core> World<C> {
             DiskFault::BitRot { place, bits, draw } => {
                 let mut rng = rng(draw);
                 for _ in 0..bits {
-                    if let Some((file, at)) = self.deal_place(node, place, Harm::Flipped, &mut rng) {
+                    if let Some((file, at)) = self.charge_position(node, place, DamageKind::Flipped, &mut rng) {
                         self.flip(node, file, at, rng.below(8));
                         self.fault_effects.add(FaultEffect::BitRot);
                     }
@@ -109,7 +111,7 @@ impl<C: Core> World<C> {
                 let mut rng = rng(draw);
                 let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
                 if let Some((file, heads)) = durable_bytes.pick_heads(node, &mut rng)
-                    && self.may_spend(node, "two headers of its log in a row are damaged")
+                    && self.try_charge_node(node, "two headers of its log in a row are damaged")
                 {
                     self.note(Some(node), || format!("the headers at {heads:?} of {} are damaged", file.path()));
                     for at in heads {
@@ -121,7 +123,7 @@ impl<C: Core> World<C> {
             DiskFault::TwinRot { bits, draw } => {
                 let mut rng = rng(draw);
                 for _ in 0..bits {
-                    if let Some((file, at)) = self.deal_place(node, Place::Log, Harm::Flipped, &mut rng) {
+                    if let Some((file, at)) = self.charge_position(node, Place::Log, DamageKind::Flipped, &mut rng) {
                         let bit = rng.below(8);
                         self.flip(node, file, at, bit);
                         self.fault_effects.add(FaultEffect::TwinRot);
@@ -170,7 +172,7 @@ impl<C: Core> World<C> {
             DiskFault::Rollback { down, .. } => {
                 // Copies from a previous incarnation were discarded, because the node would refuse to start with them.
                 let Some(copy) = self.nodes[node].copies.remove(&entry) else { return };
-                if self.may_spend(node, "its disk is an older one") {
+                if self.try_charge_node(node, "its disk is an older one") {
                     self.fault_effects.add(FaultEffect::Rollback);
                     self.crash(node, CrashKind::Power, *down);
                     self.nodes[node].queue.disk_mut().replace_by(Some(copy));
@@ -192,9 +194,9 @@ impl<C: Core> World<C> {
     }
 
     /// Charges the loss of a node's hard state or identity to the damage budget. Returns whether it fits.
-    fn may_spend(&mut self, node: usize, reason: &str) -> bool {
+    fn try_charge_node(&mut self, node: usize, reason: &str) -> bool {
         let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
-        match self.copies.deal_node(&durable_bytes, node, reason) {
+        match self.copies.charge_node(&durable_bytes, node, reason) {
             Ok(()) => true,
             Err(excess) => {
                 self.note(Some(node), || format!("held back: {excess}"));
@@ -204,11 +206,17 @@ impl<C: Core> World<C> {
     }
 
     /// Picks a position in a node's files that the budget allows to damage, and charges it. `None` if none was found.
-    fn deal_place(&mut self, node: usize, place: Place, harm: Harm, rng: &mut Rng) -> Option<(FileName, u64)> {
+    fn charge_position(
+        &mut self,
+        node: usize,
+        place: Place,
+        harm: DamageKind,
+        rng: &mut Rng,
+    ) -> Option<(FileName, u64)> {
         let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
         let unit_bytes = match harm {
-            Harm::Flipped => 1,
-            Harm::Unreadable => UNREADABLE_BYTES,
+            DamageKind::Flipped => 1,
+            DamageKind::Unreadable => UNREADABLE_BYTES,
         };
         for _ in 0..PICKS_MAX {
             let (file, at) = match place {
@@ -219,7 +227,7 @@ impl<C: Core> World<C> {
                     pick_place(self.nodes[node].queue.disk(), place, rng)?
                 }
             };
-            match self.copies.deal_place(&durable_bytes, node, (file, at), harm) {
+            match self.copies.charge_position(&durable_bytes, node, (file, at), harm) {
                 Ok(()) => {
                     self.note(Some(node), || format!("byte {at} of {} is damaged", file.path()));
                     return Some((file, at));
@@ -250,9 +258,12 @@ impl<C: Core> World<C> {
             let is_there = self.nodes[other].queue.disk().platter(file, at, 1).is_some_and(|byte| !byte.is_empty());
             // The remaining copy's checksum file must cover the chunk, or a restart could drop it.
             let is_kept = (0..self.nodes.len())
-                .filter(|third| ![node, other].contains(third) && !self.copies.is_spent(*third))
+                .filter(|third| ![node, other].contains(third) && !self.copies.may_have_lost_state(*third))
                 .any(|third| durable_bytes.names_chunk(third, file, at));
-            if is_there && is_kept && self.copies.deal_place(&durable_bytes, other, (file, at), Harm::Flipped).is_ok() {
+            if is_there
+                && is_kept
+                && self.copies.charge_position(&durable_bytes, other, (file, at), DamageKind::Flipped).is_ok()
+            {
                 self.note(Some(other), || format!("byte {at} of {} is damaged, too", file.path()));
                 return self.flip(other, file, at, other_bit);
             }
@@ -262,19 +273,21 @@ impl<C: Core> World<C> {
     /// Whether a disk error or injected damage justifies this exit.
     pub(crate) fn may_end(&self, index: usize, exit: &Exit) -> bool {
         let process = self.nodes[index].process.as_ref().expect("it ends now");
-        let is_hurt = self.copies.is_hurt(index);
+        let is_node_damaged = self.copies.is_node_damaged(index);
         match exit {
-            Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.told_errors.io,
-            Exit::DiskFailed { error: DiskError::Full, .. } => process.told_errors.full,
-            Exit::DiskFailed { error: DiskError::NotFound, .. } | Exit::Damaged { .. } | Exit::Refused(_) => is_hurt,
-            Exit::Restart(_) => is_hurt || self.aftermath.has_come || self.copies.is_over_budget(),
+            Exit::DiskFailed { error: DiskError::Io { .. }, .. } => process.seen_errors.io,
+            Exit::DiskFailed { error: DiskError::Full, .. } => process.seen_errors.full,
+            Exit::DiskFailed { error: DiskError::NotFound, .. } | Exit::Damaged { .. } | Exit::Refused(_) => {
+                is_node_damaged
+            }
+            Exit::Restart(_) => is_node_damaged || self.aftermath.has_happened || self.copies.is_over_budget(),
             Exit::Stopped => false,
         }
     }
 
     /// Notes that a node abandoned its directory and replicas. Fails unless it may have lost votes or acknowledgements.
     pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
-        if !self.copies.is_spent(index) {
+        if !self.copies.may_have_lost_state(index) {
             let explanation =
                 format!("node {index} gives its replicas up, but nothing is lost that others cannot repair");
             return Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now()));
@@ -300,8 +313,8 @@ impl<C: Core> World<C> {
     /// Handles an exit caused by the disk. Returns the restart delay.
     pub(crate) fn disk_failed(&mut self, index: usize, exit: &Exit) -> Span {
         let node = &mut self.nodes[index];
-        node.queue.disk_mut().forget_false_pages();
-        node.loud = Some(exit.to_string());
+        node.queue.disk_mut().evict_clean_pages();
+        node.disk_exit = Some(exit.to_string());
         match exit {
             Exit::DiskFailed { .. } | Exit::Restart(_) | Exit::Stopped => RESTART,
             // A supervisor backs off, because a restart alone does not repair damage.
@@ -325,13 +338,13 @@ impl<C: Core> World<C> {
             said: self.nodes.iter().flat_map(|node| node.view.lost.iter().copied()).collect(),
             damaged: self.nodes.iter().any(|node| node.view.damaged > 0),
             stuck: self.clients_are_stuck_at(),
-            loud: self.nodes.iter().filter_map(|node| Some((node.index, node.loud.as_deref()?))).collect(),
+            disk_exit: self.nodes.iter().filter_map(|node| Some((node.index, node.disk_exit.as_deref()?))).collect(),
         }
     }
 
     /// Whether every node that lost its disk has its replicas again.
     pub(crate) fn is_refilled(&self) -> Result<(), Failure> {
-        if self.restore.has_come() {
+        if self.restore.has_happened() {
             self.have_one_history()?;
         } else if self.lost.is_empty() {
             return Ok(());
@@ -342,14 +355,14 @@ impl<C: Core> World<C> {
     }
 
     /// Nodes with no damage outside their segments.
-    pub(crate) fn unhurt(&self) -> impl Iterator<Item = usize> + '_ {
-        (0..self.nodes.len()).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
+    pub(crate) fn nodes_with_intact_wal(&self) -> impl Iterator<Item = usize> + '_ {
+        (0..self.nodes.len()).filter(|node| !self.copies.has_damage_beyond_segments(*node))
     }
 
     /// Running nodes that must have repaired all their segments.
     pub(crate) fn repairable(&self) -> impl Iterator<Item = usize> + '_ {
         let runs = |node: &usize| self.nodes[*node].process.is_some();
-        (0..self.nodes.len()).filter(runs).filter(|node| !self.copies.is_hurt_beyond_segments(*node))
+        (0..self.nodes.len()).filter(runs).filter(|node| !self.copies.has_damage_beyond_segments(*node))
     }
 
     pub(crate) fn is_over_budget(&self) -> bool {

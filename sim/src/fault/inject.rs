@@ -11,7 +11,7 @@ use crate::{
     report::trace::{self, Kind},
     rng::Chance,
     time::Span,
-    world::{Event, World, core::Core, network::Site, node::Aim},
+    world::{Event, World, core::Core, network::Site, node::ArmedCrash},
 };
 
 /// The downtime of a restart with a different build.
@@ -46,7 +46,7 @@ impl<C: Core> World<C> {
                 let until = self.schedule.now() + within;
                 let terms = self.terms(node);
                 self.nodes[node].aim =
-                    Some(Aim { moment, left: count, kind, down, until, terms, vote_in_flight: false });
+                    Some(ArmedCrash { moment, left: count, kind, down, until, terms, vote_in_flight: false });
                 None
             }
             Fault::Shutdown { node, down } => {

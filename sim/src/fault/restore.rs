@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_core::ids::{GroupId, LogIndex, ReplicaId};
 
 use crate::{
-    check::{self, inside::Inside},
+    check::{self, inside::InternalChecks},
     failure::Failure,
     fault::effect::FaultEffect,
     history::Value,
@@ -32,7 +32,7 @@ pub(crate) struct Restore {
     copies: Vec<Disk>,
     /// The records acknowledged before the first copy was taken.
     survivors: BTreeSet<Value>,
-    has_come: bool,
+    has_happened: bool,
     /// Groups in which a leader has served since the restore. Until then it is open which replica's log prevails.
     decided: BTreeSet<GroupId>,
     /// Each replica's last index when it was first seen after its group had a serving leader.
@@ -40,22 +40,22 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    pub(crate) fn has_come(&self) -> bool {
-        self.has_come
+    pub(crate) fn has_happened(&self) -> bool {
+        self.has_happened
     }
 
     /// After a restore, the view without replicas that have applied only restored entries.
     pub(crate) fn without_restored(&mut self, view: &NodeView) -> Option<NodeView> {
-        let mut view = self.has_come.then(|| view.clone())?;
+        let mut view = self.has_happened.then(|| view.clone())?;
         self.decided.extend(view.groups.iter().filter(|replica| replica.serves).map(|leader| leader.group));
         for replica in view.groups.iter().filter(|replica| self.decided.contains(&replica.group)) {
             self.ends.entry((replica.group, replica.replica)).or_insert(replica.last);
         }
-        view.groups.retain(|replica| self.has_gone_on(replica));
+        view.groups.retain(|replica| self.has_progressed(replica));
         Some(view)
     }
 
-    fn has_gone_on(&self, replica: &GroupView) -> bool {
+    fn has_progressed(&self, replica: &GroupView) -> bool {
         replica.serves || self.ends.get(&(replica.group, replica.replica)).is_some_and(|end| replica.applied > *end)
     }
 }
@@ -82,7 +82,7 @@ impl<C: Core> World<C> {
             let up = self.schedule.now() + DOWN + late * place as u64;
             self.crash(node, CrashKind::Power, DOWN);
             // Drop responses in flight, which could refer to lost records.
-            self.network.forget_flight(Site(node));
+            self.network.drop_in_flight(Site(node));
             self.nodes[node].off_until = up;
             self.schedule.at(up, Event::Boot { node });
         }
@@ -93,8 +93,8 @@ impl<C: Core> World<C> {
         check::history(&self.history, false)?;
         self.history.begin_again(&self.restore.survivors);
         // Terms and indexes may repeat, so reset the checks.
-        self.inside = Inside::new(self.nodes.len());
-        (self.restore.has_come, self.aftermath.has_come) = (true, true);
+        self.inside = InternalChecks::new(self.nodes.len());
+        (self.restore.has_happened, self.aftermath.has_happened) = (true, true);
         self.replace_clients();
         Ok(())
     }
@@ -109,7 +109,7 @@ impl<C: Core> World<C> {
         }
         let state = |replica: &GroupView| (replica.group, replica.applied, replica.state_hash);
         let led: BTreeSet<_> = replicas.iter().filter(|(_, it)| it.serves).map(|(_, leader)| state(leader)).collect();
-        match replicas.iter().find(|(_, it)| !self.restore.has_gone_on(it) && !led.contains(&state(it))) {
+        match replicas.iter().find(|(_, it)| !self.restore.has_progressed(it) && !led.contains(&state(it))) {
             None => Ok(()),
             Some((node, GroupView { group, applied, .. })) => Err(Failure::new(
                 "one_history",
@@ -123,7 +123,7 @@ impl<C: Core> World<C> {
     /// Checks that a node reports diverged logs only if more data was lost than Raft tolerates.
     pub(crate) fn check_given_up(&self, node: usize) -> Result<(), Failure> {
         match self.nodes[node].view.diverged.first() {
-            Some(group) if !self.aftermath.has_come && !self.copies.is_over_budget() => {
+            Some(group) if !self.aftermath.has_happened && !self.copies.is_over_budget() => {
                 let explanation =
                     format!("node {node} has found two histories of group {group}, and no disk was restored");
                 Err(Failure::new("one_history", explanation).at(self.schedule.now()))

@@ -56,7 +56,7 @@ impl Shrinker<'_> {
             self.cut_short(&mut failing);
         }
         // Restore the healing phase. This does not affect a failure that occurs earlier.
-        let plan = failing.plan.with_a_fair_end(heal);
+        let plan = failing.plan.with_time_to_heal(heal);
         Failing { plan, ..failing }
     }
 

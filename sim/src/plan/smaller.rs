@@ -22,7 +22,7 @@ impl Plan {
     }
 
     /// A copy that leaves time for all faults to end and for the cluster to recover.
-    pub fn with_a_fair_end(&self, heal: Span) -> Self {
+    pub fn with_time_to_heal(&self, heal: Span) -> Self {
         let over = self.faults.iter().map(|TimedFault { at, fault }| *at + fault.lasting()).max();
         Self { chaos: over.unwrap_or_default().max(self.chaos), heal, ..self.clone() }
     }

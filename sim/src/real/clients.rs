@@ -34,12 +34,12 @@ use crate::{
 
 /// The minimum interval between polls of a client without input.
 const POLL: Span = Span::microseconds(200);
-const DIAL_PATIENCE: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The buffer size between a client and its network path.
 const PIPE_BYTES: usize = 256 << 10;
 const FRAMES: FrameLimits = FrameLimits::Fixed { bytes_max: 128 << 20 };
 
-type Heard = (usize, ClientInput);
+type SiteInput = (usize, ClientInput);
 
 pub(super) struct Clients {
     sites: Vec<Site>,
@@ -49,8 +49,8 @@ pub(super) struct Clients {
     runtime: Handle,
     history: History,
     effects: ClientEffects,
-    heard: Receiver<Heard>,
-    tell: Sender<Heard>,
+    heard: Receiver<SiteInput>,
+    tell: Sender<SiteInput>,
 }
 
 struct Site {
@@ -166,7 +166,7 @@ struct Connection {
     socket: ClientSocket,
     names: Names,
     network: Arc<Network>,
-    tell: Sender<Heard>,
+    tell: Sender<SiteInput>,
     /// The API key and version of each request that awaits a response, in order.
     unanswered: Mutex<VecDeque<(ApiKey, i16)>>,
 }
@@ -184,7 +184,7 @@ impl Connection {
 
     async fn serve(&self, name: &str, outgoing: UnboundedReceiver<Vec<Bytes>>) {
         let Some((node, address)) = self.names.address(name) else { return };
-        let Ok(Ok(far)) = timeout(DIAL_PATIENCE, TcpStream::connect(address)).await else { return };
+        let Ok(Ok(far)) = timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await else { return };
         let (own, near) = duplex(PIPE_BYTES);
         let (reads, writes) = split(own);
         self.say(ClientInput::Connected { socket: self.socket });

@@ -18,22 +18,22 @@ use kauri_protocol::{
 
 use super::{RealError, clock::Clock, names::Names};
 use crate::{
-    history::{History, Sought},
+    history::{History, SearchTarget},
     plan::Plan,
     workload::{Workload, trimmer::Dated},
 };
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// All current brokers support this version, and it can disable topic auto-creation.
 const METADATA_VERSION: i16 = 4;
 /// A response that lists only brokers is small.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Foreign {
+pub(super) struct ExternalCluster {
     pub(super) names: Names,
 }
 
-impl Foreign {
+impl ExternalCluster {
     /// Fetches the list of brokers from `bootstrap`.
     pub(super) fn look(bootstrap: &str) -> Result<Self, RealError> {
         let nodes = ask(bootstrap).map_err(|error| RealError::NoCluster(bootstrap.to_owned(), error.to_string()))?;
@@ -72,14 +72,14 @@ impl Foreign {
     /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while that record is
     /// uncommitted, and clients must retry.
     pub(super) fn tolerate(history: &mut History) {
-        history.disregard(|search| search.sought == Sought::Latest && matches!(search.answer, Some((_, None))));
+        history.disregard(|search| search.sought == SearchTarget::Latest && matches!(search.answer, Some((_, None))));
     }
 }
 
 fn ask(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
-    let mut stream = TcpStream::connect_timeout(&resolve(bootstrap)?, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&resolve(bootstrap)?, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
     let request = MetadataRequest { topics: Some(Vec::new()), allow_auto_topic_creation: false, ..Default::default() };
     let frame = request_frame(&request, METADATA_VERSION, 1, Some("kauri-sim".into())).map_err(io::Error::other)?;
     stream.write_all(&frame.concat())?;
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn adapting_a_plan_removes_clients_that_need_kauri() {
         let address = (("localhost".to_owned(), 9092), ([127, 0, 0, 1], 9092).into());
-        let cluster = Foreign { names: Names::new(vec![address; 3]) };
+        let cluster = ExternalCluster { names: Names::new(vec![address; 3]) };
         let mut plan = Plan::draw_real(0, Some(3));
         plan.workload.keepers = vec![KeeperPlan { pause: plan.workload.producers[0].pause }];
         plan.workload.hostiles.clear();

@@ -27,7 +27,7 @@ use std::{
 use self::{
     clients::Clients,
     clock::Clock,
-    foreign::Foreign,
+    foreign::ExternalCluster,
     names::Names,
     nemesis::Nemesis,
     network::Network,
@@ -79,7 +79,7 @@ pub struct Report {
 }
 
 /// A progress callback, which receives the elapsed time and the history.
-pub type Tell<'a> = &'a mut dyn FnMut(Span, &History);
+pub type ProgressCallback<'a> = &'a mut dyn FnMut(Span, &History);
 
 /// A failure of the test harness, not of a check.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +97,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(io::Error) -> RealError {
 }
 
 /// Runs a plan and checks the result.
-pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealError> {
+pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<Report, RealError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.map_err(failed("threads for the network cannot be started"))?;
     let clock = Clock::start();
@@ -111,8 +111,8 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
             (nodes.names(), Nemesis::new(&plan, clock, Arc::clone(&network), Some(nodes)))
         }
         Target::Cluster { bootstrap } => {
-            let cluster = Foreign::look(bootstrap)?;
-            suffix = Foreign::suffix(clock);
+            let cluster = ExternalCluster::look(bootstrap)?;
+            suffix = ExternalCluster::suffix(clock);
             left_out = cluster.adapt(&mut plan, &suffix)?;
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
         }
@@ -128,7 +128,7 @@ pub fn run(plan: &Plan, target: &Target, tell: Tell<'_>) -> Result<Report, RealE
     let mut healed = false;
     let mut verdict = live(&plan, clock, &mut clients, &mut nemesis, &mut healed, tell)?;
     if matches!(target, Target::Cluster { .. }) {
-        Foreign::tolerate(clients.history_mut());
+        ExternalCluster::tolerate(clients.history_mut());
     }
     if verdict.is_ok() {
         verdict = check::history(clients.history(), healed)
@@ -174,7 +174,7 @@ fn live(
     clients: &mut Clients,
     nemesis: &mut Nemesis,
     healed: &mut bool,
-    tell: Tell<'_>,
+    tell: ProgressCallback<'_>,
 ) -> Result<Result<(), Failure>, RealError> {
     let end = clock.began() + plan.chaos;
     while clock.now() < end {

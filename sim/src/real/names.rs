@@ -46,7 +46,7 @@ impl Names {
     }
 
     /// None if there is nothing to change.
-    fn named<M: NamesNodes>(&self, answer: Bytes, version: i16) -> Option<Bytes> {
+    fn named<M: HasBrokerAddresses>(&self, answer: Bytes, version: i16) -> Option<Bytes> {
         let mut reader = Reader::new(answer);
         let header = ResponseHeader::decode(&mut reader, M::API.key, version).ok()?;
         let mut body = M::decode(&mut reader, version).ok()?;
@@ -67,31 +67,31 @@ impl Names {
 }
 
 /// A response that contains broker addresses.
-trait NamesNodes: Message {
+trait HasBrokerAddresses: Message {
     /// Hosts and ports.
     fn addresses(&mut self) -> Vec<(&mut Str, i32)>;
 }
 
-impl NamesNodes for MetadataResponse {
+impl HasBrokerAddresses for MetadataResponse {
     fn addresses(&mut self) -> Vec<(&mut Str, i32)> {
         self.brokers.iter_mut().map(|broker| (&mut broker.host, broker.port)).collect()
     }
 }
 
-impl NamesNodes for FindCoordinatorResponse {
+impl HasBrokerAddresses for FindCoordinatorResponse {
     fn addresses(&mut self) -> Vec<(&mut Str, i32)> {
         let listed = self.coordinators.iter_mut().map(|coordinator| (&mut coordinator.host, coordinator.port));
         [(&mut self.host, self.port)].into_iter().chain(listed).collect()
     }
 }
 
-impl NamesNodes for ProduceResponse {
+impl HasBrokerAddresses for ProduceResponse {
     fn addresses(&mut self) -> Vec<(&mut Str, i32)> {
         self.node_endpoints.iter_mut().map(|node| (&mut node.host, node.port)).collect()
     }
 }
 
-impl NamesNodes for FetchResponse {
+impl HasBrokerAddresses for FetchResponse {
     fn addresses(&mut self) -> Vec<(&mut Str, i32)> {
         self.node_endpoints.iter_mut().map(|node| (&mut node.host, node.port)).collect()
     }
@@ -114,7 +114,7 @@ mod tests {
 
     /// The hosts that a client sees in a rewritten response.
     #[track_caller]
-    fn told<M: NamesNodes>(answer: &M, version: i16) -> Vec<String> {
+    fn told<M: HasBrokerAddresses>(answer: &M, version: i16) -> Vec<String> {
         let frame = Bytes::from(response_frame(answer, version, 5).unwrap().concat()).slice(4..);
         let mut reader = Reader::new(names().put_into(frame, M::API.key, version));
         assert_eq!(ResponseHeader::decode(&mut reader, M::API.key, version).unwrap().correlation_id, 5);

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The time limit for a graceful shutdown.
-const STOP_PATIENCE: Span = Span::seconds(60);
+const STOP_TIMEOUT: Span = Span::seconds(60);
 
 /// A scheduled action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,13 +151,13 @@ impl Nemesis {
                     self.due.insert((self.clock.now() + down, Step::Start { node: index }));
                 }
                 (Some(status), _) => {
-                    let explanation = format!("node {index} ended with {status}:\n{}", node.last_words());
+                    let explanation = format!("node {index} ended with {status}:\n{}", node.log_tail());
                     return Err(Failure::new("never_ends_by_itself", explanation));
                 }
-                (None, Some((since, _))) if self.clock.now().since(since) > STOP_PATIENCE => {
+                (None, Some((since, _))) if self.clock.now().since(since) > STOP_TIMEOUT => {
                     return Err(Failure::new(
                         "stops_when_asked",
-                        format!("node {index} still runs, {STOP_PATIENCE} later"),
+                        format!("node {index} still runs, {STOP_TIMEOUT} later"),
                     ));
                 }
                 (None, _) => {}
@@ -271,10 +271,10 @@ impl Nemesis {
         for index in 0..nodes.len() {
             nodes.node(index).signal(Signal::TERM);
         }
-        let until = self.clock.now() + STOP_PATIENCE;
+        let until = self.clock.now() + STOP_TIMEOUT;
         while (0..nodes.len()).any(|index| nodes.node(index).runs() && nodes.node(index).ended().is_none()) {
             if self.clock.now() > until {
-                let explanation = format!("not all nodes ended within {STOP_PATIENCE}");
+                let explanation = format!("not all nodes ended within {STOP_TIMEOUT}");
                 return Ok(Err(Failure::new("stops_when_asked", explanation)));
             }
             std::thread::park_timeout(Duration::from_millis(50));

@@ -222,7 +222,7 @@ impl Node {
     }
 
     /// The last lines of the node's log.
-    pub(super) fn last_words(&self) -> String {
+    pub(super) fn log_tail(&self) -> String {
         const LINES: usize = 3;
         let text = String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();
         let lines: Vec<&str> = text.lines().collect();

@@ -13,7 +13,7 @@ use kauri_core::{
 
 use crate::{
     check::sent_frames::frames,
-    fault::budget::Follower,
+    fault::budget::WalTail,
     report::trace::{Event, Kind, Replica},
     time::Instant,
     world::{
@@ -27,11 +27,11 @@ use crate::{
 type FrameName = (i32, i32, u64, usize, u64);
 
 #[derive(Debug, Default)]
-pub(crate) struct Watch {
+pub(crate) struct TraceState {
     /// The send times of frames in flight.
     sent: BTreeMap<FrameName, Instant>,
     /// The read position in each node's WAL.
-    logs: BTreeMap<usize, Follower>,
+    logs: BTreeMap<usize, WalTail>,
     /// The last traced state of each replica.
     replicas: BTreeMap<(usize, GroupId), Replica>,
 }

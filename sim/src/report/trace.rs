@@ -10,12 +10,12 @@ use std::{
 
 use kauri_core::{
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
-    replication::peer::Spoken,
+    replication::peer::MessageSummary,
 };
 use slog::{Drain, KV, Key, Logger, OwnedKVList, Record, Serializer, o};
 
 use crate::{
-    history::{Found, Partition, Sought, Source, Value},
+    history::{Found, Partition, SearchTarget, Source, Value},
     plan::{CrashKind, Fault, line::named_enum},
     report::trace_groups::GroupEvent,
     time::{Instant, Span},
@@ -98,16 +98,16 @@ pub enum Event {
         source: Source,
     },
     /// A ListOffsets response with the latest offset.
-    EndTold {
+    LatestOffset {
         partition: Partition,
         asked: Instant,
         end: Offset,
     },
     /// A ListOffsets response to a query by timestamp or for the maximum timestamp.
-    RecordTold {
+    OffsetForTimestamp {
         partition: Partition,
         asked: Instant,
-        sought: Sought,
+        sought: SearchTarget,
         found: Option<Found>,
     },
     /// An event of a consumer group member.
@@ -118,11 +118,11 @@ pub enum Event {
     },
     /// The history restarts after a disaster. The records in `kept` must keep their offsets; all other sent records now
     /// have an unknown outcome.
-    BeganAgain {
+    HistoryRestarted {
         kept: Vec<(Partition, Offset, Value)>,
     },
     /// A free-form note from a client. The checks ignore it.
-    Said {
+    ClientNote {
         text: String,
     },
     Replica {
@@ -134,7 +134,7 @@ pub enum Event {
         from: usize,
         to: usize,
         sent: Option<Instant>,
-        spoken: Spoken,
+        spoken: MessageSummary,
     },
     Durable {
         node: usize,
@@ -171,12 +171,12 @@ impl Event {
             | Self::Acknowledged { .. }
             | Self::Failed { .. }
             | Self::Read { .. }
-            | Self::EndTold { .. }
-            | Self::RecordTold { .. }
+            | Self::LatestOffset { .. }
+            | Self::OffsetForTimestamp { .. }
             | Self::Group(_)
             | Self::Refused { .. }
-            | Self::BeganAgain { .. }
-            | Self::Said { .. } => Kind::Client,
+            | Self::HistoryRestarted { .. }
+            | Self::ClientNote { .. } => Kind::Client,
             Self::Replica { .. } => Kind::Replica,
             Self::Message { .. } => Kind::Message,
             Self::Durable { .. } => Kind::Disk,
@@ -201,12 +201,12 @@ impl Event {
             | Self::Acknowledged { .. }
             | Self::Failed { .. }
             | Self::Read { .. }
-            | Self::EndTold { .. }
-            | Self::RecordTold { .. }
+            | Self::LatestOffset { .. }
+            | Self::OffsetForTimestamp { .. }
             | Self::Group(_)
             | Self::Refused { .. }
-            | Self::BeganAgain { .. }
-            | Self::Said { .. } => false,
+            | Self::HistoryRestarted { .. }
+            | Self::ClientNote { .. } => false,
         }
     }
 
@@ -228,12 +228,12 @@ impl Event {
             | Self::Acknowledged { .. }
             | Self::Failed { .. }
             | Self::Read { .. }
-            | Self::EndTold { .. }
-            | Self::RecordTold { .. }
+            | Self::LatestOffset { .. }
+            | Self::OffsetForTimestamp { .. }
             | Self::Group(_)
             | Self::Refused { .. }
-            | Self::BeganAgain { .. }
-            | Self::Said { .. } => true,
+            | Self::HistoryRestarted { .. }
+            | Self::ClientNote { .. } => true,
         }
     }
 }
@@ -252,7 +252,7 @@ impl fmt::Display for Event {
             Self::FaultOver { fault, .. } => write!(f, "over: {fault}"),
             Self::Healed => f.write_str("the chaos is over"),
             Self::Note { node: Some(node), text } => write!(f, "node {node}: {text}"),
-            Self::Note { node: None, text } | Self::Said { text } => f.write_str(text),
+            Self::Note { node: None, text } | Self::ClientNote { text } => f.write_str(text),
             Self::Sent { partition, value } => write!(f, "{value} is sent to {partition}"),
             Self::Acknowledged { partition, value, offset } => {
                 write!(f, "{value} is at offset {offset} of {partition}")
@@ -265,11 +265,11 @@ impl fmt::Display for Event {
                 let at = |record: Option<&(Offset, Value)>| record.map(|(offset, _)| *offset).unwrap_or_default();
                 write!(f, "consumer {consumer} reads {} to {} of {partition}", at(records.first()), at(records.last()))
             }
-            Self::EndTold { partition, asked, end } => write!(f, "asked at {asked}, {partition} ends at {end}"),
-            Self::RecordTold { partition, asked, sought, found } => {
+            Self::LatestOffset { partition, asked, end } => write!(f, "asked at {asked}, {partition} ends at {end}"),
+            Self::OffsetForTimestamp { partition, asked, sought, found } => {
                 let wanted = match sought {
-                    Sought::Since(time) => format!("the first record of {partition} since {time} ms"),
-                    Sought::Latest => format!("the latest record of {partition}"),
+                    SearchTarget::Since(time) => format!("the first record of {partition} since {time} ms"),
+                    SearchTarget::Latest => format!("the latest record of {partition}"),
                 };
                 match found {
                     Some(Found { offset, timestamp, .. }) => {
@@ -280,7 +280,7 @@ impl fmt::Display for Event {
             }
             Self::Group(event) => event.fmt(f),
             Self::Refused { what } => write!(f, "refused: {what}"),
-            Self::BeganAgain { kept } => {
+            Self::HistoryRestarted { kept } => {
                 write!(f, "clients begin again; {} records that they knew are left", kept.len())
             }
             Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => {

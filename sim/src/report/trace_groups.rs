@@ -20,13 +20,13 @@ pub enum GroupEvent {
     /// The commit sent at `asked` was accepted.
     Committed { partition: Partition, position: i64, asked: Instant },
     /// A member fetched the committed offset; -1 if there was none.
-    CommitTold { partition: Partition, position: i64, asked: Instant },
+    CommitFetched { partition: Partition, position: i64, asked: Instant },
     /// A member received its assignment.
     Owned { group: String, generation: i32, member: String, partitions: BTreeSet<Partition> },
     /// A member asked to leave its consumer group.
     Left { member: String },
     /// A consumer group was first seen to have committed offsets.
-    Lasts { group: String },
+    HasOffsets { group: String },
     /// A member's first commit was accepted.
     HasCommitted { group: String, member: String },
     /// A member processed a record.
@@ -39,10 +39,10 @@ impl GroupEvent {
         match self {
             Self::CommitSent { .. } => "commit-sent",
             Self::Committed { .. } => "committed",
-            Self::CommitTold { .. } => "commit-told",
+            Self::CommitFetched { .. } => "commit-told",
             Self::Owned { .. } => "owned",
             Self::Left { .. } => "left",
-            Self::Lasts { .. } => "lasts",
+            Self::HasOffsets { .. } => "lasts",
             Self::HasCommitted { .. } => "has-committed",
             Self::Processed { .. } => "processed",
         }
@@ -52,7 +52,7 @@ impl GroupEvent {
     pub(crate) fn fields(&self) -> Json {
         match self {
             Self::CommitSent { partition, position } => json!({ "partition": partition.0, "position": position }),
-            Self::Committed { partition, position, asked } | Self::CommitTold { partition, position, asked } => {
+            Self::Committed { partition, position, asked } | Self::CommitFetched { partition, position, asked } => {
                 json!({ "partition": partition.0, "position": position, "asked": asked.0 })
             }
             Self::Owned { group, generation, member, partitions } => json!({
@@ -62,7 +62,7 @@ impl GroupEvent {
                 "partitions": partitions.iter().map(|partition| partition.0).collect::<Json>(),
             }),
             Self::Left { member } => json!({ "member": member }),
-            Self::Lasts { group } => json!({ "group": group }),
+            Self::HasOffsets { group } => json!({ "group": group }),
             Self::HasCommitted { group, member } => json!({ "group": group, "member": member }),
             Self::Processed { partition, offset, value } => placed_record(&(*partition, *offset, *value)),
         }
@@ -74,13 +74,13 @@ impl fmt::Display for GroupEvent {
         match self {
             Self::CommitSent { partition, position } => write!(f, "{position} is to be committed for {partition}"),
             Self::Committed { partition, position, .. } => write!(f, "{position} is committed for {partition}"),
-            Self::CommitTold { partition, position, .. } => write!(f, "{position} was committed for {partition}"),
+            Self::CommitFetched { partition, position, .. } => write!(f, "{position} was committed for {partition}"),
             Self::Owned { group, generation, member, partitions } => {
                 let numbers: Vec<String> = partitions.iter().map(|partition| partition.0.to_string()).collect();
                 write!(f, "{member} owns partitions {} in generation {generation} of {group}", numbers.join(" "))
             }
             Self::Left { member } => write!(f, "{member} leaves its group"),
-            Self::Lasts { group } => write!(f, "group {group} has committed something"),
+            Self::HasOffsets { group } => write!(f, "group {group} has committed something"),
             Self::HasCommitted { group, member } => write!(f, "{member} has committed something for group {group}"),
             Self::Processed { partition, offset, value } => {
                 write!(f, "{value} is processed, offset {offset} of {partition}")

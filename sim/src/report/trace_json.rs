@@ -4,7 +4,7 @@ use kauri_core::ids::Offset;
 use serde_json::{Value as Json, json};
 
 use crate::{
-    history::{Found, Partition, Sought, Source, Value},
+    history::{Found, Partition, SearchTarget, Source, Value},
     report::{
         trace::{Durable, Event, Replica},
         with_schema,
@@ -32,16 +32,16 @@ impl Event {
             Self::FaultBegan { entry, fault } | Self::FaultOver { entry, fault } => {
                 json!({ "entry": entry, "fault": fault.to_string() })
             }
-            Self::Healed | Self::Said { .. } => json!({}),
+            Self::Healed | Self::ClientNote { .. } => json!({}),
             Self::Note { node, .. } => json!({ "node": node }),
             Self::Sent { partition, value } | Self::Failed { partition, value } => {
                 json!({ "partition": partition.0, "value": value.to_string() })
             }
-            Self::EndTold { partition, asked, end } => {
+            Self::LatestOffset { partition, asked, end } => {
                 json!({ "partition": partition.0, "asked": asked.0, "end": end.0 })
             }
             Self::Refused { what } => json!({ "what": what }),
-            Self::BeganAgain { kept } => json!({ "kept": kept.iter().map(placed_record).collect::<Json>() }),
+            Self::HistoryRestarted { kept } => json!({ "kept": kept.iter().map(placed_record).collect::<Json>() }),
             Self::Replica { node, replica: Replica { group, replica, term, is_leader, commit, applied } } => json!({
                 "node": node,
                 "group": group.0,
@@ -76,10 +76,10 @@ impl Event {
                     "node": node,
                 })
             }
-            Self::RecordTold { partition, asked, sought, found } => {
+            Self::OffsetForTimestamp { partition, asked, sought, found } => {
                 let since = match sought {
-                    Sought::Since(time) => Some(time),
-                    Sought::Latest => None,
+                    SearchTarget::Since(time) => Some(time),
+                    SearchTarget::Latest => None,
                 };
                 let found = found.map(|Found { offset, timestamp, leader_epoch }| {
                     json!({ "offset": offset.0, "timestamp": timestamp, "epoch": leader_epoch })
@@ -103,12 +103,12 @@ impl Event {
             Self::Acknowledged { .. } => "acknowledged",
             Self::Failed { .. } => "failed",
             Self::Read { .. } => "read",
-            Self::EndTold { .. } => "end-told",
-            Self::RecordTold { .. } => "record-told",
+            Self::LatestOffset { .. } => "end-told",
+            Self::OffsetForTimestamp { .. } => "record-told",
             Self::Group(event) => event.name(),
             Self::Refused { .. } => "refused",
-            Self::BeganAgain { .. } => "began-again",
-            Self::Said { .. } => "said",
+            Self::HistoryRestarted { .. } => "began-again",
+            Self::ClientNote { .. } => "said",
             Self::Replica { .. } => "replica",
             Self::Message { .. } => "message",
             Self::Durable { .. } => "durable",
@@ -158,14 +158,14 @@ mod tests {
         };
         let found = Some(Found { offset: Offset(4), timestamp: 70, leader_epoch: Some(6) });
         has(
-            Event::RecordTold { partition, asked: Instant(2), sought: Sought::Since(60), found },
+            Event::OffsetForTimestamp { partition, asked: Instant(2), sought: SearchTarget::Since(60), found },
             json!({
                 "event": "record-told", "partition": 3, "asked": 2, "since": 60, "found": {"offset": 4,
                 "timestamp": 70, "epoch": 6}
             }),
         );
         has(
-            Event::RecordTold { partition, asked: Instant(2), sought: Sought::Latest, found: None },
+            Event::OffsetForTimestamp { partition, asked: Instant(2), sought: SearchTarget::Latest, found: None },
             json!({ "since": null, "found": null }),
         );
         let (group, member) = ("g".to_owned(), "a".to_owned());
@@ -177,10 +177,10 @@ mod tests {
             }),
         );
         has(
-            Event::Group(GroupEvent::CommitTold { partition, position: -1, asked: Instant(2) }),
+            Event::Group(GroupEvent::CommitFetched { partition, position: -1, asked: Instant(2) }),
             json!({ "event": "commit-told", "partition": 3, "position": -1, "asked": 2 }),
         );
         let kept = vec![(partition, Offset(4), Value { producer: 1, number: 2 })];
-        has(Event::BeganAgain { kept }, json!({ "kept": [{"partition": 3, "offset": 4, "value": "p1-2"}] }));
+        has(Event::HistoryRestarted { kept }, json!({ "kept": [{"partition": 3, "offset": 4, "value": "p1-2"}] }));
     }
 }

@@ -11,7 +11,7 @@ use kauri_protocol::{
 
 use super::plain::{
     kafka::{Kafka, version},
-    wire::{self, Heard},
+    wire::{self, RequestResult},
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
@@ -29,14 +29,14 @@ pub(super) fn keep_forever() -> CreatableTopicConfig {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum RequestKind {
     Topics,
     Partitions,
 }
 
 /// Retries until all topics exist with all their partitions.
 pub(super) struct Admin {
-    kafka: Kafka<What>,
+    kafka: Kafka<RequestKind>,
     missing: Vec<TopicPlan>,
     /// Topics that lack partitions.
     growing: Vec<TopicPlan>,
@@ -65,7 +65,7 @@ impl Admin {
         !(self.missing.is_empty() && self.growing.is_empty())
     }
 
-    fn answered(&mut self, answer: &CreateTopicsResponse) {
+    fn on_response(&mut self, answer: &CreateTopicsResponse) {
         for topic in &answer.topics {
             match topic.error_code {
                 ErrorCode::None | ErrorCode::TopicAlreadyExists => {
@@ -99,7 +99,7 @@ impl Admin {
         });
         let request = CreateTopicsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false };
         let node = self.kafka.any_node();
-        self.kafka.request(now, node, &request, self.version, What::Topics);
+        self.kafka.request(now, node, &request, self.version, RequestKind::Topics);
     }
 
     fn grow(&mut self, now: Instant) {
@@ -110,7 +110,7 @@ impl Admin {
         });
         let request = CreatePartitionsRequest { topics: topics.collect(), timeout_ms: 5_000, validate_only: false };
         let node = self.kafka.any_node();
-        self.kafka.request(now, node, &request, CreatePartitionsRequest::API.supported.max, What::Partitions);
+        self.kafka.request(now, node, &request, CreatePartitionsRequest::API.supported.max, RequestKind::Partitions);
     }
 }
 
@@ -123,10 +123,10 @@ impl Client for Admin {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             self.ask_at = now + RETRY;
-            let Heard::Answer { what, version, mut body } = told else { continue };
+            let RequestResult::Response { what, version, mut body } = told else { continue };
             let read = match what {
-                What::Topics => wire::read(&mut body, version).map(|answer| self.answered(&answer)),
-                What::Partitions => wire::read(&mut body, version).map(|answer| self.grew(&answer)),
+                RequestKind::Topics => wire::read(&mut body, version).map(|answer| self.on_response(&answer)),
+                RequestKind::Partitions => wire::read(&mut body, version).map(|answer| self.grew(&answer)),
             };
             if let Err(error) = read {
                 history.refuse(format!("admin: {error}"));

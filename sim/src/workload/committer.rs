@@ -20,7 +20,7 @@ use kauri_protocol::{
 use super::{
     ClientPlan, Tuning, WorkloadKind,
     plain::{
-        errands::{Errand, Errands},
+        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, version},
         requests, wire,
     },
@@ -76,7 +76,7 @@ impl ClientPlan for CommitterPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(Errands::new(Committer::new(plan, number, suffix), self.pause))
+        Box::new(SequentialDriver::new(Committer::new(plan, number, suffix), self.pause))
     }
 }
 
@@ -174,7 +174,7 @@ impl Committer {
     }
 }
 
-impl Errand for Committer {
+impl SequentialClient for Committer {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(100);
 
@@ -230,7 +230,7 @@ impl Errand for Committer {
         step
     }
 
-    fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Find => {
                 let answer: FindCoordinatorResponse = wire::read(body, version)?;
@@ -270,7 +270,7 @@ impl Errand for Committer {
         }
     }
 
-    fn knows_whom(&self) -> bool {
+    fn knows_target(&self) -> bool {
         self.coordinator.is_some()
     }
 

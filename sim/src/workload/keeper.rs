@@ -22,7 +22,7 @@ use super::{
     plain::{
         kafka::{Kafka, PRODUCE_BY_NAME, version},
         requests,
-        wire::{self, Heard},
+        wire::{self, RequestResult},
     },
 };
 use crate::{
@@ -199,7 +199,7 @@ impl Keeper {
     }
 
     /// Handles the response to the current step.
-    fn answered(&mut self, now: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, now: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
         let name = self.topic();
         match self.step {
             Step::Create => {
@@ -335,16 +335,16 @@ impl Client for Keeper {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             match told {
-                Heard::Answer { version, mut body, .. } => {
-                    if let Err(error) = self.answered(now, version, &mut body) {
+                RequestResult::Response { version, mut body, .. } => {
+                    if let Err(error) = self.on_response(now, version, &mut body) {
                         history.refuse(format!("{}: {error}", self.kafka.name));
                         self.take_new_name();
                     }
                 }
-                Heard::Lost { what: Step::Create | Step::Delete } => self.take_new_name(),
-                Heard::Lost { what: Step::Find } => {}
-                Heard::Lost { what: Step::Limit } => self.is_limited = true,
-                Heard::Lost { what: Step::Write { .. } } => {
+                RequestResult::Lost { what: Step::Create | Step::Delete } => self.take_new_name(),
+                RequestResult::Lost { what: Step::Find } => {}
+                RequestResult::Lost { what: Step::Limit } => self.is_limited = true,
+                RequestResult::Lost { what: Step::Write { .. } } => {
                     self.is_fresh = false;
                     self.step = Step::Find;
                 }

@@ -61,7 +61,7 @@ pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>
 
 /// The minimum fetch size per partition for the final re-read. With one batch per response, it could outlast the
 /// healing phase.
-const AGAIN_BYTES_MIN: u32 = 4 << 10;
+const FINAL_READ_BYTES_MIN: u32 = 4 << 10;
 
 /// Whether the client with this number is the first of its kind, or its replacement after a disaster.
 fn is_first(plan: &Plan, number: usize) -> bool {

@@ -22,7 +22,7 @@ use kauri_protocol::{
 
 use super::plain::{
     kafka::{Kafka, version},
-    wire::{self, Heard},
+    wire::{self, RequestResult},
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, node_of},
@@ -35,10 +35,10 @@ use crate::{
 
 const RETRY: Span = Span::milliseconds(200);
 /// The interval between Metadata requests.
-const LOOK: Span = Span::seconds(2);
+const POLL_INTERVAL: Span = Span::seconds(2);
 
 #[derive(Clone, Copy, Debug)]
-enum What {
+enum RequestKind {
     Look,
     Intent,
     Reassign,
@@ -58,7 +58,7 @@ struct Intent {
 }
 
 pub(super) struct Operator {
-    kafka: Kafka<What>,
+    kafka: Kafka<RequestKind>,
     /// The pending node intents, sorted by time.
     intents: VecDeque<Intent>,
     moves: VecDeque<(Instant, Operation)>,
@@ -113,7 +113,7 @@ impl Operator {
             intents: intents.into(),
             moves,
             intent_at: Some(Instant::default()),
-            look_at: Some(Instant::default() + LOOK),
+            look_at: Some(Instant::default() + POLL_INTERVAL),
             brokers: Vec::new(),
             partitions: Vec::new(),
             has_topics: false,
@@ -149,10 +149,22 @@ impl Operator {
             successor_id: successor.map_or(-1, |node| node_id(node).0),
         };
         self.intent_at = None;
-        self.kafka.request(now, node, &request, 1, What::Intent);
-        self.kafka.request(now, node, &CheckStopRequest { node_ids: request.node_ids.clone() }, 0, What::CheckStop);
+        self.kafka.request(now, node, &request, 1, RequestKind::Intent);
+        self.kafka.request(
+            now,
+            node,
+            &CheckStopRequest { node_ids: request.node_ids.clone() },
+            0,
+            RequestKind::CheckStop,
+        );
         let node = self.node();
-        self.kafka.request(now, node, &DescribeBalanceRequest { assume_leaving: request.node_ids }, 0, What::Describe);
+        self.kafka.request(
+            now,
+            node,
+            &DescribeBalanceRequest { assume_leaving: request.node_ids },
+            0,
+            RequestKind::Describe,
+        );
     }
 
     fn send_move(&mut self, now: Instant, operation: &Operation, history: &mut History) {
@@ -166,16 +178,16 @@ impl Operator {
                 let feature_updates = vec![FeatureUpdateKey { feature, max_version_level, ..Default::default() }];
                 let request = UpdateFeaturesRequest { feature_updates, ..Default::default() };
                 let version = version(&mut self.kafka.rng, UpdateFeaturesRequest::API);
-                return self.kafka.request(now, node, &request, version, What::Finalize);
+                return self.kafka.request(now, node, &request, version, RequestKind::Finalize);
             }
-            _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, What::Unpin),
+            _ => return self.kafka.request(now, node, &UnpinPartitionsRequest { topics: None }, 0, RequestKind::Unpin),
         };
         let Some((name, partition_index)) = self.choose(of) else { return };
         history.note(|| format!("operator: asks node {node} for {operation}, which is {name}/{partition_index}"));
         let topic = ReassignableTopic { name, partitions: vec![ReassignablePartition { partition_index, replicas }] };
         let request = AlterPartitionReassignmentsRequest { topics: vec![topic], ..Default::default() };
         let version = version(&mut self.kafka.rng, AlterPartitionReassignmentsRequest::API);
-        self.kafka.request(now, node, &request, version, What::Reassign);
+        self.kafka.request(now, node, &request, version, RequestKind::Reassign);
     }
 
     fn choose(&self, PartitionChoice { topic, number }: &PartitionChoice) -> Option<(Str, i32)> {
@@ -194,10 +206,10 @@ impl Operator {
         self.has_topics |= known.count() == planned.all().count();
     }
 
-    fn answered(&mut self, what: What, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, what: RequestKind, version: i16, body: &mut Reader) -> Result<(), String> {
         let (error, refusals): (_, &[ErrorCode]) = match what {
-            What::Look => return wire::read(body, version).map(|response| self.look(&response)),
-            What::Intent => {
+            RequestKind::Look => return wire::read(body, version).map(|response| self.look(&response)),
+            RequestKind::Intent => {
                 let error = wire::read::<AlterNodesResponse>(body, version)?.error_code;
                 if !error.is_retriable() {
                     self.intents.pop_front();
@@ -211,18 +223,18 @@ impl Operator {
                     ],
                 )
             }
-            What::Reassign => {
+            RequestKind::Reassign => {
                 let response: AlterPartitionReassignmentsResponse = wire::read(body, version)?;
                 let result = response.responses.first().and_then(|topic| topic.partitions.first());
                 let error = result.map_or(response.error_code, |result| result.error_code);
                 (error, &[ErrorCode::InvalidReplicaAssignment, ErrorCode::NoReassignmentInProgress])
             }
-            What::Unpin => (wire::read::<UnpinPartitionsResponse>(body, version)?.error_code, &[]),
-            What::Finalize => {
+            RequestKind::Unpin => (wire::read::<UnpinPartitionsResponse>(body, version)?.error_code, &[]),
+            RequestKind::Finalize => {
                 (wire::read::<UpdateFeaturesResponse>(body, version)?.error_code, &[ErrorCode::InvalidUpdateVersion])
             }
-            What::Describe => (wire::read::<DescribeBalanceResponse>(body, version)?.error_code, &[]),
-            What::CheckStop => {
+            RequestKind::Describe => (wire::read::<DescribeBalanceResponse>(body, version)?.error_code, &[]),
+            RequestKind::CheckStop => {
                 (wire::read::<CheckStopResponse>(body, version)?.error_code, &[ErrorCode::BrokerIdNotRegistered])
             }
         };
@@ -263,26 +275,30 @@ impl Client for Operator {
 
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
-            let (Heard::Answer { what, .. } | Heard::Lost { what }) = told;
-            if let Heard::Answer { version, mut body, .. } = told {
-                if let Err(error) = self.answered(what, version, &mut body) {
+            let (RequestResult::Response { what, .. } | RequestResult::Lost { what }) = told;
+            if let RequestResult::Response { version, mut body, .. } = told {
+                if let Err(error) = self.on_response(what, version, &mut body) {
                     history.refuse(format!("operator: {error}"));
                 }
-                if matches!(what, What::Intent | What::Reassign | What::Finalize) {
+                if matches!(what, RequestKind::Intent | RequestKind::Reassign | RequestKind::Finalize) {
                     history.note(|| format!("operator: {what:?} got {:?}", self.last_error));
                 }
             }
             match what {
-                What::Look => self.look_at = Some(now + if self.has_topics { LOOK } else { RETRY }),
-                What::Intent => self.intent_at = Some(now + RETRY),
-                What::Reassign | What::Unpin | What::Finalize | What::Describe | What::CheckStop => {}
+                RequestKind::Look => self.look_at = Some(now + if self.has_topics { POLL_INTERVAL } else { RETRY }),
+                RequestKind::Intent => self.intent_at = Some(now + RETRY),
+                RequestKind::Reassign
+                | RequestKind::Unpin
+                | RequestKind::Finalize
+                | RequestKind::Describe
+                | RequestKind::CheckStop => {}
             }
         }
         if self.next_look_at().is_some_and(|at| at <= now) {
             let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
             let node = self.node();
             self.look_at = None;
-            self.kafka.request(now, node, &request, MetadataRequest::API.supported.max, What::Look);
+            self.kafka.request(now, node, &request, MetadataRequest::API.supported.max, RequestKind::Look);
         }
         if self.next_intent_at().is_some_and(|at| at <= now) {
             self.send_intent(now, history);

@@ -19,12 +19,12 @@ use super::{
     plain::{
         kafka::{Kafka, version},
         routes::Leader,
-        wire::{self, Heard},
+        wire::{self, RequestResult},
     },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{Found, History, Partition, ProbeNumber, SearchNumber, Sought},
+    history::{Found, History, Partition, ProbeNumber, SearchNumber, SearchTarget},
     plan::{
         Plan,
         limits::{PAUSES, REQUEST_BYTES},
@@ -70,11 +70,11 @@ impl ClientPlan for ProbePlan {
 
 /// The query in a request.
 #[derive(Clone, Copy, Debug)]
-enum Question {
+enum Query {
     End(Partition, ProbeNumber),
     Record(SearchNumber),
     /// Checks that the log was not truncated below a position, as consumers do after a leader change (KIP-320).
-    Kept(Partition, Position),
+    EpochEnd(Partition, Position),
 }
 
 /// An observed end offset, with the leader epoch at that time.
@@ -85,7 +85,7 @@ struct Position {
 }
 
 struct Prober {
-    kafka: Kafka<Question>,
+    kafka: Kafka<Query>,
     pause: Span,
     version: i16,
     epoch_version: i16,
@@ -131,14 +131,14 @@ impl Prober {
         let (topic, index) = self.kafka.partitions.name(partition);
         let topic = topic.clone();
         let (timestamp, question) = if self.kafka.rng.below(3) > 0 {
-            (LATEST_TIMESTAMP, Question::End(partition, history.probe(partition, now)))
+            (LATEST_TIMESTAMP, Query::End(partition, history.probe(partition, now)))
         } else if self.version >= LATEST_RECORD && self.kafka.rng.below(4) == 0 {
-            (MAX_TIMESTAMP, Question::Record(history.search(partition, Sought::Latest, now)))
+            (MAX_TIMESTAMP, Query::Record(history.search(partition, SearchTarget::Latest, now)))
         } else {
             // Up to 100 ms in the future, so that some searches find no record.
             let age = self.kafka.rng.exponential(Span::seconds(10)).0 / 1_000_000;
             let timestamp = i64::try_from((now.0 / 1_000_000 + 100).saturating_sub(age)).expect("runs are short");
-            (timestamp, Question::Record(history.search(partition, Sought::Since(timestamp), now)))
+            (timestamp, Query::Record(history.search(partition, SearchTarget::Since(timestamp), now)))
         };
         let asked = ListOffsetsPartition { partition_index: index, timestamp, ..Default::default() };
         let topics = vec![ListOffsetsTopic { name: topic, partitions: vec![asked] }];
@@ -155,19 +155,19 @@ impl Prober {
         };
         let topics = vec![OffsetForLeaderTopic { topic: topic.clone(), partitions: vec![asked] }];
         let request = OffsetForLeaderEpochRequest { replica_id: -1, topics };
-        self.kafka.request(now, leader.node, &request, self.epoch_version, Question::Kept(partition, position));
+        self.kafka.request(now, leader.node, &request, self.epoch_version, Query::EpochEnd(partition, position));
     }
 
-    fn answered(
+    fn on_response(
         &mut self,
         now: Instant,
-        question: Question,
+        question: Query,
         version: i16,
         body: &mut Reader,
         history: &mut History,
     ) -> Result<(), String> {
         let error = match question {
-            Question::End(partition, probe) => {
+            Query::End(partition, probe) => {
                 let told = read_end(body, version)?;
                 if told.error_code == ErrorCode::None {
                     let offset = Offset(told.offset);
@@ -178,7 +178,7 @@ impl Prober {
                 }
                 told.error_code
             }
-            Question::Record(search) => {
+            Query::Record(search) => {
                 let told = read_end(body, version)?;
                 if told.error_code == ErrorCode::None {
                     let leader_epoch = Some(told.leader_epoch).filter(|epoch| *epoch >= 0);
@@ -187,7 +187,7 @@ impl Prober {
                 }
                 told.error_code
             }
-            Question::Kept(partition, position) => {
+            Query::EpochEnd(partition, position) => {
                 let answer = wire::read::<OffsetForLeaderEpochResponse>(body, version)?;
                 let told = answer.topics.first().and_then(|topic| topic.partitions.first());
                 let told = told.ok_or("an answer to OffsetForLeaderEpoch names no partition")?;
@@ -231,8 +231,8 @@ impl Client for Prober {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
-            if let Heard::Answer { what: question, version, mut body } = told
-                && let Err(error) = self.answered(now, question, version, &mut body, history)
+            if let RequestResult::Response { what: question, version, mut body } = told
+                && let Err(error) = self.on_response(now, question, version, &mut body, history)
             {
                 history.refuse(format!("{}: {error}", self.kafka.name));
             }

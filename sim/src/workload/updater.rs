@@ -24,7 +24,7 @@ use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     plain::{
-        errands::{Errand, Errands},
+        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
         requests, wire,
     },
@@ -84,7 +84,7 @@ impl ClientPlan for UpdaterPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(Errands::new(Updater::new(plan, number, self, suffix), self.pause))
+        Box::new(SequentialDriver::new(Updater::new(plan, number, self, suffix), self.pause))
     }
 }
 
@@ -99,7 +99,7 @@ enum Step {
 
 /// A scan of the whole log in progress.
 #[derive(Debug, Default)]
-struct Reading {
+struct Scan {
     next: i64,
     /// The offset after the last record that was acknowledged when the read began.
     until: i64,
@@ -134,7 +134,7 @@ struct Updater {
     /// Writes with an unknown outcome, which may still take effect.
     open: BTreeSet<(u8, Value)>,
     end: i64,
-    reading: Option<Reading>,
+    reading: Option<Scan>,
     /// After the chaos, the numbers of writes and of scans that matched exactly.
     done_since_heal: Option<(u32, u32)>,
     last_error: Option<ErrorCode>,
@@ -189,7 +189,7 @@ impl Updater {
             None => self.kafka.rng.below(12) == 0,
         };
         if self.reading.is_none() && reads {
-            self.reading = Some(Reading { until: self.end, ..Reading::default() });
+            self.reading = Some(Scan { until: self.end, ..Scan::default() });
         }
         if self.reading.is_some() { Step::Read } else { Step::Write }
     }
@@ -274,7 +274,7 @@ impl Updater {
     }
 
     /// Checks a finished scan. Only writes with an unknown outcome can have been stored during it.
-    fn judge(&mut self, reading: &Reading) -> Result<(), String> {
+    fn judge(&mut self, reading: &Scan) -> Result<(), String> {
         let mut is_exact = true;
         for key in 0..u8::try_from(self.keys).expect("few keys") {
             let (newest, seen) = (self.newest.get(&key).copied(), reading.seen.get(&key).copied());
@@ -329,7 +329,7 @@ fn decode(record: &Record, value_bytes: usize) -> Option<(u8, Value)> {
     (*value == encode(number, record.timestamp, value_bytes)).then_some((key, Some(number)))
 }
 
-impl Errand for Updater {
+impl SequentialClient for Updater {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(200);
 
@@ -373,7 +373,7 @@ impl Errand for Updater {
         step
     }
 
-    fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
                 let answer: CreateTopicsResponse = wire::read(body, version)?;
@@ -414,7 +414,7 @@ impl Errand for Updater {
         self.open.extend(self.writing.drain(..));
     }
 
-    fn knows_whom(&self) -> bool {
+    fn knows_target(&self) -> bool {
         self.leader.is_some()
     }
 

@@ -86,7 +86,7 @@ impl<C: Core> World<C> {
                 closed.push(name);
             }
         }
-        for told in self.history.take_told() {
+        for told in self.history.take_events() {
             self.trace.event(now, Kind::Client, || told);
         }
         let deadline = site.client.next_deadline();

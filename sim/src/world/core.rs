@@ -89,7 +89,7 @@ pub struct NodeView {
     /// Segments whose files were gone when the process started.
     pub missing_segments: usize,
     /// Groups that the node leads.
-    pub led: Vec<Led>,
+    pub led: Vec<LeaderView>,
     /// Pending transaction markers whose coordinator and partition this node both leads.
     pub awaited_markers: Vec<AwaitedMarker>,
 }
@@ -117,7 +117,7 @@ pub struct GroupView {
 
 /// A leader's view of its group's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Led {
+pub struct LeaderView {
     pub group: GroupId,
     /// The voters as of the leader's applied index.
     pub voters: BTreeSet<ReplicaId>,

@@ -174,7 +174,7 @@ impl<C: Core> World<C> {
         node.end(CrashKind::Power, &mut self.fault_effects);
         node.queue.disk_mut().replace_by(None);
         node.copies.clear();
-        (node.view, node.loud) = (NodeView::default(), None);
+        (node.view, node.disk_exit) = (NodeView::default(), None);
         node::configure_join(&mut node.configuration, self.plan.nodes.len());
         node.off_until = self.plan.nodes[index].returns.map_or(NEVER, |after| self.schedule.now() + after);
         if node.off_until != NEVER {
@@ -213,7 +213,7 @@ impl<C: Core> World<C> {
     }
 
     /// Counts the durable copies, on voters only, of each group's last applied entries.
-    pub(crate) fn find_applied(&mut self, entries: u64) -> Result<Vec<committed_is_durable::Found>, Failure> {
+    pub(crate) fn find_applied(&mut self, entries: u64) -> Result<Vec<committed_is_durable::Durability>, Failure> {
         for inspection in self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()) {
             self.elasticity.moves.follow_memberships(&inspection)?;
         }
@@ -229,7 +229,7 @@ impl<C: Core> World<C> {
             // After one voter was added or removed, an older entry may be on exactly half of an even number of voters.
             let is_even_after_change = voters.len().is_multiple_of(2) && membership.assignment.0 > 0;
             let oldest = applied.0.saturating_sub(entries).max(LogIndex::TRUNCATED_AT_CREATION.next().0);
-            found.extend((oldest..=applied.0).map(LogIndex).map(|index| committed_is_durable::Found {
+            found.extend((oldest..=applied.0).map(LogIndex).map(|index| committed_is_durable::Durability {
                 group,
                 index,
                 copies: durable_bytes.copies_among(group, index, has_vote),

@@ -28,14 +28,14 @@ use kauri_core::{
 use slog::Logger;
 
 use crate::{
-    check::inside::Inside,
+    check::inside::InternalChecks,
     client::{Client, ClientEffects, ClientInput},
     failure::Failure,
-    fault::{budget::Copies, disaster::Aftermath, effect::FaultEffects, restore::Restore},
+    fault::{budget::DamageBudget, disaster::DisasterRecovery, effect::FaultEffects, restore::Restore},
     history::History,
     plan::{Fault, Plan, TimedFault},
     report::{
-        observer::Watch,
+        observer::TraceState,
         trace::{self, Kind, Trace},
     },
     time::{Instant, Span},
@@ -46,7 +46,7 @@ use crate::{
         disk::{Disk, queue::Slot},
         elastic::{DISK_REPORT, Elasticity},
         network::{Arrival, Network, Port, Socket, Wake},
-        node::{Node, Owner},
+        node::{Node, SocketOwner},
         schedule::{Alarm, Schedule},
         upgrades::Builds,
     },
@@ -108,7 +108,7 @@ pub(crate) enum Event {
         entry: usize,
     },
     /// Runs the next recovery step after a disaster.
-    Aftermath,
+    DisasterRecovery,
     /// The chaos is over.
     Heal,
     /// Checks that committed entries are durable.
@@ -135,18 +135,18 @@ pub struct World<C> {
     pub(crate) history: History,
     pub(crate) fault_effects: FaultEffects,
     pub(crate) digest: Digest,
-    pub(crate) inside: Inside,
-    pub(crate) copies: Copies,
+    pub(crate) inside: InternalChecks,
+    pub(crate) copies: DamageBudget,
     /// The replicas that were on wiped disks.
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
-    pub(crate) aftermath: Aftermath,
+    pub(crate) aftermath: DisasterRecovery,
     pub(crate) restore: Restore,
     pub(crate) elasticity: Elasticity,
     pub(crate) builds: Builds,
     /// The indexes of the active faults that must be ended explicitly.
     pub(crate) in_force: BTreeSet<usize>,
     pub(crate) trace: Trace,
-    pub(crate) watch: Watch,
+    pub(crate) watch: TraceState,
     pub(crate) logger: Logger,
     /// Buffers reused by every event.
     effects: Effects,
@@ -206,10 +206,10 @@ impl<C: Core> World<C> {
             history.listen();
         }
         Self {
-            inside: Inside::new(plan.nodes.len()),
-            copies: Copies::new(plan.budget),
+            inside: InternalChecks::new(plan.nodes.len()),
+            copies: DamageBudget::new(plan.budget),
             lost: BTreeSet::new(),
-            aftermath: Aftermath::default(),
+            aftermath: DisasterRecovery::default(),
             restore: Restore::default(),
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
@@ -225,7 +225,7 @@ impl<C: Core> World<C> {
             fault_effects: FaultEffects::default(),
             digest: Digest::default(),
             trace,
-            watch: Watch::default(),
+            watch: TraceState::default(),
             logger,
             effects: Effects::default(),
             client_effects: ClientEffects::default(),
@@ -248,7 +248,7 @@ impl<C: Core> World<C> {
     }
 
     /// Whether a node has deleted or compacted a partition's segments up to `before` (`None`: up to the log's end).
-    pub(crate) fn is_let_go(&self, node: usize, group: GroupId, before: Option<Offset>) -> bool {
+    pub(crate) fn has_deleted(&self, node: usize, group: GroupId, before: Option<Offset>) -> bool {
         let mut groups = self.nodes[node].view.groups.iter();
         let view = groups.find(|view| view.group == group).and_then(|view| view.partition);
         view.is_some_and(|view| view.log_start.max(view.compacted_until) >= before.unwrap_or(view.next_offset))
@@ -315,7 +315,7 @@ impl<C: Core> World<C> {
             Event::FaultEnds { entry } => self.fault_ends(entry),
             Event::Unclog { entry, way } => self.unclog(entry, way),
             Event::Disaster { entry } => self.disaster(entry)?,
-            Event::Aftermath => self.aftermath(),
+            Event::DisasterRecovery => self.aftermath(),
             Event::Restore { entry } => self.advance_restore(entry)?,
             Event::DiskReport => {
                 self.report_disks();
@@ -381,22 +381,22 @@ impl<C: Core> World<C> {
                 Some(Input::ClientConnected { connection, address, transport })
             }
             Arrival::Connected { socket, .. } => match owner(&socket) {
-                Some(Owner::Link(link)) => Some(Input::LinkUp { link }),
-                Some(Owner::Client(_)) => unreachable!("clients dial nodes, never the other way"),
+                Some(SocketOwner::Link(link)) => Some(Input::LinkUp { link }),
+                Some(SocketOwner::Client(_)) => unreachable!("clients dial nodes, never the other way"),
                 None => None,
             },
             Arrival::Frame { socket, frame, .. } => match owner(&socket) {
-                Some(Owner::Link(link)) => Some(Input::LinkFrame { link, frame }),
-                Some(Owner::Client(connection)) => Some(Input::ClientFrame { connection, frame }),
+                Some(SocketOwner::Link(link)) => Some(Input::LinkFrame { link, frame }),
+                Some(SocketOwner::Client(connection)) => Some(Input::ClientFrame { connection, frame }),
                 None => None,
             },
             Arrival::Credit { socket, report, .. } => match owner(&socket) {
-                Some(Owner::Client(connection)) => Some(Input::ClientCredit { connection, report }),
-                Some(Owner::Link(_)) | None => None,
+                Some(SocketOwner::Client(connection)) => Some(Input::ClientCredit { connection, report }),
+                Some(SocketOwner::Link(_)) | None => None,
             },
             Arrival::Written { socket, bytes, .. } => match owner(&socket) {
-                Some(Owner::Link(link)) => Some(Input::LinkWritten { link, bytes }),
-                Some(Owner::Client(connection)) => Some(Input::ClientWritten { connection, bytes }),
+                Some(SocketOwner::Link(link)) => Some(Input::LinkWritten { link, bytes }),
+                Some(SocketOwner::Client(connection)) => Some(Input::ClientWritten { connection, bytes }),
                 None => None,
             },
             Arrival::Down { socket, .. } => process.forget(socket),

@@ -15,7 +15,7 @@ use kauri_core::{
 
 use crate::{
     client,
-    fault::budget::KnownLog,
+    fault::budget::WalCache,
     plan::{Configuration, CrashKind, Moment, NodePlan, Plan, TurnCost},
     rng::Rng,
     time::{Instant, Span},
@@ -37,14 +37,14 @@ const FIRST_ACCEPTED_LINK: u64 = 1;
 
 /// The core's id for one of the node's sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Owner {
+pub(crate) enum SocketOwner {
     Client(ConnectionId),
     Link(LinkId),
 }
 
 /// A crash that is waiting for its trigger.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Aim {
+pub(crate) struct ArmedCrash {
     pub(crate) moment: Moment,
     pub(crate) left: u32,
     pub(crate) kind: CrashKind,
@@ -63,18 +63,18 @@ pub(crate) struct Node<C> {
     pub(crate) configuration: NodeConfig,
     pub(crate) clock: Clock,
     pub(crate) queue: Queue,
-    known_log: KnownLog,
+    wal_cache: WalCache,
     pub(crate) power: PowerMode,
     turns: TurnCost,
     pub(crate) slow_factor: u64,
     pub(crate) paused_until: Instant,
     /// The earliest time of the next start. Code that sets it must also schedule that start.
     pub(crate) off_until: Instant,
-    pub(crate) aim: Option<Aim>,
+    pub(crate) aim: Option<ArmedCrash>,
     /// Copies of the disk, by the index of the fault that took them.
     pub(crate) copies: BTreeMap<usize, Disk>,
     /// The message of the last exit caused by the disk, until the node serves again.
-    pub(crate) loud: Option<String>,
+    pub(crate) disk_exit: Option<String>,
     /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
     rng: Rng,
@@ -98,13 +98,13 @@ pub(crate) struct Process<C> {
     pub(crate) busy_until: Instant,
     /// When the core must be polled even without input. A new process is due at once.
     pub(crate) deadline: Option<Monotonic>,
-    pub(crate) owners: BTreeMap<Socket, Owner>,
+    pub(crate) owners: BTreeMap<Socket, SocketOwner>,
     pub(crate) links: BTreeMap<LinkId, Socket>,
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
     /// The results of password verifications that are still in progress.
     pub(crate) verified: BTreeMap<RequestId, Verified>,
     pub(crate) jobs: BTreeMap<OperationId, kauri_core::io::Job>,
-    pub(crate) told_errors: ToldErrors,
+    pub(crate) seen_errors: SeenDiskErrors,
     /// The failed disk operation that must make the process exit.
     pub(crate) fatal: Option<OperationId>,
     next_accepted_link: u64,
@@ -113,7 +113,7 @@ pub(crate) struct Process<C> {
 
 /// The kinds of disk errors that a process has received.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ToldErrors {
+pub(crate) struct SeenDiskErrors {
     pub(crate) io: bool,
     pub(crate) full: bool,
 }
@@ -128,7 +128,7 @@ impl<C> Node<C> {
             configuration: configuration(plan, index),
             clock: Clock::new(*wall_offset_milliseconds, *wall_drift_ppm, *monotonic_rate_ppm),
             queue: Queue::new(disk.clone(), Rng::new(plan.seed, "disk latency", index, 0)),
-            known_log: KnownLog::default(),
+            wal_cache: WalCache::default(),
             power: *power,
             turns: turns.clone(),
             slow_factor: 1,
@@ -136,7 +136,7 @@ impl<C> Node<C> {
             off_until: Instant::default() + plan.nodes[index].joins.unwrap_or_default(),
             aim: None,
             copies: BTreeMap::new(),
-            loud: None,
+            disk_exit: None,
             stopping: None,
             rng: Rng::new(plan.seed, "turns", index, 0),
             crashes: Rng::new(plan.seed, "crashes", index, 0),
@@ -151,8 +151,8 @@ impl<C> Node<C> {
     }
 
     /// For [`DurableBytes::of`](crate::fault::budget::DurableBytes::of).
-    pub(crate) fn platter(&self) -> (&Queue, &KnownLog) {
-        (&self.queue, &self.known_log)
+    pub(crate) fn platter(&self) -> (&Queue, &WalCache) {
+        (&self.queue, &self.wal_cache)
     }
 
     /// The configuration of the next process. Each start has its own seed.
@@ -176,7 +176,7 @@ impl<C> Node<C> {
             connections: BTreeMap::new(),
             verified: BTreeMap::new(),
             jobs: BTreeMap::new(),
-            told_errors: ToldErrors::default(),
+            seen_errors: SeenDiskErrors::default(),
             fatal: None,
             next_accepted_link: FIRST_ACCEPTED_LINK,
             next_connection: 1,
@@ -228,25 +228,25 @@ impl<C> Process<C> {
 
     pub(crate) fn add_link(&mut self, link: LinkId, socket: Socket) {
         self.links.insert(link, socket);
-        self.owners.insert(socket, Owner::Link(link));
+        self.owners.insert(socket, SocketOwner::Link(link));
     }
 
     pub(crate) fn accept_client(&mut self, socket: Socket) -> ConnectionId {
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
         self.connections.insert(connection, socket);
-        self.owners.insert(socket, Owner::Client(connection));
+        self.owners.insert(socket, SocketOwner::Client(connection));
         connection
     }
 
     /// Removes a closed socket. Returns the input that notifies the core, only the first time.
     pub(crate) fn forget(&mut self, socket: Socket) -> Option<Input> {
         match self.owners.remove(&socket)? {
-            Owner::Client(connection) => {
+            SocketOwner::Client(connection) => {
                 self.connections.remove(&connection);
                 Some(Input::ClientClosed { connection })
             }
-            Owner::Link(link) => {
+            SocketOwner::Link(link) => {
                 self.links.remove(&link);
                 Some(Input::LinkDown { link })
             }

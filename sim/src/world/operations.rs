@@ -12,7 +12,7 @@ use crate::{
     world::{
         core::{Core, Depth},
         disk::queue::{Boundary, Completion, Slot},
-        node::Aim,
+        node::ArmedCrash,
     },
 };
 
@@ -51,8 +51,8 @@ impl<C: Core> World<C> {
         if let Err(error) = &result
             && let Some(process) = &mut self.nodes[index].process
         {
-            process.told_errors.io |= matches!(error, DiskError::Io { .. });
-            process.told_errors.full |= matches!(error, DiskError::Full);
+            process.seen_errors.io |= matches!(error, DiskError::Io { .. });
+            process.seen_errors.full |= matches!(error, DiskError::Full);
             if must_end {
                 process.fatal.get_or_insert(operation);
             }
@@ -115,7 +115,7 @@ impl<C: Core> World<C> {
     pub(super) fn watch_votes(&mut self, index: usize) {
         let Some(aim) = self.nodes[index].aim else { return };
         if matches!(aim.moment, Moment::VoteWritten | Moment::VoteSynced) && self.terms(index) > aim.terms {
-            self.nodes[index].aim = Some(Aim { vote_in_flight: true, ..aim });
+            self.nodes[index].aim = Some(ArmedCrash { vote_in_flight: true, ..aim });
         }
     }
 }

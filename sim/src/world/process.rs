@@ -30,8 +30,8 @@ const WAKE_UP: Span = Span::microseconds(20);
 /// The supervisor's restart delay after a process exits.
 const RESTART: Span = Span::seconds(1);
 /// The intervals between shallow and between deep inspections of a node.
-const SHALLOW_LOOK: Span = Span::milliseconds(40);
-const DEEP_LOOK: Span = Span::seconds(2);
+const SHALLOW_CHECK_INTERVAL: Span = Span::milliseconds(40);
+const DEEP_CHECK_INTERVAL: Span = Span::seconds(2);
 
 impl<C: Core> World<C> {
     pub(super) fn boot(&mut self, node: usize) {
@@ -168,8 +168,8 @@ impl<C: Core> World<C> {
         }
         let (left, deadline) = (process.inbox.len(), process.deadline);
         if urgency == Urgency::Now {
-            let is_vain = taken == 0 && effects.is_empty();
-            self.inside.rests_when_idle.turn(index, now, is_vain).map_err(|failure| failure.at(now))?;
+            let is_idle_turn = taken == 0 && effects.is_empty();
+            self.inside.rests_when_idle.turn(index, now, is_idle_turn).map_err(|failure| failure.at(now))?;
             self.follow_moves(index).map_err(|failure| failure.at(now))?;
             self.carry_out(index)?;
             self.audit_switch(index)?;
@@ -186,9 +186,9 @@ impl<C: Core> World<C> {
             self.schedule_turn(index, at);
         }
         let since = now.since(self.nodes[index].viewed_at);
-        if self.nodes[index].process.is_some() && since >= SHALLOW_LOOK {
+        if self.nodes[index].process.is_some() && since >= SHALLOW_CHECK_INTERVAL {
             self.nodes[index].viewed_at = now;
-            let deep = now.0 / DEEP_LOOK.0 != (now.0 - since.0) / DEEP_LOOK.0;
+            let deep = now.0 / DEEP_CHECK_INTERVAL.0 != (now.0 - since.0) / DEEP_CHECK_INTERVAL.0;
             self.look(index, if deep { Depth::Deep } else { Depth::Shallow })?;
             self.look_at_rollout(index).map_err(|failure| failure.at(now))?;
         }
@@ -212,7 +212,7 @@ impl<C: Core> World<C> {
         }
         let now = self.schedule.now();
         self.inside.markers_are_written.look(index, now, &node.view).map_err(|failure| failure.at(now))?;
-        let is_damaged = self.copies.is_hurt(index) || self.copies.is_over_budget();
+        let is_damaged = self.copies.is_node_damaged(index) || self.copies.is_over_budget();
         let judged = self.restore.without_restored(&node.view);
         self.inside
             .look(index, judged.as_ref().unwrap_or(&node.view), is_damaged)
@@ -314,7 +314,7 @@ impl<C: Core> World<C> {
                 }
                 Notice::Recovered => "recovered",
                 Notice::Serving => {
-                    self.nodes[index].loud = None;
+                    self.nodes[index].disk_exit = None;
                     "serving"
                 }
             };

@@ -22,11 +22,11 @@ const LOGIN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));
 const WORKLOAD_USER: &str = "workload";
 
 /// Hash, password, salt and iterations.
-type Salting = (Hash, Vec<u8>, Vec<u8>, u32);
+type SaltingInput = (Hash, Vec<u8>, Vec<u8>, u32);
 
 thread_local! {
     /// A cache of salted passwords. All runs use the same few passwords and salts.
-    static SALTED: RefCell<BTreeMap<Salting, Secret>> = const { RefCell::new(BTreeMap::new()) };
+    static SALTED: RefCell<BTreeMap<SaltingInput, Secret>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 pub(crate) fn cluster_key() -> Secret {

@@ -19,7 +19,7 @@ use kauri_sim::{
 use slog::{Logger, o};
 
 /// Pairs of the disk's power-loss mode and the crash kind (power loss or process kill).
-const WAYS: [(char, &str); 9] = [
+const CRASH_MODES: [(char, &str); 9] = [
     ('A', "process"),
     ('A', "power"),
     ('B', "power"),
@@ -93,7 +93,7 @@ fn aim_at_each(
 fn crash_after_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
     let mut boundaries = BTreeMap::new();
-    for way in WAYS {
+    for way in CRASH_MODES {
         boundaries.insert(way, aim_at_each("any-done", ("0s", "2200ms"), way, "", &mut fault_effects));
     }
     assert!(boundaries.values().all(|count| *count > 40), "{boundaries:?}");
@@ -113,7 +113,7 @@ fn crash_after_each_operation_of_the_first_run_loses_nothing() {
 #[test]
 fn crash_during_each_operation_of_the_first_run_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
-    for way in WAYS {
+    for way in CRASH_MODES {
         aim_at_each("any-begun", ("0s", "2200ms"), way, "", &mut fault_effects);
     }
     assert!(
@@ -126,7 +126,7 @@ fn crash_during_each_operation_of_the_first_run_loses_nothing() {
 #[test]
 fn a_crash_at_every_operation_of_a_recovery_loses_nothing() {
     let mut fault_effects = FaultEffects::default();
-    for way in WAYS {
+    for way in CRASH_MODES {
         // Crash while records are written, then again during recovery.
         let before = format!("at 1600ms crash nodes=0 kind={} down=5ms\n", way.1);
         for moment in ["any-done", "any-begun"] {

@@ -19,7 +19,7 @@ use slog::{Logger, o};
 
 /// A history rebuilt from trace events.
 #[derive(Debug, Default)]
-struct Retold {
+struct RebuiltHistory {
     sends: Vec<Send>,
     reads: Vec<Read>,
     probes: Vec<Probe>,
@@ -31,8 +31,8 @@ struct Retold {
     refusals: Vec<String>,
 }
 
-impl Retold {
-    fn hear(&mut self, at: Instant, event: &Event) {
+impl RebuiltHistory {
+    fn on_event(&mut self, at: Instant, event: &Event) {
         match event.clone() {
             Event::Sent { partition, value } => {
                 self.sends.push(Send { partition, value, invoked: at, outcome: Outcome::Unknown });
@@ -42,19 +42,19 @@ impl Retold {
             Event::Read { consumer, partition, records, high_watermark, source } => {
                 self.reads.push(Read { consumer, partition, at, records, high_watermark, source });
             }
-            Event::EndTold { partition, asked, end } => {
+            Event::LatestOffset { partition, asked, end } => {
                 self.probes.push(Probe { partition, invoked: asked, answer: Some((at, end)) });
             }
-            Event::RecordTold { partition, asked, sought, found } => {
+            Event::OffsetForTimestamp { partition, asked, sought, found } => {
                 self.searches.push(Search { partition, invoked: asked, sought, answer: Some((at, found)) });
             }
             Event::Refused { what } => self.refusals.push(what),
-            Event::Group(event) => self.hear_member(at, event),
-            event => assert!(matches!(event, Event::Said { .. }), "{event:?} is not told here"),
+            Event::Group(event) => self.on_group_event(at, event),
+            event => assert!(matches!(event, Event::ClientNote { .. }), "{event:?} is not told here"),
         }
     }
 
-    fn hear_member(&mut self, at: Instant, event: GroupEvent) {
+    fn on_group_event(&mut self, at: Instant, event: GroupEvent) {
         match event {
             GroupEvent::CommitSent { partition, position } => {
                 self.commits.push(Commit { partition, position, invoked: at, acknowledged: None });
@@ -65,14 +65,14 @@ impl Retold {
                 };
                 self.commits.iter_mut().find(is_meant).expect("it was sent before").acknowledged = Some(at);
             }
-            GroupEvent::CommitTold { partition, position, asked } => {
+            GroupEvent::CommitFetched { partition, position, asked } => {
                 self.fetched.push(Fetched { partition, position, invoked: asked, at });
             }
             GroupEvent::Owned { group, generation, member, partitions } => {
                 self.ownerships.push(Ownership { group, generation, member, partitions, at });
             }
             GroupEvent::Processed { partition, offset, value } => self.processed.push((partition, offset, value)),
-            GroupEvent::Left { .. } | GroupEvent::Lasts { .. } | GroupEvent::HasCommitted { .. } => {}
+            GroupEvent::Left { .. } | GroupEvent::HasOffsets { .. } | GroupEvent::HasCommitted { .. } => {}
         }
     }
 
@@ -99,37 +99,37 @@ fn history_can_be_rebuilt_from_trace_events() {
         plan.faults.clear();
         let (trace, events) = Trace::recording(&[Kind::Client]);
         let history = run(&plan, trace);
-        let mut retold = Retold::default();
+        let mut rebuilt = RebuiltHistory::default();
         for (at, event) in Rc::try_unwrap(events).expect("the run is over").into_inner() {
-            retold.hear(at, &event);
+            rebuilt.on_event(at, &event);
         }
-        assert_eq!(retold.sends, history.sends());
-        assert_eq!(retold.reads, history.reads());
+        assert_eq!(rebuilt.sends, history.sends());
+        assert_eq!(rebuilt.reads, history.reads());
         // Responses may arrive out of request order.
         let mut probes: Vec<Probe> = history.probes().iter().filter(|probe| probe.answer.is_some()).copied().collect();
         // The history does not record the order of two responses in the same instant.
         let order = |probe: &Probe| (probe.answer.map(|(at, _)| at), probe.partition);
         probes.sort_by_key(order);
-        retold.probes.sort_by_key(order);
-        assert_eq!(retold.probes, probes);
+        rebuilt.probes.sort_by_key(order);
+        assert_eq!(rebuilt.probes, probes);
         let mut searches: Vec<Search> =
             history.searches().iter().filter(|search| search.answer.is_some()).copied().collect();
         searches.sort_by_key(|search| search.answer.map(|(at, _)| at));
-        assert_eq!(retold.searches, searches);
-        assert_eq!(retold.commits, history.commits());
-        assert_eq!(retold.fetched, history.fetches_of_commits());
-        assert_eq!(retold.ownerships, history.ownerships());
-        retold.processed.sort_unstable();
-        retold.processed.dedup();
-        assert_eq!(retold.processed, history.processed().collect::<Vec<_>>());
-        assert_eq!(retold.refusals, history.refusals());
+        assert_eq!(rebuilt.searches, searches);
+        assert_eq!(rebuilt.commits, history.commits());
+        assert_eq!(rebuilt.fetched, history.fetches_of_commits());
+        assert_eq!(rebuilt.ownerships, history.ownerships());
+        rebuilt.processed.sort_unstable();
+        rebuilt.processed.dedup();
+        assert_eq!(rebuilt.processed, history.processed().collect::<Vec<_>>());
+        assert_eq!(rebuilt.refusals, history.refusals());
         for (what, count) in [
-            ("reads", retold.reads.len()),
+            ("reads", rebuilt.reads.len()),
             ("probes", probes.len()),
             ("searches", searches.len()),
-            ("commits", retold.commits.len()),
-            ("ownerships", retold.ownerships.len()),
-            ("processed", retold.processed.len()),
+            ("commits", rebuilt.commits.len()),
+            ("ownerships", rebuilt.ownerships.len()),
+            ("processed", rebuilt.processed.len()),
         ] {
             *found.entry(what).or_default() += count;
         }

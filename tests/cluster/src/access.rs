@@ -184,7 +184,7 @@ fn revocation_applies_to_a_waiting_fetch_and_its_session() {
     assert_eq!(world.call(eve, &next, 12).error_code, ErrorCode::FetchSessionIdNotFound);
     world.send(bob, &next, 12);
     world.settle();
-    assert!(!world.has_answer(bob));
+    assert!(!world.has_response(bob));
 
     let administrator = world.connect(NodeId(leader.0 % 3 + 1));
     assert_eq!(world.call(administrator, &all_acls(), 3).filter_results[0].matching_acls.len(), 1);
@@ -214,7 +214,7 @@ fn acl_change_reports_an_offline_node_which_never_serves_stale_acls() {
     let bob = world.connect_as(NodeId(3), "bob");
     world.send(bob, &acls_of(None), 3);
     world.run_for(A_WHILE);
-    assert!(!world.has_answer(bob));
+    assert!(!world.has_response(bob));
     world.cuts.clear();
     world.run_for(A_WHILE);
     let bob = world.connect_as(NodeId(3), "bob");
@@ -259,7 +259,7 @@ fn byte_quota_throttles_only_its_user_across_connections() {
 
     world.send(first, &request, 9);
     world.run_for(Duration::from_secs(1));
-    assert!(!world.has_answer(first));
+    assert!(!world.has_response(first));
     world.set_quota("bob", "producer_byte_rate", None);
     assert_eq!(world.wait::<ProduceRequest>(first).throttle_time_ms, 0);
     assert!(world.now.since(start) < Duration::from_secs(7), "the debt goes with its quota");

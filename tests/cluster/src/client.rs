@@ -61,7 +61,7 @@ impl World {
         self.input(node, Input::ClientClosed { connection });
     }
 
-    pub(super) fn has_answer(&self, connection: ConnectionId) -> bool {
+    pub(super) fn has_response(&self, connection: ConnectionId) -> bool {
         !self.clients[&connection].received.is_empty()
     }
 

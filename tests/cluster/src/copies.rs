@@ -7,7 +7,7 @@ use kauri_protocol::{header::request_frame, messages::ProduceRequest, records::H
 
 use super::{
     client::*,
-    world::{Seen, World},
+    world::{CapturedOutput, World},
 };
 use kauri_core::limits::BATCH_SHARED_BYTES_MIN;
 
@@ -21,15 +21,15 @@ fn contains(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 }
 
 /// The buffers that a produced batch passed through, starting with its request frame.
-struct Journey {
+struct BatchBuffers {
     frame: Bytes,
     body: Range<usize>,
     /// The slices that the leader wrote to the WAL, peers and clients.
-    seen: Seen,
+    seen: CapturedOutput,
 }
 
 /// Produces a batch and fetches it twice. The batches in `beside` pad the request and target unknown partitions.
-fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> Journey {
+fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> BatchBuffers {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let batch = batch_of_bytes(bytes, 0x5a);
@@ -40,7 +40,7 @@ fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> Journey {
     let at = frame.windows(batch.len()).position(|window| window == batch).unwrap();
     let body = addresses(&frame[at + HEADER_BYTES..at + batch.len()]);
     let (writer, reader) = (world.connect(leader), world.connect(leader));
-    world.seen = Some((leader, Seen::default()));
+    world.seen = Some((leader, CapturedOutput::default()));
     world.clients.get_mut(&writer).unwrap().asked.push_back((1, 9));
     world.send_frame(writer, frame.clone());
     assert_eq!(only_part(world.wait::<ProduceRequest>(writer)).base_offset, 0);
@@ -48,12 +48,12 @@ fn produce_and_fetch(bytes: usize, beside: &[Bytes]) -> Journey {
         assert_eq!(values_of(&world.fetch(reader, 0)), ["Z".repeat(bytes)]);
     }
     let (_, seen) = world.seen.take().unwrap();
-    Journey { frame, body, seen }
+    BatchBuffers { frame, body, seen }
 }
 
 #[test]
 fn a_batch_of_32_kib_is_never_copied() {
-    let Journey { frame: _frame, body, seen } = produce_and_fetch(BATCH_SHARED_BYTES_MIN, &[]);
+    let BatchBuffers { frame: _frame, body, seen } = produce_and_fetch(BATCH_SHARED_BYTES_MIN, &[]);
     for (what, slices) in [("WAL", &seen.wal), ("peers", &seen.peers), ("clients", &seen.clients)] {
         let shared = slices.iter().any(|slice| contains(&addresses(slice), &body));
         assert!(shared, "{what}: the body goes out from the frame that it came in");
@@ -78,7 +78,7 @@ fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
 /// the log tail, which all fetch responses share.
 #[test]
 fn a_small_batch_is_copied_once_for_all_readers() {
-    let Journey { frame, seen, .. } = produce_and_fetch(1000, &[]);
+    let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[]);
     assert_eq!(places(&seen.wal), places([&frame]));
     assert_eq!(places(&seen.peers).len(), 2, "one for each follower");
     let read = places(&seen.clients);
@@ -89,7 +89,7 @@ fn a_small_batch_is_copied_once_for_all_readers() {
 /// The batch is first copied out of a much larger frame, so that it does not keep the frame alive.
 #[test]
 fn a_small_batch_in_a_larger_frame_is_copied_twice_at_most() {
-    let Journey { frame, seen, .. } = produce_and_fetch(1000, &[batch_of_bytes(5000, 1)]);
+    let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[batch_of_bytes(5000, 1)]);
     let (came, written, read) = (places([&frame]), places(&seen.wal), places(&seen.clients));
     assert_eq!((came.len(), written.len(), read.len()), (1, 1, 1), "two answers share one copy");
     assert!(came.is_disjoint(&written) && written.is_disjoint(&read) && came.is_disjoint(&read));

@@ -32,10 +32,10 @@ impl World {
     /// Starts creating a topic and stops once `NODE` has over half of its replicas. Turns take time per byte written.
     fn with_half_a_topic() -> Self {
         let mut world = Self::formed_with(3, |config| config.checkpoint_interval = Duration::from_millis(100));
-        world.byte_takes = Duration::from_micros(1);
+        world.time_per_byte = Duration::from_micros(1);
         let connection = world.connect(NodeId(1));
         world.send(connection, &create_request(&[TOPIC], PARTITIONS as i32, 3), 7);
-        world.catch("a part of the replicas is there", |world| world.hosted(NODE).0 > PARTITIONS / 2);
+        world.step_until("a part of the replicas is there", |world| world.hosted(NODE).0 > PARTITIONS / 2);
         assert!(world.hosted(NODE).0 < PARTITIONS);
         world
     }
@@ -47,7 +47,7 @@ fn a_turn_creates_a_few_hundred_replicas() {
     let connection = world.connect(NodeId(1));
     world.send(connection, &create_request(&[TOPIC], PARTITIONS as i32, 3), 7);
     let before = Cell::new(0);
-    world.catch("all replicas are there", |world| {
+    world.step_until("all replicas are there", |world| {
         let (now, _) = world.hosted(NODE);
         assert!(now <= before.get() + CREATIONS_MAX, "{} and then {now}", before.get());
         before.set(now);
@@ -61,7 +61,7 @@ fn a_turn_creates_a_few_hundred_replicas() {
 fn node_resumes_replica_creation_after_a_crash() {
     let mut world = World::with_half_a_topic();
     world.kill(NODE);
-    world.byte_takes = Duration::ZERO;
+    world.time_per_byte = Duration::ZERO;
     world.run_for(Duration::from_secs(1));
     world.start(NODE);
     world.run_until_all_are_led();
@@ -70,7 +70,7 @@ fn node_resumes_replica_creation_after_a_crash() {
 #[test]
 fn deleting_a_partly_created_topic_leaves_no_replicas() {
     let mut world = World::with_half_a_topic();
-    world.byte_takes = Duration::ZERO;
+    world.time_per_byte = Duration::ZERO;
     let connection = world.connect(NodeId(3));
     world.send(connection, &delete_request(), 6);
     world.run_until("no replica is left", |world| world.nodes.keys().all(|node| world.hosted(*node).0 == 0));

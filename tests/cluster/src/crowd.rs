@@ -118,5 +118,5 @@ fn a_fetch_session_has_one_waiting_request_and_unknown_partitions_do_not_wait_fo
     let session = world.call(second, &unknown, 12).session_id;
     world.send(second, &fetch(session, 1, i32::MAX), 12);
     world.run_for(Duration::from_secs(1));
-    assert!(world.has_answer(second));
+    assert!(world.has_response(second));
 }

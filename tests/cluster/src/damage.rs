@@ -150,7 +150,7 @@ fn checkpoint_remembers_an_entry_awaiting_repair() {
 }
 
 /// Node 3 is down and has lost an entry that the other nodes have compacted out of their Raft logs.
-fn world_that_compacted_what_one_lost() -> (World, Vec<String>) {
+fn world_with_lost_entry_compacted() -> (World, Vec<String>) {
     let (mut world, values) = World::stopped_with(6);
     let (_, place) = world.payloads(NodeId(3), GROUP).into_iter().nth(2).unwrap();
     world.damage_payload(NodeId(3), place);
@@ -164,7 +164,7 @@ fn world_that_compacted_what_one_lost() -> (World, Vec<String>) {
 
 #[test]
 fn lost_entry_that_peers_compacted_is_repaired_by_snapshot() {
-    let (mut world, values) = world_that_compacted_what_one_lost();
+    let (mut world, values) = world_with_lost_entry_compacted();
     world.start(NodeId(3));
     world.run_until_equal(GROUP);
     assert_eq!((world.inspect(NodeId(3)).received, world.faulty(NodeId(3))), (1, None));
@@ -184,15 +184,15 @@ fn lost_entry_that_peers_compacted_is_repaired_by_snapshot() {
 /// busy-loops on that deadline, this test hangs.
 #[test]
 fn snapshot_install_on_a_slow_disk_does_not_busy_loop() {
-    let (mut world, values) = world_that_compacted_what_one_lost();
+    let (mut world, values) = world_with_lost_entry_compacted();
     world.start(NodeId(3));
-    world.catch("the replica switches", |world| {
+    world.step_until("the replica switches", |world| {
         let broker = world.nodes[&NodeId(3)].shard.as_ref().and_then(|shard| shard.broker());
         broker.is_some_and(|broker| broker.repair.is_switching(GROUP))
     });
-    world.nodes.get_mut(&NodeId(3)).unwrap().disk_held = true;
+    world.nodes.get_mut(&NodeId(3)).unwrap().disk_stalled = true;
     world.run_for(Duration::from_secs(30));
-    world.nodes.get_mut(&NodeId(3)).unwrap().disk_held = false;
+    world.nodes.get_mut(&NodeId(3)).unwrap().disk_stalled = false;
     world.run_until_equal(GROUP);
     assert_eq!(world.read_all(), values);
 }

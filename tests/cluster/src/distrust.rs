@@ -10,7 +10,7 @@ use kauri_core::{
     ids::{FileSequence, GroupId, NodeId},
     io::{DiskError, Exit, FileName},
     log::identity::{DirectoryState, Identity},
-    recover::{Directory, NoWayBack, take_back},
+    recover::{Directory, TakeBackError, take_back},
 };
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -166,7 +166,7 @@ fn files_set_aside_on_all_nodes_can_be_restored() {
         let disk = &mut world.nodes.get_mut(&node).unwrap().disk;
         let mut disks = |_: usize, action| disk.run(action);
         let directory = Directory::read(identity, 0, &mut disks, &Logger::root(Discard, o!()));
-        assert_eq!(take_back(&directory, 0, &mut disks), Err(NoWayBack::NothingBefore));
+        assert_eq!(take_back(&directory, 0, &mut disks), Err(TakeBackError::NothingBefore));
         // Flipping the byte again undoes the damage.
         world.damage_log(node);
     }
@@ -215,7 +215,7 @@ fn replaced_directory_cannot_be_restored() {
     let disk = &mut world.nodes.get_mut(&victim).unwrap().disk;
     let mut disks = |_: usize, action| disk.run(action);
     let directory = Directory::read(identity, 0, &mut disks, &Logger::root(Discard, o!()));
-    assert_eq!(take_back(&directory, 0, &mut disks), Err(NoWayBack::NothingBefore));
+    assert_eq!(take_back(&directory, 0, &mut disks), Err(TakeBackError::NothingBefore));
 }
 
 /// The directory may not belong to Kauri at all.

@@ -9,13 +9,13 @@ use kauri_core::{
     ids::{ClusterId, GroupId, NodeId, Uuid},
     io::FileName,
     log::identity::Identity,
-    recover::{IdNotSet, set_cluster_id},
+    recover::{SetClusterIdError, set_cluster_id},
 };
 use kauri_protocol::error::ErrorCode;
 
 use super::{
     client::*,
-    world::{Place, World},
+    world::{AddressOverride, World},
 };
 
 const LIVE: [i32; 4] = [1, 2, 3, 4];
@@ -33,10 +33,10 @@ fn live_cluster() -> World {
 }
 
 /// Configures a node to advertise `machine`, with the given machines in `[[nodes]]` and `join`.
-fn place(machine: i32, nodes: &[i32], join: &[i32]) -> Option<Place> {
+fn place(machine: i32, nodes: &[i32], join: &[i32]) -> Option<AddressOverride> {
     let address = |machine: &i32| format!("n{machine}:1");
     let peer = |at: &i32| PeerConfig { node: NodeId(at % 10), address: address(at), voter: join.is_empty() };
-    Some(Place {
+    Some(AddressOverride {
         node: NodeId(machine % 10),
         advertised: format!("host{machine}:9092").parse().unwrap(),
         peers: nodes.iter().map(peer).collect(),
@@ -49,7 +49,7 @@ fn copy(world: &mut World, node: i32) {
     world.add_machine(NodeId(10 + node)).disk = disk;
 }
 
-fn restart(world: &mut World, machine: i32, place: Option<Place>) {
+fn restart(world: &mut World, machine: i32, place: Option<AddressOverride>) {
     world.kill(NodeId(machine));
     world.nodes.get_mut(&NodeId(machine)).unwrap().place = place;
     world.start(NodeId(machine));
@@ -189,7 +189,10 @@ fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
         |world: &World, at| Identity::decode(&world.nodes[&NodeId(at)].disk.bytes(FileName::Identity)).unwrap();
     let id = ClusterId(Uuid([7; 16]));
     let mixed = [identity(&world, 11), identity(&World::formed(1), 1)];
-    assert_eq!(set_cluster_id(&mixed, id, &mut |_, _| panic!("nothing changes")), Err(IdNotSet::OtherCluster(1)));
+    assert_eq!(
+        set_cluster_id(&mixed, id, &mut |_, _| panic!("nothing changes")),
+        Err(SetClusterIdError::OtherCluster(1))
+    );
     // The first run is interrupted after two directories.
     for (last, id) in [(12, ClusterId(Uuid([6; 16]))), (14, id)] {
         let identities: Vec<Identity> = (11..=last).map(|machine| identity(&world, machine)).collect();

@@ -14,7 +14,7 @@ use super::{
 };
 use kauri_core::{
     ids::{ConnectionId, GroupId, NodeId},
-    limits::{METADATA_TIMEOUT, START_PATIENCE},
+    limits::{METADATA_TIMEOUT, START_WAIT_MAX},
     replication::group::Role,
 };
 
@@ -48,16 +48,16 @@ fn wiped_node_serves_no_metadata_before_catching_up() {
     world.isolate(victim);
     world.wipe(victim);
     let connection = world.ask(victim, &[TOPIC]);
-    world.run_for(START_PATIENCE / 2);
-    assert!(!world.has_answer(connection) && !world.clients[&connection].closed, "it may know in a moment");
-    world.run_for(START_PATIENCE);
-    assert!(!world.has_answer(connection) && world.clients[&connection].closed, "others know more");
+    world.run_for(START_WAIT_MAX / 2);
+    assert!(!world.has_response(connection) && !world.clients[&connection].closed, "it may know in a moment");
+    world.run_for(START_WAIT_MAX);
+    assert!(!world.has_response(connection) && world.clients[&connection].closed, "others know more");
 
     let connection = world.connect(victim);
     assert_eq!(world.call(connection, &ApiVersionsRequest::default(), 2).error_code, ErrorCode::None);
     world.send(connection, &about(&[TOPIC]), 12);
     world.run_for(METADATA_TIMEOUT * 2);
-    assert!(!world.has_answer(connection) && world.clients[&connection].closed, "its disk held nothing to go by");
+    assert!(!world.has_response(connection) && world.clients[&connection].closed, "its disk held nothing to go by");
 
     world.cuts.clear();
     world.run_until_formed();

@@ -46,7 +46,7 @@ impl World {
             .unwrap()
             .replicas
             .propose_in_test(command);
-        self.catch("the command is applied", |world| world.image().version() > before);
+        self.step_until("the command is applied", |world| world.image().version() > before);
     }
 
     fn reassign(&mut self, change: Change) {
@@ -145,7 +145,7 @@ fn a_move_that_is_cancelled_after_the_swap_moves_back() {
     world.append("a");
     let old = world.groups(NodeId(3))[&GROUP].replica;
     world.move_to(&[1, 2, 4]);
-    world.catch("the group has removed the old replica", |world| {
+    world.step_until("the group has removed the old replica", |world| {
         let group = world.groups(NodeId(1)).remove(&GROUP).unwrap();
         !group.membership.unwrap().contains(old)
     });
@@ -326,7 +326,7 @@ fn a_removal_that_waits_keeps_the_voters() {
 fn an_undone_removal_restores_the_voters() {
     let mut world = World::formed(3);
     world.set_intent(&[3], NodeIntent::Leaving);
-    world.catch("one voter is chosen", |world| world.image().nodes().filter(|node| node.voter).count() == 1);
+    world.step_until("one voter is chosen", |world| world.image().nodes().filter(|node| node.voter).count() == 1);
     world.set_intent(&[3], NodeIntent::Active);
     world.run_for(Duration::from_secs(10));
     assert_eq!(world.metadata_voters(), 3);
@@ -338,7 +338,9 @@ fn an_undone_removal_restores_the_replicas_also_after_a_restart() {
     world.create_topic(3);
     world.append("a");
     world.set_intent(&[2, 3], NodeIntent::Leaving);
-    world.catch("replicas are dropped", |world| world.image().partition_of_group(GROUP).unwrap().replicas.len() == 1);
+    world.step_until("replicas are dropped", |world| {
+        world.image().partition_of_group(GROUP).unwrap().replicas.len() == 1
+    });
     world.set_intent(&[2], NodeIntent::Active);
     world.run_until_removed(&[3]);
     world.run_until_on(&[1, 2]);

@@ -46,7 +46,7 @@ fn config_change_rejects_no_produce() {
             ChangedConfig { name: Str::from("max.message.bytes"), config_operation: 0, value: Some(Str::from(value)) };
         let resource = ChangedResource { resource_type: 2, resource_name: Str::from(TOPIC), configs: vec![config] };
         world.send(admin, &IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false }, 1);
-        world.catch("the leader hears of it", |world| image_version(world, leader) > before);
+        world.step_until("the leader hears of it", |world| image_version(world, leader) > before);
         assert!(world.groups(leader)[&GROUP].serving);
         assert_eq!(produce_all(&mut world, producer, &[sequence, sequence + 1]), [ErrorCode::None; 2]);
         world.wait::<IncrementalAlterConfigsRequest>(admin);
@@ -62,7 +62,7 @@ fn a_leader_that_does_not_serve_yet_lets_producers_wait() {
     let is_new = |world: &World, node: &NodeId| {
         world.groups(*node).get(&GROUP).is_some_and(|group| group.role == Role::Leader && !group.serving)
     };
-    world.catch("there is a new leader", |world| world.nodes.keys().any(|node| is_new(world, node)));
+    world.step_until("there is a new leader", |world| world.nodes.keys().any(|node| is_new(world, node)));
     let new = *world.nodes.keys().find(|node| is_new(&world, node)).unwrap();
     let producer = world.connect(new);
     assert_eq!(produce_all(&mut world, producer, &[0, 1, 2]), [ErrorCode::None; 3]);
@@ -100,16 +100,16 @@ fn partition_is_not_advertised_before_it_accepts_records() {
     let nodes: Vec<NodeId> = world.nodes.keys().copied().collect();
     let connection = world.connect(nodes[0]);
     world.send(connection, &create_request(&[TOPIC], 3, 3), 7);
-    world.catch("the topic is created", |world| {
+    world.step_until("the topic is created", |world| {
         assert!(nodes.iter().all(|node| is_truly_led(world, *node)));
-        world.has_answer(connection)
+        world.has_response(connection)
     });
     world.answer::<CreateTopicsRequest>(connection).unwrap();
     assert!((1..=3).all(|group| world.leader(GroupId(group)).is_some()));
     world.send(connection, &more_partitions_request(&[(TOPIC, 6)]), 3);
-    world.catch("there are more partitions", |world| {
+    world.step_until("there are more partitions", |world| {
         assert!(nodes.iter().all(|node| is_truly_led(world, *node)));
-        world.has_answer(connection)
+        world.has_response(connection)
     });
     world.answer::<CreatePartitionsRequest>(connection).unwrap();
     assert_eq!(world.metadata(nodes[0], &[TOPIC]).topics[0].partitions.len(), 6);

@@ -33,7 +33,7 @@ const NAME: Str = Str::from_static("readers");
 const COORDINATOR: GroupId = GroupId(2);
 
 /// The only member of a consumer group.
-struct Alone {
+struct SoleMember {
     connection: ConnectionId,
     member: Str,
     generation: i32,
@@ -92,7 +92,7 @@ fn join(world: &mut World, connection: ConnectionId, member: &Str) -> JoinGroupR
     world.call(connection, &request, 9)
 }
 
-fn sync(world: &mut World, alone: &Alone) -> SyncGroupResponse {
+fn sync(world: &mut World, alone: &SoleMember) -> SyncGroupResponse {
     let assignment =
         SyncGroupRequestAssignment { member_id: alone.member.clone(), assignment: Bytes::from_static(b"all of it") };
     let request = SyncGroupRequest {
@@ -105,13 +105,13 @@ fn sync(world: &mut World, alone: &Alone) -> SyncGroupResponse {
     world.call(alone.connection, &request, 5)
 }
 
-fn beat(world: &mut World, alone: &Alone) -> ErrorCode {
+fn heartbeat(world: &mut World, alone: &SoleMember) -> ErrorCode {
     let (generation_id, member_id) = (alone.generation, alone.member.clone());
     let request = HeartbeatRequest { group_id: NAME, generation_id, member_id, ..Default::default() };
     world.call(alone.connection, &request, 4).error_code
 }
 
-fn commit(world: &mut World, alone: &Alone, offset: i64) -> ErrorCode {
+fn commit(world: &mut World, alone: &SoleMember, offset: i64) -> ErrorCode {
     let partition = OffsetCommitRequestPartition { committed_offset: offset, ..Default::default() };
     let topic = OffsetCommitRequestTopic { name: Str::from(TOPIC), partitions: vec![partition], ..Default::default() };
     let request = OffsetCommitRequest {
@@ -133,7 +133,7 @@ fn committed(world: &mut World, connection: ConnectionId) -> i64 {
 }
 
 /// Joins the consumer group and completes SyncGroup.
-fn enter(world: &mut World) -> Alone {
+fn enter(world: &mut World) -> SoleMember {
     let node = coordinator(world);
     let connection = world.connect(node);
     let first = join(world, connection, &Str::default());
@@ -141,7 +141,7 @@ fn enter(world: &mut World) -> Alone {
     let joined = join(world, connection, &first.member_id);
     assert_eq!((joined.error_code, &joined.leader), (ErrorCode::None, &joined.member_id));
     assert_eq!(joined.members.len(), 1);
-    let alone = Alone { connection, member: joined.member_id, generation: joined.generation_id };
+    let alone = SoleMember { connection, member: joined.member_id, generation: joined.generation_id };
     assert_eq!(sync(world, &alone).assignment, "all of it");
     alone
 }
@@ -156,7 +156,7 @@ fn coordinator_failover_causes_no_rebalance() {
     let node = coordinator(&mut world);
     assert_ne!(node, before);
     alone.connection = world.connect(node);
-    assert_eq!(beat(&mut world, &alone), ErrorCode::None, "it is known there");
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None, "it is known there");
     assert_eq!(committed(&mut world, alone.connection), 7);
     assert_eq!(commit(&mut world, &alone, 8), ErrorCode::None);
     assert_eq!(sync(&mut world, &alone).assignment, "all of it");
@@ -176,14 +176,14 @@ fn a_group_outlives_a_restart_of_all_nodes() {
     world.run_until_led(COORDINATOR);
     let node = coordinator(&mut world);
     alone.connection = world.connect(node);
-    assert_eq!(beat(&mut world, &alone), ErrorCode::None);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None);
     assert_eq!(committed(&mut world, alone.connection), 7);
     // Let the member's session expire.
     world.run_for(Duration::from_secs(15));
     // The preferred replica may have taken over.
     let node = coordinator(&mut world);
     alone.connection = world.connect(node);
-    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
     assert_eq!(commit(&mut world, &alone, 9), ErrorCode::UnknownMemberId);
     assert_eq!(committed(&mut world, alone.connection), 7, "what it has committed stays");
 }
@@ -195,17 +195,17 @@ fn other_nodes_return_not_coordinator() {
     let node = world.clients[&alone.connection].node;
     let other = *world.nodes.keys().find(|other| **other != node).unwrap();
     alone.connection = world.connect(other);
-    assert_eq!(beat(&mut world, &alone), ErrorCode::NotCoordinator);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::NotCoordinator);
     assert_eq!(commit(&mut world, &alone, 1), ErrorCode::NotCoordinator);
     let (connection, member) = (alone.connection, alone.member.clone());
     assert_eq!(join(&mut world, connection, &member).error_code, ErrorCode::NotCoordinator);
-    assert_sent_on(&mut world, connection);
+    assert_offset_fetch_redirected(&mut world, connection);
 }
 
 /// Asserts that OffsetFetch makes every client retry at the right coordinator. Some clients check the group's error,
 /// others each partition's. librdkafka retries only on UNSTABLE_OFFSET_COMMIT and may still use the returned offset: -1
 /// would trigger `auto.offset.reset` and skip records, whereas -1000 triggers another request.
-fn assert_sent_on(world: &mut World, connection: ConnectionId) {
+fn assert_offset_fetch_redirected(world: &mut World, connection: ConnectionId) {
     let topics = Some(vec![OffsetFetchRequestTopic {
         name: Str::from(TOPIC),
         partition_indexes: vec![0],
@@ -239,7 +239,7 @@ fn assert_sent_on(world: &mut World, connection: ConnectionId) {
 fn offset_fetch_returns_not_coordinator_before_coordinators_exist() {
     let mut world = World::formed(1);
     let connection = world.connect(NodeId(1));
-    assert_sent_on(&mut world, connection);
+    assert_offset_fetch_redirected(&mut world, connection);
 }
 
 #[test]
@@ -260,8 +260,8 @@ fn pending_join_gets_not_coordinator_when_leadership_is_lost() {
     };
     world.send(second, &request, 9);
     world.run_for(Duration::from_secs(1));
-    assert!(!world.has_answer(second), "the first member has yet to join again");
-    assert_eq!(beat(&mut world, &alone), ErrorCode::RebalanceInProgress);
+    assert!(!world.has_response(second), "the first member has yet to join again");
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::RebalanceInProgress);
     world.isolate(node);
     assert_eq!(world.wait::<JoinGroupRequest>(second).error_code, ErrorCode::NotCoordinator);
 }
@@ -277,7 +277,7 @@ fn leave_group_removes_members_and_pending_ids() {
     let left = world.call(alone.connection, &request, 5);
     let errors: Vec<ErrorCode> = left.members.iter().map(|member| member.error_code).collect();
     assert_eq!(errors, [ErrorCode::None, ErrorCode::UnknownMemberId, ErrorCode::None]);
-    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
 }
 
 /// Clients that shut down do not wait for the LeaveGroup response.
@@ -291,7 +291,7 @@ fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
     // Wait until the leave is applied, since heartbeats read applied state. This is far below the 10 s session timeout.
     world.run_for(Duration::from_millis(100));
     alone.connection = world.connect(NodeId(1));
-    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
 }
 
 /// The session of the only member ends after ten seconds.
@@ -302,7 +302,7 @@ fn offsets_expire_after_the_last_member_leaves() {
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
     for _ in 0..100 {
         world.run_for(Duration::from_secs(1));
-        assert_eq!(beat(&mut world, &alone), ErrorCode::None);
+        assert_eq!(heartbeat(&mut world, &alone), ErrorCode::None);
     }
     assert_eq!(committed(&mut world, alone.connection), 7, "as long as there is a member");
     world.run_for(Duration::from_secs(60));
@@ -321,7 +321,7 @@ fn a_clock_that_is_wrong_drops_no_offsets() {
     world.ahead.insert(node, -YEAR);
     assert_eq!(commit(&mut world, &alone, 7), ErrorCode::None);
     world.run_for(Duration::from_secs(15));
-    assert_eq!(beat(&mut world, &alone), ErrorCode::UnknownMemberId);
+    assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
     world.ahead.insert(node, YEAR);
     world.run_for(Duration::from_secs(15));
     assert_eq!(committed(&mut world, alone.connection), 7);
@@ -362,7 +362,7 @@ fn first_commit_under_a_lagging_clock_does_not_expire_early() {
     world.kill(away);
     world.ahead.insert(node, -365 * 24 * 3_600_000);
     world.run_for(Duration::from_secs(2));
-    let nobody = Alone { connection: world.connect(node), member: Str::default(), generation: -1 };
+    let nobody = SoleMember { connection: world.connect(node), member: Str::default(), generation: -1 };
     assert_eq!(commit(&mut world, &nobody, 7), ErrorCode::None);
     world.start(away);
     world.run_for(Duration::from_secs(15));
@@ -513,7 +513,7 @@ fn one_group_cannot_fill_its_coordinator_with_members_or_with_unused_ids() {
         let connection = world.connect(node);
         world.send(connection, &request(id, 1_000_000), 9);
         world.settle();
-        refused += usize::from(world.has_answer(connection));
+        refused += usize::from(world.has_response(connection));
     }
     assert!(refused >= 14, "{refused}");
     assert_eq!(join(&mut world, other, &Str::default()).error_code, ErrorCode::MemberIdRequired);

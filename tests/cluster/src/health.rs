@@ -20,8 +20,8 @@ impl World {
     }
 
     /// Stops at the first turn after which the node is ready.
-    fn catch_ready(&mut self, node: NodeId) {
-        self.catch("the node is ready", |world| world.readiness(node).is_ok());
+    fn step_until_ready(&mut self, node: NodeId) {
+        self.step_until("the node is ready", |world| world.readiness(node).is_ok());
     }
 }
 
@@ -32,7 +32,7 @@ fn rolling_wipe_gated_on_readiness_loses_nothing() {
     world.append("a");
     for node in NODES.into_iter().chain(NODES.into_iter().rev()) {
         world.wipe(node);
-        world.catch_ready(node);
+        world.step_until_ready(node);
     }
     world.append("b");
     assert_eq!(world.read_all(), ["a", "b"]);
@@ -48,7 +48,7 @@ fn restarted_node_is_ready_only_after_catching_up() {
     world.run_for(Duration::from_secs(2));
     NODES[..2].iter().for_each(|node| world.compact_on(*node, GROUP));
     world.start(NODES[2]);
-    world.catch_ready(NODES[2]);
+    world.step_until_ready(NODES[2]);
     assert_eq!(world.groups(NODES[2])[&GROUP].next_offset.0, 2);
 }
 
@@ -60,9 +60,9 @@ fn a_majority_gets_ready_from_cold_although_a_partition_needs_the_missing_node()
     NODES.into_iter().for_each(|node| world.kill(node));
     let others = || NODES.into_iter().filter(|node| *node != missing);
     others().for_each(|node| world.start(node));
-    others().for_each(|node| world.catch_ready(node));
+    others().for_each(|node| world.step_until_ready(node));
     world.start(missing);
-    NODES.into_iter().for_each(|node| world.catch_ready(node));
+    NODES.into_iter().for_each(|node| world.step_until_ready(node));
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_new_topic_and_a_move_make_no_node_unready() {
         assert_ready(&world);
         world.move_to(&target);
         let end = world.now + Duration::from_secs(5);
-        world.catch("time passes", |world| {
+        world.step_until("time passes", |world| {
             assert_ready(world);
             world.now >= end
         });
@@ -97,7 +97,7 @@ fn a_wiped_node_waits_for_the_move_that_replaces_its_voter() {
     world.run_for(Duration::from_secs(20));
     assert_eq!(world.readiness(NodeId(3)), Err(NotReady::NotInSync { count: 1, example: format!("{TOPIC}-0") }));
     world.start(NodeId(4));
-    world.catch_ready(NodeId(3));
+    world.step_until_ready(NodeId(3));
     world.kill(NodeId(2));
     world.append("a");
 }
@@ -113,7 +113,7 @@ fn the_successor_of_a_dead_node_is_ready_when_it_has_taken_over() {
     world.run_until("it has joined", |world| world.image().is_live(NodeId(4)));
     let connection = world.connect(NodeId(4));
     assert_eq!(world.call(connection, &nodes_request(&[3], "leaving"), 0).error_code, ErrorCode::None);
-    world.catch_ready(NodeId(4));
+    world.step_until_ready(NodeId(4));
     world.kill(NodeId(2));
     world.append("b");
     world.run_until_led(GroupId::METADATA);

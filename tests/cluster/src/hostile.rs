@@ -333,7 +333,7 @@ fn a_response_is_not_many_times_as_long_as_its_request() {
     request.topic_data[0].name = longest;
     world.send(long, &request, 3);
     world.settle();
-    assert!([many, long].iter().all(|connection| world.clients[connection].closed && !world.has_answer(*connection)));
+    assert!([many, long].iter().all(|connection| world.clients[connection].closed && !world.has_response(*connection)));
 }
 
 #[test]
@@ -351,12 +351,12 @@ fn trickling_reader_does_not_block_other_clients() {
     let other = world.connect(NodeId(1));
     world.send(other, &MetadataRequest::default(), 12);
     world.settle();
-    assert!(!world.has_answer(other), "the responses take all memory");
+    assert!(!world.has_response(other), "the responses take all memory");
     for _ in 0..CLIENT_STALL_CROWDED_MAX.as_secs() + 1 {
         world.input(NodeId(1), Input::ClientWritten { connection: slow, bytes: 1 });
         world.run_for(std::time::Duration::from_secs(1));
     }
-    assert!(world.has_answer(other) && world.clients[&slow].closed);
+    assert!(world.has_response(other) && world.clients[&slow].closed);
 }
 
 fn frames_of_transactions(frames: &mut Vec<Bytes>) {

@@ -34,13 +34,13 @@ fn node_returning_during_a_failed_handover_is_marked_live() {
         applied(preferred).is_some() && applied(preferred) == applied(leader) && is_live(world, leader, preferred)
     });
     // Stall the preferred leader's disk: it receives the handover but cannot persist its own vote.
-    world.nodes.get_mut(&preferred).unwrap().disk_held = true;
+    world.nodes.get_mut(&preferred).unwrap().disk_stalled = true;
     let term = world.groups(leader)[&GroupId::METADATA].term;
     world.run_until("leadership is handed over", |world| world.groups(preferred)[&GroupId::METADATA].term > term);
     world.cuts.clear();
     world.run_until("it is called up", |world| is_live(world, leader, other));
     assert_eq!(world.groups(leader)[&GroupId::METADATA].term, term, "the handover came to nothing");
-    world.nodes.get_mut(&preferred).unwrap().disk_held = false;
+    world.nodes.get_mut(&preferred).unwrap().disk_stalled = false;
     world.run_for(Duration::from_secs(5));
     world.run_until_equal(GroupId::METADATA);
 }
@@ -79,9 +79,9 @@ fn thousands_of_new_partitions_are_led_however_slow_the_nodes_are() {
     let mut world = World::formed(3);
     let connection = world.connect(NodeId(1));
     let start = world.now;
-    world.byte_takes = Duration::from_micros(1);
+    world.time_per_byte = Duration::from_micros(1);
     world.send(connection, &create_request(&[TOPIC], PARTITIONS as i32, 3), 7);
-    world.catch("all are led", |world| {
+    world.step_until("all are led", |world| {
         let inspect = |node: &Node| node.shard.as_ref()?.inspect(Depth::Shallow);
         let groups = world.nodes.values().filter_map(inspect).flat_map(|inspection| inspection.groups);
         let led = groups.filter(|group| group.serving).count();

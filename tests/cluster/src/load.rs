@@ -229,7 +229,7 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
     let connection = world.connect(node);
     assert_eq!(values_of(&world.fetch(connection, 1)), ["small"], "small answers have a reserve");
     world.send(connection, &fetch_request(0, 30_000, 1), 12);
-    let waited = world.run_until("who reads is served", |world| world.has_answer(connection));
+    let waited = world.run_until("who reads is served", |world| world.has_response(connection));
     assert!(waited <= CLIENT_STALL_CROWDED_MAX, "{waited:?}");
     assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(connection).unwrap()))[0].len(), BATCH);
     assert!(stuck.iter().any(|connection| !world.clients[connection].closed), "no more are closed than is needed");
@@ -262,7 +262,7 @@ fn producers_wait_while_too_much_is_proposed() {
     let asker = world.connect(node);
     world.send(asker, &MetadataRequest::default(), 12);
     world.settle();
-    assert!(world.has_answer(asker), "whoever brings no records is served");
+    assert!(world.has_response(asker), "whoever brings no records is served");
 
     world.cuts.clear();
     for writer in writers {

@@ -103,7 +103,7 @@ impl World {
         self.connect_by(node, Transport::Tls { user: Some(user.to_owned()) })
     }
 
-    fn stranger(&mut self, node: NodeId) -> ConnectionId {
+    fn connect_unauthenticated(&mut self, node: NodeId) -> ConnectionId {
         self.connect_by(node, Transport::Tls { user: None })
     }
 
@@ -124,13 +124,13 @@ impl World {
     /// Unlike `call`, allows the node to close the connection after its response.
     fn handshake(&mut self, connection: ConnectionId, mechanism: &str) -> SaslHandshakeResponse {
         self.send(connection, &SaslHandshakeRequest { mechanism: mechanism.into() }, 1);
-        self.run_until("there is a response", |world| world.has_answer(connection));
+        self.run_until("there is a response", |world| world.has_response(connection));
         self.answer::<SaslHandshakeRequest>(connection).unwrap()
     }
 
     fn authenticate(&mut self, connection: ConnectionId, message: impl Into<Bytes>) -> SaslAuthenticateResponse {
         self.send(connection, &SaslAuthenticateRequest { auth_bytes: message.into() }, 2);
-        self.run_until("there is a response", |world| world.has_answer(connection));
+        self.run_until("there is a response", |world| world.has_response(connection));
         self.answer::<SaslAuthenticateRequest>(connection).unwrap()
     }
 
@@ -163,7 +163,7 @@ impl World {
     }
 
     fn can_log_in(&mut self, node: NodeId, mechanism: Mechanism, user: &str, password: impl Into<Vec<u8>>) -> bool {
-        let connection = self.stranger(node);
+        let connection = self.connect_unauthenticated(node);
         let is_accepted = self.log_in(connection, mechanism, user, password).error_code == ErrorCode::None;
         assert_eq!(self.is_served(connection), is_accepted);
         is_accepted
@@ -174,7 +174,7 @@ impl World {
         if !self.clients[&connection].closed {
             self.send(connection, &MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 12);
         }
-        self.run_until("the node reacts", |world| world.has_answer(connection) || world.clients[&connection].closed);
+        self.run_until("the node reacts", |world| world.has_response(connection) || world.clients[&connection].closed);
         self.answer::<MetadataRequest>(connection).is_some()
     }
 }
@@ -199,24 +199,25 @@ fn only_the_right_password_logs_in_with_each_mechanism_on_each_node() {
 #[test]
 fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
     let mut world = World::secured(1, secure);
-    let (asking, silent, early) = (world.stranger(NODE), world.stranger(NODE), world.stranger(NODE));
+    let (asking, silent, early) =
+        (world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE));
     assert_eq!(world.call(asking, &ApiVersionsRequest::default(), 0).error_code, ErrorCode::None);
     assert!(!world.is_served(asking));
     assert_eq!(world.authenticate(early, "no handshake").error_code, ErrorCode::IllegalSaslState);
     assert!(world.clients[&early].closed);
 
-    let greedy = world.stranger(NODE);
+    let greedy = world.connect_unauthenticated(NODE);
     (0..1000).for_each(|_| world.send(greedy, &ApiVersionsRequest::default(), 0));
     world.settle();
     assert!(world.clients[&greedy].closed && world.clients[&greedy].received.len() < 2000);
 
     // A request pipelined after a failing login must not be served.
-    let hasty = world.stranger(NODE);
+    let hasty = world.connect_unauthenticated(NODE);
     world.handshake(hasty, "PLAIN");
     world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0a\0b") }, 2);
     world.send(hasty, &MetadataRequest::default(), 12);
     world.run_until("it is closed", |world| world.clients[&hasty].closed);
-    assert!(world.answer::<SaslAuthenticateRequest>(hasty).is_some() && !world.has_answer(hasty));
+    assert!(world.answer::<SaslAuthenticateRequest>(hasty).is_some() && !world.has_response(hasty));
 
     assert!(world.run_until("it is closed", |world| world.clients[&silent].closed) <= LOGIN_TIMEOUT);
     world.assert_nothing_waits();
@@ -225,11 +226,11 @@ fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
 #[test]
 fn nobody_is_downgraded_to_plaintext() {
     let mut world = World::secured(1, secure);
-    let (plaintext, unknown) = (world.connect_by(NODE, Transport::Plaintext), world.stranger(NODE));
+    let (plaintext, unknown) = (world.connect_by(NODE, Transport::Plaintext), world.connect_unauthenticated(NODE));
     world.send(plaintext, &SaslHandshakeRequest { mechanism: SCRAM.name().into() }, 1);
     let refused = world.handshake(unknown, "GSSAPI");
     assert_eq!((refused.error_code, refused.mechanisms.len()), (ErrorCode::UnsupportedSaslMechanism, 4));
-    assert!(world.clients[&unknown].closed && world.clients[&plaintext].closed && !world.has_answer(plaintext));
+    assert!(world.clients[&unknown].closed && world.clients[&plaintext].closed && !world.has_response(plaintext));
 
     let mut world = World::secured(1, migrating);
     let plaintext = world.connect_by(NODE, Transport::Plaintext);
@@ -246,14 +247,14 @@ fn failed_login_does_not_reveal_whether_the_user_exists() {
     world.add_user("bob", "secret");
     for mechanism in WITH_PASSWORD {
         let [known, unknown] = ["bob", "eve"].map(|user| {
-            let (connection, start) = (world.stranger(NODE), world.now);
+            let (connection, start) = (world.connect_unauthenticated(NODE), world.now);
             (world.log_in(connection, mechanism, user, "wrong"), world.now.since(start))
         });
         assert_eq!(known, unknown);
         assert_eq!((known.0.error_code, known.1), (ErrorCode::SaslAuthenticationFailed, Duration::from_millis(100)));
     }
     let mut salt = |node, user| {
-        let connection = world.stranger(NodeId(node));
+        let connection = world.connect_unauthenticated(NodeId(node));
         world.handshake(connection, SCRAM.name());
         let challenge = world.authenticate(connection, scram::Client::start(Hash::Sha256, user, "nonce").1).auth_bytes;
         str::from_utf8(&challenge).unwrap().split_once(",s=").unwrap().1.to_owned()
@@ -268,7 +269,7 @@ fn unknown_users_show_every_form_of_salt_and_iterations_that_real_ones_have() {
     let mut world = World::secured(1, secure);
     // Returns the base64 salt length and the iteration count of the SCRAM challenge.
     let shown = |world: &mut World, user: &str| {
-        let connection = world.stranger(NODE);
+        let connection = world.connect_unauthenticated(NODE);
         world.handshake(connection, SCRAM.name());
         let challenge = world.authenticate(connection, scram::Client::start(Hash::Sha256, user, "nonce").1).auth_bytes;
         world.close(connection);
@@ -305,7 +306,7 @@ fn a_recorded_exchange_does_not_log_in_even_after_a_restart() {
             world.start(NODE);
             world.run_until_formed();
         }
-        let connection = world.stranger(NODE);
+        let connection = world.connect_unauthenticated(NODE);
         world.handshake(connection, SCRAM.name());
         let challenge = world.authenticate(connection, first.clone()).auth_bytes;
         let salted = |salt: &[u8], count| Hash::Sha256.salt_password(&Secret::new("secret"), salt, count);
@@ -319,7 +320,7 @@ fn a_session_ends_at_its_first_late_request_unless_the_same_user_logs_in_again()
     let mut world = World::secured(1, secure);
     world.add_user("bob", "secret");
     world.add_user("eve", "secret");
-    let connections = [(); 6].map(|()| world.stranger(NODE));
+    let connections = [(); 6].map(|()| world.connect_unauthenticated(NODE));
     for connection in connections {
         assert_eq!(world.log_in(connection, SCRAM, "bob", "secret").session_lifetime_ms, 60_000);
     }
@@ -346,7 +347,7 @@ fn a_session_ends_at_its_first_late_request_unless_the_same_user_logs_in_again()
 fn the_connections_of_a_removed_user_are_closed_on_all_nodes_when_the_command_returns() {
     let mut world = World::secured(3, secure);
     world.add_user("bob", "secret");
-    let connections = [1, 2, 3].map(|node| world.stranger(NodeId(node)));
+    let connections = [1, 2, 3].map(|node| world.connect_unauthenticated(NodeId(node)));
     for (connection, mechanism) in connections.into_iter().zip(WITH_PASSWORD) {
         assert_eq!(world.log_in(connection, mechanism, "bob", "secret").error_code, ErrorCode::None);
     }
@@ -366,9 +367,9 @@ fn a_repeated_removal_waits_for_a_node_that_lags() {
     let mut world = World::secured(3, secure);
     world.add_user("bob", "secret");
     let lagging = if world.run_until_led(GroupId::METADATA) == NodeId(3) { NodeId(2) } else { NodeId(3) };
-    world.nodes.get_mut(&lagging).unwrap().disk_held = true;
+    world.nodes.get_mut(&lagging).unwrap().disk_stalled = true;
     assert_eq!([(); 2].map(|()| world.remove_user("bob")), [ErrorCode::RequestTimedOut; 2]);
-    world.nodes.get_mut(&lagging).unwrap().disk_held = false;
+    world.nodes.get_mut(&lagging).unwrap().disk_stalled = false;
     assert_eq!(world.remove_user("bob"), ErrorCode::ResourceNotFound);
     assert!(!world.can_log_in(lagging, SCRAM, "bob", "secret"));
 }
@@ -381,7 +382,7 @@ fn users_log_in_while_the_metadata_group_has_no_leader() {
     world.kill(NodeId(3));
     world.run_until("nobody leads", |world| world.leader(GroupId::METADATA).is_none());
     for mechanism in WITH_PASSWORD {
-        let connection = world.stranger(NODE);
+        let connection = world.connect_unauthenticated(NODE);
         assert_eq!(world.log_in(connection, mechanism, "bob", "secret").error_code, ErrorCode::None);
     }
 }
@@ -391,7 +392,7 @@ fn a_token_needs_every_claim_and_its_session_ends_with_it() {
     let mut world = World::secured(1, secure);
     let now = world.clocks().wall.0;
     let token = |claims: &str, from: i64, expires: i64| format!("{claims}.{}.{}", now + from, now + expires);
-    let connection = world.stranger(NODE);
+    let connection = world.connect_unauthenticated(NODE);
     let accepted = world.log_in(connection, Mechanism::OAuthBearer, "", token("bob.issuer.kauri", 0, 20_000));
     assert_eq!((accepted.error_code, accepted.session_lifetime_ms), (ErrorCode::None, 20_000));
     for refused in [
@@ -430,7 +431,7 @@ fn a_fetch_that_waits_gets_no_records_from_after_its_token_expired() {
     let mut world = World::secured(1, secure);
     world.create_topic(1);
     world.grant(&[allow("bob", Operation::Read, Resource::Topic, TOPIC)]);
-    let (bob, now) = (world.stranger(NODE), world.clocks().wall.0);
+    let (bob, now) = (world.connect_unauthenticated(NODE), world.clocks().wall.0);
     world.log_in(bob, Mechanism::OAuthBearer, "", format!("bob.issuer.kauri.{now}.{}", now + 5000));
     world.send(bob, &fetch_request(0, i32::MAX, i32::MAX), 12);
     let producer = world.connect(NODE);
@@ -448,7 +449,7 @@ fn a_guess_is_audited_once_whether_or_not_its_client_waits_for_the_refusal() {
     assert!(!world.can_log_in(NODE, Mechanism::Plain, "bob", "wrong"));
     assert_eq!(world.audited("login_failed"), 1.0);
 
-    let hasty = world.stranger(NODE);
+    let hasty = world.connect_unauthenticated(NODE);
     world.handshake(hasty, "PLAIN");
     world.send(hasty, &SaslAuthenticateRequest { auth_bytes: Bytes::from_static(b"\0bob\0guess") }, 2);
     world.step(NODE);
@@ -463,7 +464,7 @@ fn after_handshake_version_0_the_messages_have_no_header() {
     world.add_user("a", "b");
     // Both SASL messages are shorter than any Kafka request.
     for (message, is_right) in [("\0a\0b", true), ("\0a\0c", false)] {
-        let connection = world.stranger(NODE);
+        let connection = world.connect_unauthenticated(NODE);
         let response = world.call(connection, &SaslHandshakeRequest { mechanism: "PLAIN".into() }, 0);
         assert_eq!(response.error_code, ErrorCode::None);
         world.send_frame(connection, message.into());

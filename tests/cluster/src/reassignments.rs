@@ -205,10 +205,10 @@ fn speed_of_a_move(write: Duration) -> u64 {
     target.push(4);
     assert_eq!(reassign(&mut world, &reassign_request(TOPIC, 0, Some(&target))), ErrorCode::None);
     for _ in 0..160 {
-        world.nodes.values_mut().take(3).for_each(|node| node.disk_held = true);
+        world.nodes.values_mut().take(3).for_each(|node| node.disk_stalled = true);
         world.send(connection, &produce_request(-1, batch(&["a"])), 9);
         world.run_for(write);
-        world.nodes.values_mut().for_each(|node| node.disk_held = false);
+        world.nodes.values_mut().for_each(|node| node.disk_stalled = false);
         world.run_for(Duration::from_millis(100) - write);
         assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).error_code, ErrorCode::None);
     }

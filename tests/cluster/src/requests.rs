@@ -40,13 +40,13 @@ fn a_fetch_that_waits_is_answered_as_soon_as_there_are_records() {
     let (reader, writer) = (world.connect(leader), world.connect(leader));
     world.send(reader, &fetch_request(0, 30_000, 1), 12);
     world.run_for(Duration::from_secs(2));
-    assert!(!world.has_answer(reader));
+    assert!(!world.has_response(reader));
     assert_eq!(world.produce(writer, batch(&["news"])).error_code, ErrorCode::None);
-    assert!(world.has_answer(reader), "in the very moment");
+    assert!(world.has_response(reader), "in the very moment");
     assert_eq!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())), ["news"]);
 
     world.send(reader, &fetch_request(1, 500, 1), 12);
-    let waited = world.run_until("it is answered", |world| world.has_answer(reader));
+    let waited = world.run_until("it is answered", |world| world.has_response(reader));
     assert_eq!(waited, Duration::from_millis(500), "its own time and no more");
     assert!(values_of(&only_data(world.answer::<FetchRequest>(reader).unwrap())).is_empty());
     world.assert_nothing_waits();
@@ -91,7 +91,7 @@ fn deposed_leader_never_returns_offset_out_of_range() {
     assert_eq!(world.groups(old)[&GROUP].role, Role::Leader, "it has not heard of it");
     world.send(connection, &fetch_request(3, 0, 0), 12);
     world.run_for(Duration::from_millis(1));
-    assert!(!world.has_answer(connection), "only a majority makes an offset wrong");
+    assert!(!world.has_response(connection), "only a majority makes an offset wrong");
     world.cuts.clear();
     let data = only_data(world.wait::<FetchRequest>(connection));
     assert_eq!(data.error_code, ErrorCode::NotLeaderOrFollower);
@@ -189,7 +189,7 @@ fn list_offsets_waits_until_a_new_leader_serves() {
         node != old && world.groups(node).get(&GROUP).is_some_and(|group| group.role == Role::Leader && !group.serving)
     };
     let nodes = [1, 2, 3].map(NodeId);
-    world.catch("another leads and does not serve yet", |world| nodes.iter().any(|node| is_new(world, *node)));
+    world.step_until("another leads and does not serve yet", |world| nodes.iter().any(|node| is_new(world, *node)));
     let new = *nodes.iter().find(|node| is_new(&world, **node)).unwrap();
     let connection = world.connect(new);
     let answer = world.call(connection, &list_offsets_request(LATEST_TIMESTAMP), 3);
@@ -206,7 +206,7 @@ fn acks_0_produce_closes_the_connection_only_on_error() {
     world.send(connection, &produce_request(0, batch(&["a"])), 9);
     world.clients.get_mut(&connection).unwrap().asked.clear();
     world.run_for(Duration::from_secs(1));
-    assert!(!world.clients[&connection].closed && !world.has_answer(connection));
+    assert!(!world.clients[&connection].closed && !world.has_response(connection));
     assert_eq!(world.read_all(), ["a"]);
     let mut damaged = batch(&["b"]).to_vec();
     *damaged.last_mut().unwrap() ^= 1;
@@ -325,7 +325,7 @@ fn topic_deletion_completes_waiting_requests() {
     let admin = world.connect(leader);
     assert_eq!(world.call(admin, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     world.settle();
-    assert!(world.has_answer(reader), "who waits hears of it at once");
+    assert!(world.has_response(reader), "who waits hears of it at once");
     let data = only_data(world.answer::<FetchRequest>(reader).unwrap());
     assert_eq!(data.error_code, ErrorCode::UnknownTopicOrPartition);
 
@@ -352,7 +352,7 @@ fn pending_requests_fail_when_leadership_moves() {
     world.send(reader, &fetch_request(0, 60_000, 1), 12);
     world.send(asker, &list_offsets_request(LATEST_TIMESTAMP), 8);
     world.settle();
-    assert!(!world.has_answer(writer) && !world.has_answer(reader) && !world.has_answer(asker));
+    assert!(!world.has_response(writer) && !world.has_response(reader) && !world.has_response(asker));
     let took = world.run_until("others elect a leader", |world| world.leader(GROUP).is_some_and(|now| now != leader));
     assert!(took < Duration::from_secs(1), "{took:?}");
     let other = world.leader(GROUP).unwrap();
@@ -467,7 +467,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     let mut delete = delete_request();
     delete.topics[0].name = Some(Str::from("gone"));
     assert_eq!(world.call(admin, &delete, 6).responses[0].error_code, ErrorCode::None);
-    assert!(world.has_answer(reader), "it is news");
+    assert!(world.has_response(reader), "it is news");
     world.answer::<FetchRequest>(reader).unwrap();
     for epoch in 2..5 {
         let told = timed(&mut world, reader, &fetch_with("gone", session, epoch, 500));
@@ -477,7 +477,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     // New records end the wait, including records of a recreated topic with the same name.
     world.send(reader, &fetch_with("gone", session, 5, 60_000), 12);
     world.settle();
-    assert!(!world.has_answer(reader));
+    assert!(!world.has_response(reader));
     assert_eq!(world.produce(admin, batch(&["a"])).error_code, ErrorCode::None);
     world.settle();
     assert!(world.answer::<FetchRequest>(reader).unwrap().responses.iter().any(|topic| topic.topic == TOPIC));
@@ -485,7 +485,7 @@ fn deleted_topic_completes_only_the_first_fetch_early() {
     behind.topics = fetch_request(1, 0, 1).topics;
     world.send(reader, &behind, 12);
     world.settle();
-    assert!(!world.has_answer(reader));
+    assert!(!world.has_response(reader));
     world.create_topics(node, &["gone"], 1, 1);
     let leader = world.run_until_led(GroupId(3));
     let writer = world.connect(leader);

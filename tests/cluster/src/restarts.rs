@@ -13,7 +13,7 @@ use super::{client::*, world::World};
 use kauri_core::{
     ids::{GroupId, NodeId},
     io::{Exit, Input},
-    limits::START_PATIENCE,
+    limits::START_WAIT_MAX,
 };
 
 #[test]
@@ -190,7 +190,7 @@ fn first_metadata_response_after_a_full_restart_includes_topics() {
     let asked = MetadataRequestTopic { name: Some(Str::from("fresh")), ..Default::default() };
     let request = MetadataRequest { topics: Some(vec![asked]), allow_auto_topic_creation: false, ..Default::default() };
     world.send(connection, &request, 12);
-    world.run_for(START_PATIENCE / 2);
+    world.run_for(START_WAIT_MAX / 2);
     world.start(second);
     world.start(third);
     let metadata = world.wait::<MetadataRequest>(connection);

@@ -202,7 +202,9 @@ fn a_crash_at_any_step_loses_no_file_and_ends_with_a_new_replica() {
     for steps in 0..16 {
         let mut world = restored(|world| write(world, &["lost-1"]));
         world.start(NEWEST);
-        world.catch("it stops", |world| !world.groups(NEWEST).is_empty() && !given_up(world, NEWEST, GROUP).is_empty());
+        world.step_until("it stops", |world| {
+            !world.groups(NEWEST).is_empty() && !given_up(world, NEWEST, GROUP).is_empty()
+        });
         (0..steps).for_each(|_| world.step(NEWEST));
         world.kill(NEWEST);
         rejoin(&mut world, 2, &["a"]);
@@ -277,7 +279,7 @@ fn restored_during_transfer(has_checkpoint: bool) -> World {
         write_and_compact(world, 1);
         world.start(NEWEST);
         let stored = |world: &World| Some(world.groups(NEWEST).get(&GROUP)?.content?.next_offset.0);
-        world.catch("the transfer is under way", |world| stored(world) >= Some(3));
+        world.step_until("the transfer is under way", |world| stored(world) >= Some(3));
         NODES[..2].iter().for_each(|node| world.kill(*node));
         world.run_for(2 * SECOND);
         assert_eq!(world.groups(NEWEST)[&GROUP].next_offset.0, 1);

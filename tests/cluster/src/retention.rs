@@ -219,13 +219,13 @@ fn batches_stuck_on_full_followers_do_not_block_delete_records() {
     }
     let others = [NodeId(2), NodeId(3)];
     world.set_full(&others, true);
-    others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_held = true);
+    others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_stalled = true);
     for fill in 0..14 {
         let connection = world.connect(leader);
         world.send(connection, &request(fill), 9);
     }
     world.run_for(Duration::from_millis(100));
-    others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_held = false);
+    others.iter().for_each(|node| world.nodes.get_mut(node).unwrap().disk_stalled = false);
     world.run_for(Duration::from_secs(10));
     assert!(terms(&world) > before, "somebody else led for a moment, without those batches");
     for index in led {
@@ -307,7 +307,7 @@ fn a_wrong_clock_deletes_nothing() {
 
 impl World {
     /// Deletes records past the log end of a stopped follower, then starts it. Returns the world, leader and follower.
-    fn with_one_who_missed_a_deletion() -> (Self, NodeId, NodeId) {
+    fn with_follower_behind_log_start() -> (Self, NodeId, NodeId) {
         let mut world = Self::formed_with(3, small);
         let leader = world.create_topic_with(&[("retention.ms", "-1")]);
         world.write(leader, 4);
@@ -329,20 +329,20 @@ impl World {
 /// A slow disk delays persisting the log reset. If the node busy-loops meanwhile, this test hangs.
 #[test]
 fn log_reset_on_a_slow_disk_does_not_busy_loop() {
-    let (mut world, _, laggard) = World::with_one_who_missed_a_deletion();
-    world.catch("the log begins anew", |world| {
+    let (mut world, _, laggard) = World::with_follower_behind_log_start();
+    world.step_until("the log begins anew", |world| {
         let broker = world.nodes[&laggard].shard.as_ref().and_then(|shard| shard.broker());
         broker.is_some_and(|broker| broker.repair.is_switching(GROUP))
     });
-    world.nodes.get_mut(&laggard).unwrap().disk_held = true;
+    world.nodes.get_mut(&laggard).unwrap().disk_stalled = true;
     world.run_for(Duration::from_secs(10));
-    world.nodes.get_mut(&laggard).unwrap().disk_held = false;
+    world.nodes.get_mut(&laggard).unwrap().disk_stalled = false;
     world.run_until_equal(GROUP);
 }
 
 #[test]
 fn follower_that_missed_a_deletion_resumes_at_the_new_log_start() {
-    let (mut world, leader, laggard) = World::with_one_who_missed_a_deletion();
+    let (mut world, leader, laggard) = World::with_follower_behind_log_start();
     world.run_until_equal(GROUP);
     assert!(world.inspect(laggard).received >= 1);
     world.write(leader, 1);

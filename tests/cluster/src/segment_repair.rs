@@ -22,7 +22,7 @@ fn small(config: &mut NodeConfig) {
 }
 
 /// Disables the scrubber.
-fn unwatched(config: &mut NodeConfig) {
+fn without_scrubber(config: &mut NodeConfig) {
     small(config);
     config.scrub_bytes_per_second = 0;
 }
@@ -63,7 +63,7 @@ impl World {
     }
 
     /// Reads all records, retrying on KAFKA_STORAGE_ERROR. Returns the number of retries.
-    fn read_patiently(&mut self) -> usize {
+    fn read_with_retries(&mut self) -> usize {
         let leader = self.run_until_led(GROUP);
         let connection = self.connect(leader);
         let (mut offset, mut told) = (0, 0);
@@ -121,14 +121,14 @@ fn verify(world: &World, node: NodeId) {
 fn a_move_does_not_drop_the_last_intact_copy() {
     for target in [&[1, 2][..], &[1, 2, 4]] {
         let mut world = written(|config| {
-            unwatched(config);
+            without_scrubber(config);
             config.balance = kauri_core::config::BalanceMode::Off;
         });
         world.join(NodeId(4));
         world.run_until_formed();
         if target.contains(&4) {
             world.move_to(target);
-            world.catch("the learner has the batch", |world| {
+            world.step_until("the learner has the batch", |world| {
                 logs(world, NodeId(4)).get(1).is_some_and(|it| it.1 > 1000)
             });
         }
@@ -138,26 +138,26 @@ fn a_move_does_not_drop_the_last_intact_copy() {
         }
         world.run_until_on(target);
         target.iter().for_each(|node| verify(&world, NodeId(*node)));
-        assert_eq!(world.read_patiently(), 0);
+        assert_eq!(world.read_with_retries(), 0);
     }
 }
 
 #[test]
 fn fetch_of_damaged_data_succeeds_after_repair() {
-    let mut world = written(unwatched);
+    let mut world = written(without_scrubber);
     let leader = world.run_until_led(GROUP);
     let replicas = world.replicas();
     // Damage the first chunk of segment 0, and both sides of a chunk boundary in segment 1.
     for (segment, byte) in [(0, 10), (1, 131_071), (1, 131_072)] {
         world.flip(leader, segment, byte);
     }
-    assert!(world.read_patiently() > 0);
+    assert!(world.read_with_retries() > 0);
     world.run_until("everything is repaired", |world| world.inspect(leader).damaged == 0);
     let repairs = world.inspect(leader).repairs;
     assert!(repairs.repaired >= 3 && repairs.found >= 2, "{repairs:?}");
     world.assert_equal_files();
     assert_eq!((world.replicas(), world.leader(GROUP)), (replicas, Some(leader)), "nobody left");
-    assert_eq!(world.read_patiently(), 0);
+    assert_eq!(world.read_with_retries(), 0);
     world.assert_nothing_waits();
 }
 
@@ -176,7 +176,7 @@ fn chunk_damaged_on_all_replicas_is_rebuilt_from_intact_batches() {
     });
     world.assert_equal_files();
     world.nodes.keys().for_each(|node| verify(&world, *node));
-    assert_eq!(world.read_patiently(), 0);
+    assert_eq!(world.read_with_retries(), 0);
     world.assert_nothing_waits();
 }
 
@@ -211,11 +211,11 @@ fn two_unreadable_sectors(one: usize, other: usize) {
 /// The scrubber is off, so followers find their own damage only while serving a repair request.
 #[test]
 fn repair_source_repairs_its_own_damage() {
-    let mut world = written(unwatched);
+    let mut world = written(without_scrubber);
     for (node, byte) in [(1, 173), (2, 50_000), (3, 30_000)] {
         world.flip(NodeId(node), 0, byte);
     }
-    assert!(world.read_patiently() > 0);
+    assert!(world.read_with_retries() > 0);
     world.run_for(Duration::from_secs(20));
     world.assert_equal_files();
     world.nodes.keys().for_each(|node| verify(&world, *node));
@@ -290,7 +290,7 @@ fn damage_on_two_of_three_nodes_is_found_and_repaired() {
     assert_eq!(world.inspect(NodeId(2)).repairs.repaired, 3);
     world.assert_equal_files();
     assert_eq!(world.replicas(), replicas, "nobody left");
-    assert_eq!(world.read_patiently(), 0, "nothing was left for readers to find");
+    assert_eq!(world.read_with_retries(), 0, "nothing was left for readers to find");
     world.assert_nothing_waits();
 }
 
@@ -331,7 +331,7 @@ fn a_start_on_damaged_files_repairs_them() {
     assert!(inspection.repairs.rebuilt > 0 && inspection.repairs.repaired > 1, "{:?}", inspection.repairs);
     world.assert_equal_files();
     verify(&world, victim);
-    assert_eq!(world.read_patiently(), 0);
+    assert_eq!(world.read_with_retries(), 0);
 }
 
 /// A sole replica rebuilds checksums from batches with valid CRCs, and serves the batches around the damage.

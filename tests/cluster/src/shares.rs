@@ -33,13 +33,13 @@ use kauri_core::{
 const PARTITIONS: i32 = 50;
 
 /// One node. Eve and Bob may do everything with topics, groups and transactional ids.
-struct Story {
+struct Fixture {
     world: World,
     eve: ConnectionId,
     bob: ConnectionId,
 }
 
-impl Story {
+impl Fixture {
     fn new() -> Self {
         let mut world = World::secured(1, secure);
         let connection = world.connect(NODE);
@@ -136,185 +136,187 @@ fn join(group: &str, member_id: Str) -> JoinGroupRequest {
 
 #[test]
 fn a_user_with_many_groups_does_not_fill_the_coordinator() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let group_bytes = PARTITIONS as usize * OFFSET_METADATA_BYTES_MAX;
     // Updates of existing offsets have a higher limit than new offsets, so Eve creates them first.
     let groups: Vec<String> = (0..2 * GROUPS_BYTES_MAX / group_bytes).map(|number| format!("eve-{number}")).collect();
-    groups.iter().for_each(|group| assert_eq!(story.commit(story.eve, group, 0), ErrorCode::None));
+    groups.iter().for_each(|group| assert_eq!(fixture.commit(fixture.eve, group, 0), ErrorCode::None));
     let grown =
-        groups.iter().filter(|group| story.commit(story.eve, group, OFFSET_METADATA_BYTES_MAX) == ErrorCode::None);
+        groups.iter().filter(|group| fixture.commit(fixture.eve, group, OFFSET_METADATA_BYTES_MAX) == ErrorCode::None);
     assert_eq!((grown.count() * group_bytes) >> 20, 17, "three quarters of 24 MiB");
-    story.restart();
-    assert_eq!(story.commit(story.eve, "eve-more", 0), ErrorCode::InvalidCommitOffsetSize);
-    assert_eq!(story.commit(story.eve, &groups[0], OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
+    fixture.restart();
+    assert_eq!(fixture.commit(fixture.eve, "eve-more", 0), ErrorCode::InvalidCommitOffsetSize);
+    assert_eq!(fixture.commit(fixture.eve, &groups[0], OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
     assert_eq!(
-        story.world.call(story.eve, &join("eve-more", Str::default()), 3).error_code,
+        fixture.world.call(fixture.eve, &join("eve-more", Str::default()), 3).error_code,
         ErrorCode::GroupMaxSizeReached
     );
-    assert_eq!(story.commit(story.bob, "bob", OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
-    assert_eq!(story.world.call(story.bob, &join("bob", Str::default()), 3).error_code, ErrorCode::None);
+    assert_eq!(fixture.commit(fixture.bob, "bob", OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
+    assert_eq!(fixture.world.call(fixture.bob, &join("bob", Str::default()), 3).error_code, ErrorCode::None);
 }
 
 #[test]
 fn pending_member_ids_of_one_user_do_not_evict_those_of_another() {
-    let mut story = Story::new();
-    let given = story.world.call(story.bob, &join("z", Str::default()), 9);
+    let mut fixture = Fixture::new();
+    let given = fixture.world.call(fixture.bob, &join("z", Str::default()), 9);
     assert_eq!(given.error_code, ErrorCode::MemberIdRequired);
     // With such a long group id, each pending member id counts as a hundred.
     for number in 0..200 {
-        story.world.call(story.eve, &join(&format!("{number:025600}"), Str::default()), 9);
+        fixture.world.call(fixture.eve, &join(&format!("{number:025600}"), Str::default()), 9);
     }
-    assert_eq!(story.world.call(story.bob, &join("z", given.member_id), 9).error_code, ErrorCode::None);
+    assert_eq!(fixture.world.call(fixture.bob, &join("z", given.member_id), 9).error_code, ErrorCode::None);
 }
 
 #[test]
 fn open_transactions_of_one_user_hold_up_no_offsets_of_another() {
-    let mut story = Story::new();
-    let open = (0..20).take_while(|number| story.send_offsets(story.eve, &format!("eve-{number}")) == ErrorCode::None);
+    let mut fixture = Fixture::new();
+    let open =
+        (0..20).take_while(|number| fixture.send_offsets(fixture.eve, &format!("eve-{number}")) == ErrorCode::None);
     assert_eq!(open.count(), 7, "half of 3 MiB");
-    assert_eq!(story.send_offsets(story.bob, "bob"), ErrorCode::None);
+    assert_eq!(fixture.send_offsets(fixture.bob, "bob"), ErrorCode::None);
 }
 
 #[test]
 fn a_user_with_many_transactional_ids_does_not_fill_the_coordinator() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let id = |number: usize| format!("{number:01024}");
     let mut errors = Vec::new();
     for first in (0..8000).step_by(500) {
         for number in first..first + 500 {
             let request =
                 InitProducerIdRequest { transactional_id: Some(id(number).into()), ..transactions::init(60_000) };
-            story.world.send(story.eve, &request, 4);
+            fixture.world.send(fixture.eve, &request, 4);
         }
-        errors.extend((0..500).map(|_| story.world.wait::<InitProducerIdRequest>(story.eve).error_code));
+        errors.extend((0..500).map(|_| fixture.world.wait::<InitProducerIdRequest>(fixture.eve).error_code));
     }
     let taken = errors.iter().filter(|error| **error == ErrorCode::None).count();
     assert!((7000..7500).contains(&taken), "half of 16 MiB: {taken}");
-    story.restart();
-    assert_eq!(story.init(story.eve, Some("more")), Err(ErrorCode::PolicyViolation));
-    assert!(story.init(story.eve, Some(&id(0))).is_ok() && story.init(story.bob, Some("bob")).is_ok());
+    fixture.restart();
+    assert_eq!(fixture.init(fixture.eve, Some("more")), Err(ErrorCode::PolicyViolation));
+    assert!(fixture.init(fixture.eve, Some(&id(0))).is_ok() && fixture.init(fixture.bob, Some("bob")).is_ok());
 }
 
 #[test]
 fn the_configurations_of_one_user_do_not_fill_the_metadata() {
-    let mut story = Story::new();
-    let create = |story: &mut Story, connection, name: &str| {
+    let mut fixture = Fixture::new();
+    let create = |fixture: &mut Fixture, connection, name: &str| {
         let mut request: CreateTopicsRequest = create_request(&[name], 1, 1);
         let value = Some(Str::from(["1:1"; 1024].join(",")));
         let names = ["leader.replication.throttled.replicas", "follower.replication.throttled.replicas"];
         request.topics[0].configs =
             names.map(|name| CreatableTopicConfig { name: name.into(), value: value.clone() }).into();
-        story.world.call(connection, &request, 7).topics[0].error_code
+        fixture.world.call(connection, &request, 7).topics[0].error_code
     };
-    let eve = story.eve;
-    let created = (0..600).take_while(|number| create(&mut story, eve, &format!("eve-{number}")) == ErrorCode::None);
+    let eve = fixture.eve;
+    let created = (0..600).take_while(|number| create(&mut fixture, eve, &format!("eve-{number}")) == ErrorCode::None);
     assert_eq!(created.count(), 256, "half of 4 MiB");
-    story.restart();
-    let Story { eve, bob, .. } = story;
-    assert_eq!(create(&mut story, eve, "eve"), ErrorCode::PolicyViolation);
-    assert_eq!(create(&mut story, bob, "bob"), ErrorCode::None);
+    fixture.restart();
+    let Fixture { eve, bob, .. } = fixture;
+    assert_eq!(create(&mut fixture, eve, "eve"), ErrorCode::PolicyViolation);
+    assert_eq!(create(&mut fixture, bob, "bob"), ErrorCode::None);
 }
 
 #[test]
 fn a_batch_with_the_producer_id_of_another_user_is_refused() {
-    let mut story = Story::new();
-    let (idempotent, transactional) = (story.init(story.bob, None).unwrap(), story.init(story.bob, Some("t")).unwrap());
+    let mut fixture = Fixture::new();
+    let (idempotent, transactional) =
+        (fixture.init(fixture.bob, None).unwrap(), fixture.init(fixture.bob, Some("t")).unwrap());
     let mut write = |connection, (id, epoch), value| {
         let batch = batch_of(&[value], 0, Producer { id, epoch, base_sequence: 0 });
-        story.world.produce(connection, batch).error_code
+        fixture.world.produce(connection, batch).error_code
     };
-    assert_eq!(write(story.eve, idempotent, "in Bob's place"), ErrorCode::ClusterAuthorizationFailed);
-    assert_eq!(write(story.eve, (transactional.0, 9), "fences Bob"), ErrorCode::ClusterAuthorizationFailed);
-    assert_eq!(write(story.bob, idempotent, "idempotent"), ErrorCode::None);
-    let response = story.world.call(story.bob, &transactions::produce(transactional, 0, "transactional"), 12);
+    assert_eq!(write(fixture.eve, idempotent, "in Bob's place"), ErrorCode::ClusterAuthorizationFailed);
+    assert_eq!(write(fixture.eve, (transactional.0, 9), "fences Bob"), ErrorCode::ClusterAuthorizationFailed);
+    assert_eq!(write(fixture.bob, idempotent, "idempotent"), ErrorCode::None);
+    let response = fixture.world.call(fixture.bob, &transactions::produce(transactional, 0, "transactional"), 12);
     assert_eq!(only_part(response).error_code, ErrorCode::None);
     let into_open = transactions::produce(transactional, 1, "in Bob's transaction");
     let response =
-        story.world.call(story.eve, &ProduceRequest { transactional_id: Some("eve".into()), ..into_open }, 12);
+        fixture.world.call(fixture.eve, &ProduceRequest { transactional_id: Some("eve".into()), ..into_open }, 12);
     assert_eq!(only_part(response).error_code, ErrorCode::ClusterAuthorizationFailed);
-    assert_eq!(values_of(&story.world.fetch(story.bob, 0)), ["idempotent", "transactional"]);
+    assert_eq!(values_of(&fixture.world.fetch(fixture.bob, 0)), ["idempotent", "transactional"]);
 }
 
 #[test]
 fn requests_per_user_and_turn_are_limited_without_starving_connections() {
-    let mut story = Story::new();
-    let connections: Vec<_> = (0..100).map(|_| story.world.connect_as(NODE, "eve")).collect();
+    let mut fixture = Fixture::new();
+    let connections: Vec<_> = (0..100).map(|_| fixture.world.connect_as(NODE, "eve")).collect();
     for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
-        story.world.send(connection, &MetadataRequest::default(), 12);
+        fixture.world.send(connection, &MetadataRequest::default(), 12);
     }
-    let last = story.world.connect_as(NODE, "bob");
-    story.world.send(last, &MetadataRequest::default(), 12);
-    story.world.settle();
-    let answered = |world: &World| connections.iter().filter(|connection| world.has_answer(**connection)).count();
-    assert!(story.world.has_answer(last) && answered(&story.world) < 30, "{}", answered(&story.world));
-    story.world.run_for(Duration::from_millis(30));
-    assert_eq!(answered(&story.world), connections.len());
+    let last = fixture.world.connect_as(NODE, "bob");
+    fixture.world.send(last, &MetadataRequest::default(), 12);
+    fixture.world.settle();
+    let answered = |world: &World| connections.iter().filter(|connection| world.has_response(**connection)).count();
+    assert!(fixture.world.has_response(last) && answered(&fixture.world) < 30, "{}", answered(&fixture.world));
+    fixture.world.run_for(Duration::from_millis(30));
+    assert_eq!(answered(&fixture.world), connections.len());
     for connection in connections.iter().flat_map(|connection| [*connection; 10]) {
-        story.world.wait::<MetadataRequest>(connection);
+        fixture.world.wait::<MetadataRequest>(connection);
     }
 }
 
 #[test]
 fn a_user_who_reads_no_response_delays_no_other_user() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for _ in 0..16 {
-        assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
+        assert_eq!(fixture.world.produce(fixture.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
     }
     let mut fetch: FetchRequest = fetch_request(0, 0, 0);
     (fetch.max_bytes, fetch.topics[0].partitions[0].partition_max_bytes) = (i32::MAX, i32::MAX);
     for number in 0..40 {
-        let stuck = story.world.connect_as(NODE, "eve");
-        story.world.clients.get_mut(&stuck).unwrap().stuck = true;
+        let stuck = fixture.world.connect_as(NODE, "eve");
+        fixture.world.clients.get_mut(&stuck).unwrap().stuck = true;
         if number < 39 {
-            story.world.send(stuck, &fetch, 12);
+            fixture.world.send(stuck, &fetch, 12);
         } else {
-            story.world.send(stuck, &long_names(), 3);
+            fixture.world.send(stuck, &long_names(), 3);
         }
-        story.world.run_for(Duration::from_millis(1));
-        let start = story.world.now;
-        assert!(!values_of(&story.world.fetch(story.bob, 0)).is_empty(), "after {number} connections");
-        assert!(story.world.now.since(start) < Duration::from_millis(100), "after {number} connections");
+        fixture.world.run_for(Duration::from_millis(1));
+        let start = fixture.world.now;
+        assert!(!values_of(&fixture.world.fetch(fixture.bob, 0)).is_empty(), "after {number} connections");
+        assert!(fixture.world.now.since(start) < Duration::from_millis(100), "after {number} connections");
     }
 }
 
 #[test]
 fn stalled_user_does_not_get_slow_readers_of_others_disconnected() {
-    let mut story = Story::new();
-    assert_eq!(story.world.produce(story.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
-    story.world.clients.get_mut(&story.bob).unwrap().stuck = true;
-    story.world.send(story.bob, &fetch_request(0, 0, 0), 12);
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.world.produce(fixture.bob, batch_of_bytes(900_000, 1)).error_code, ErrorCode::None);
+    fixture.world.clients.get_mut(&fixture.bob).unwrap().stuck = true;
+    fixture.world.send(fixture.bob, &fetch_request(0, 0, 0), 12);
     for _ in 0..2 {
-        let [stuck, waiting] = ["eve"; 2].map(|user| story.world.connect_as(NODE, user));
-        story.world.clients.get_mut(&stuck).unwrap().stuck = true;
-        story.world.send(stuck, &long_names(), 3);
-        story.world.settle();
-        story.world.send(waiting, &MetadataRequest::default(), 12);
-        story.world.run_for(Duration::from_secs(4));
-        assert!(story.world.clients[&stuck].closed && !story.world.clients[&story.bob].closed);
+        let [stuck, waiting] = ["eve"; 2].map(|user| fixture.world.connect_as(NODE, user));
+        fixture.world.clients.get_mut(&stuck).unwrap().stuck = true;
+        fixture.world.send(stuck, &long_names(), 3);
+        fixture.world.settle();
+        fixture.world.send(waiting, &MetadataRequest::default(), 12);
+        fixture.world.run_for(Duration::from_secs(4));
+        assert!(fixture.world.clients[&stuck].closed && !fixture.world.clients[&fixture.bob].closed);
     }
 }
 
 #[test]
 fn the_waiting_fetches_of_a_user_have_a_bounded_number_of_partitions() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let mut fetch = fetch_request(0, 60_000, i32::MAX);
     fetch.topics[0].partitions = vec![fetch.topics[0].partitions[0].clone(); 45_000];
     let waits = ["eve", "eve", "eve", "eve", "eve", "bob"].map(|user| {
-        let connection = story.world.connect_as(NODE, user);
-        story.world.send(connection, &fetch, 4);
-        story.world.run_for(Duration::from_millis(100));
-        !story.world.has_answer(connection)
+        let connection = fixture.world.connect_as(NODE, user);
+        fixture.world.send(connection, &fetch, 4);
+        fixture.world.run_for(Duration::from_millis(100));
+        !fixture.world.has_response(connection)
     });
     assert_eq!(waits, [true, true, true, true, false, true]);
 }
 
 #[test]
 fn queued_batches_are_written_after_the_client_disconnects() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for _ in 0..3000 {
-        story.world.send(story.eve, &produce_request(0, batch_of_bytes(1, 1)), 9);
+        fixture.world.send(fixture.eve, &produce_request(0, batch_of_bytes(1, 1)), 9);
     }
-    story.world.close(story.eve);
-    story.world.run_for(Duration::from_secs(1));
-    assert_eq!(story.world.fetch(story.bob, 0).high_watermark, 3000);
+    fixture.world.close(fixture.eve);
+    fixture.world.run_for(Duration::from_secs(1));
+    assert_eq!(fixture.world.fetch(fixture.bob, 0).high_watermark, 3000);
 }

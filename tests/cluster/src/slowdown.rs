@@ -34,7 +34,7 @@ fn a_burst_larger_than_the_wal_is_slowed_down_and_written() {
             let bytes = wal.map(|(_, bytes)| bytes).sum::<u64>();
             assert!(bytes <= FILES * FILE_BYTES, "the WAL of node {id} takes {bytes} bytes");
         }
-        connections.iter().all(|connection| world.has_answer(*connection))
+        connections.iter().all(|connection| world.has_response(*connection))
     });
     let mut offsets: Vec<i64> = connections
         .iter()
@@ -93,16 +93,16 @@ fn node_with_a_full_disk_stops_leading_and_appending() {
 /// backlog, so each must accept part of it to make progress.
 #[test]
 fn wals_full_of_unreplicated_entries_converge() {
-    full_logs_come_together(Duration::ZERO);
+    assert_full_wals_converge(Duration::ZERO);
 }
 
 /// After the delay, the leaders have stepped down and checkpoints hold their unreplicated entries.
 #[test]
 fn wals_full_of_unreplicated_entries_converge_after_leaders_step_down() {
-    full_logs_come_together(Duration::from_secs(4));
+    assert_full_wals_converge(Duration::from_secs(4));
 }
 
-fn full_logs_come_together(after: Duration) {
+fn assert_full_wals_converge(after: Duration) {
     let mut world = World::formed_with(3, small);
     let connection = world.connect(NodeId(1));
     let created = world.call(connection, &create_request(&[TOPIC], 3, 3), 7);

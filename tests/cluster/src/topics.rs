@@ -54,7 +54,7 @@ fn deleted_topic_can_be_recreated_through_a_stale_node() {
     let connection = world.connect(behind);
     world.send(connection, &create_request(&[TOPIC], 1, 3), 7);
     world.run_for(Duration::from_millis(100));
-    assert!(!world.has_answer(connection), "it cannot know whether the name is taken");
+    assert!(!world.has_response(connection), "it cannot know whether the name is taken");
     world.cuts.clear();
     let created = world.wait::<CreateTopicsRequest>(connection);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
@@ -202,7 +202,7 @@ fn topic_creation_waits_for_founders_to_register() {
     let hopeless = world.create_topics(NodeId(1), &["other"], 1, 4);
     assert_eq!(hopeless.topics[0].error_code, ErrorCode::InvalidReplicationFactor, "there will never be four");
     world.run_for(Duration::from_secs(1));
-    assert!(!world.has_answer(connection));
+    assert!(!world.has_response(connection));
     world.start(NodeId(3));
     let created = world.wait::<CreateTopicsRequest>(connection);
     assert_eq!(created.topics[0].error_code, ErrorCode::None, "{created:?}");
@@ -447,7 +447,7 @@ fn forwarded_topic_creation_succeeds_with_full_send_windows() {
     let leader = world.run_until_led(GroupId::METADATA);
     let other = *world.nodes.keys().find(|node| **node != leader).unwrap();
     let connection = world.connect(other);
-    world.windows_lie = true;
+    world.fakes_full_windows = true;
     kauri_core::marks::begin(RareSites::default().with(Rare::WindowFull));
     for round in 0..100 {
         let answer = world.call(connection, &create_request(&[&format!("{TOPIC}{round}")], 1 + round % 7, 3), 7);

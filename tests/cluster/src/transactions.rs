@@ -63,7 +63,7 @@ pub(super) fn abort_by_operator((producer_id, producer_epoch): Identity) -> Writ
 }
 
 /// One node and an initialized transactional producer.
-struct Story {
+struct Fixture {
     world: World,
     connection: ConnectionId,
     producer: Identity,
@@ -74,7 +74,7 @@ fn small(config: &mut NodeConfig) {
     config.producer_id_expiration_check = Duration::from_secs(5);
 }
 
-impl Story {
+impl Fixture {
     fn new() -> Self {
         Self::with(small)
     }
@@ -111,7 +111,7 @@ impl Story {
     }
 
     /// Sends a request on another connection, as if it were delayed on one that the producer abandoned.
-    fn late<R: RequestMessage>(&mut self, request: &R, version: i16) {
+    fn send_delayed<R: RequestMessage>(&mut self, request: &R, version: i16) {
         let connection = self.world.connect(NodeId(1));
         self.world.call(connection, request, version);
     }
@@ -181,161 +181,161 @@ fn stable(values: &[&str]) -> (Vec<String>, bool) {
 #[test]
 fn commit_makes_records_and_offsets_visible_in_both_versions() {
     for (produce, other) in [(11, 4), (12, 5)] {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         for (round, (value, is_commit)) in (0..).zip([("a", false), ("b", true), ("c", false)]) {
-            assert_eq!(story.write(produce, if produce == 12 { 0 } else { round }, value), ErrorCode::None);
-            assert_eq!(story.send_offset(other, round.into()), ErrorCode::None);
-            assert!(!story.committed().1 && !story.committed().0.contains(&value.to_owned()));
-            assert_eq!(story.stable_offset().0, ErrorCode::UnstableOffsetCommit);
-            let latest = story.call(&ListOffsetsRequest { isolation_level: 1, ..list_offsets_request(-1) }, 7);
+            assert_eq!(fixture.write(produce, if produce == 12 { 0 } else { round }, value), ErrorCode::None);
+            assert_eq!(fixture.send_offset(other, round.into()), ErrorCode::None);
+            assert!(!fixture.committed().1 && !fixture.committed().0.contains(&value.to_owned()));
+            assert_eq!(fixture.stable_offset().0, ErrorCode::UnstableOffsetCommit);
+            let latest = fixture.call(&ListOffsetsRequest { isolation_level: 1, ..list_offsets_request(-1) }, 7);
             assert_eq!(latest.topics[0].partitions[0].offset, 2 * i64::from(round));
-            assert_eq!(story.end(other, is_commit), ErrorCode::None);
+            assert_eq!(fixture.end(other, is_commit), ErrorCode::None);
         }
-        assert_eq!((story.committed(), story.stable_offset()), (stable(&["b"]), (ErrorCode::None, 1)));
-        story.world.assert_nothing_waits();
+        assert_eq!((fixture.committed(), fixture.stable_offset()), (stable(&["b"]), (ErrorCode::None, 1)));
+        fixture.world.assert_nothing_waits();
     }
 }
 
 #[test]
 fn a_partition_that_was_not_added_takes_no_batch() {
-    let mut story = Story::new();
-    let errors = [9, 11].map(|version| only_part(story.call(&produce(story.producer, 0, "a"), version)).error_code);
+    let mut fixture = Fixture::new();
+    let errors = [9, 11].map(|version| only_part(fixture.call(&produce(fixture.producer, 0, "a"), version)).error_code);
     assert_eq!(errors, [ErrorCode::InvalidTxnState, ErrorCode::TransactionAbortable]);
-    assert_eq!(story.committed(), stable(&[]));
+    assert_eq!(fixture.committed(), stable(&[]));
 }
 
 #[test]
 fn a_commit_ahead_of_its_batches_may_be_repeated_once() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for value in ["a", "b"] {
-        assert_eq!(story.end(5, true), ErrorCode::ConcurrentTransactions);
-        assert_eq!((story.write(12, 0, value), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
+        assert_eq!(fixture.end(5, true), ErrorCode::ConcurrentTransactions);
+        assert_eq!((fixture.write(12, 0, value), fixture.end(5, true)), (ErrorCode::None, ErrorCode::None));
     }
-    let without_batches = [story.end(5, true), story.end(5, true)];
+    let without_batches = [fixture.end(5, true), fixture.end(5, true)];
     assert_eq!(without_batches, [ErrorCode::ConcurrentTransactions, ErrorCode::InvalidTxnState]);
-    assert_eq!(story.committed(), stable(&["a", "b"]));
+    assert_eq!(fixture.committed(), stable(&["a", "b"]));
 }
 
 #[test]
 fn delayed_end_txn_does_not_end_the_next_transaction() {
     for is_commit in [true, false] {
-        let mut story = Story::new();
-        story.write(11, 0, "a");
-        story.end(4, is_commit);
-        story.write(11, 1, "b");
-        story.late(&end(story.producer, is_commit), 4);
-        story.write(11, 2, "c");
-        assert_eq!(story.end(4, !is_commit), ErrorCode::None);
-        assert_eq!(story.committed(), stable(if is_commit { &["a"] } else { &["b", "c"] }));
+        let mut fixture = Fixture::new();
+        fixture.write(11, 0, "a");
+        fixture.end(4, is_commit);
+        fixture.write(11, 1, "b");
+        fixture.send_delayed(&end(fixture.producer, is_commit), 4);
+        fixture.write(11, 2, "c");
+        assert_eq!(fixture.end(4, !is_commit), ErrorCode::None);
+        assert_eq!(fixture.committed(), stable(if is_commit { &["a"] } else { &["b", "c"] }));
     }
 }
 
 #[test]
 fn a_late_add_partitions_opens_no_transaction_that_would_time_out() {
-    let mut story = Story::new();
-    story.write(11, 0, "a");
-    story.end(4, true);
-    story.late(&add_partition(story.producer), 3);
-    story.world.run_for(Duration::from_secs(40));
-    assert_eq!((story.write(11, 1, "b"), story.end(4, true)), (ErrorCode::None, ErrorCode::None));
+    let mut fixture = Fixture::new();
+    fixture.write(11, 0, "a");
+    fixture.end(4, true);
+    fixture.send_delayed(&add_partition(fixture.producer), 3);
+    fixture.world.run_for(Duration::from_secs(40));
+    assert_eq!((fixture.write(11, 1, "b"), fixture.end(4, true)), (ErrorCode::None, ErrorCode::None));
 }
 
 #[test]
 fn delayed_batch_does_not_displace_one_of_the_next_transaction() {
-    let mut story = Story::new();
-    story.write(11, 0, "a");
-    story.end(4, false);
-    story.call(&add_partition(story.producer), 3);
-    story.late(&produce(story.producer, 1, "of the aborted one"), 11);
-    assert_eq!(story.write(11, 0, "same sequence"), ErrorCode::OutOfOrderSequenceNumber, "not acknowledged and lost");
-    assert_eq!((story.write(11, 1, "b"), story.end(4, true)), (ErrorCode::None, ErrorCode::None));
-    assert_eq!(story.committed(), stable(&["b"]));
+    let mut fixture = Fixture::new();
+    fixture.write(11, 0, "a");
+    fixture.end(4, false);
+    fixture.call(&add_partition(fixture.producer), 3);
+    fixture.send_delayed(&produce(fixture.producer, 1, "of the aborted one"), 11);
+    assert_eq!(fixture.write(11, 0, "same sequence"), ErrorCode::OutOfOrderSequenceNumber, "not acknowledged and lost");
+    assert_eq!((fixture.write(11, 1, "b"), fixture.end(4, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(fixture.committed(), stable(&["b"]));
 }
 
 #[test]
 fn late_offsets_are_not_committed() {
-    let mut story = Story::new();
-    story.send_offset(4, 100);
-    story.end(4, false);
-    story.send_offset(4, 7);
-    story.late(&offsets(story.producer, 100), 4);
-    story.end(4, true);
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 7), "those of an aborted transaction");
-    let mut story = Story::new();
-    story.send_offset(5, 5);
-    story.send_offset(5, 9);
-    story.late(&offsets(story.producer, 5), 5);
-    story.end(5, true);
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 9), "earlier ones of the same transaction");
+    let mut fixture = Fixture::new();
+    fixture.send_offset(4, 100);
+    fixture.end(4, false);
+    fixture.send_offset(4, 7);
+    fixture.send_delayed(&offsets(fixture.producer, 100), 4);
+    fixture.end(4, true);
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 7), "those of an aborted transaction");
+    let mut fixture = Fixture::new();
+    fixture.send_offset(5, 5);
+    fixture.send_offset(5, 9);
+    fixture.send_delayed(&offsets(fixture.producer, 5), 5);
+    fixture.end(5, true);
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 9), "earlier ones of the same transaction");
 }
 
 #[test]
 fn new_coordinator_requires_a_retry_only_after_an_earlier_transaction_in_the_epoch() {
-    let mut story = Story::new();
-    story.write(11, 0, "a");
-    story.restart_node();
-    assert_eq!(story.end(4, true), ErrorCode::None);
-    assert_eq!([story.write(11, 1, "b"), story.write(11, 1, "b")], [ErrorCode::NotEnoughReplicas, ErrorCode::None]);
-    story.restart_node();
-    story.late(&end(story.producer, true), 4);
-    assert_eq!([story.end(4, false), story.end(4, false)], [ErrorCode::ConcurrentTransactions, ErrorCode::None]);
-    assert_eq!(story.committed(), stable(&["a"]));
+    let mut fixture = Fixture::new();
+    fixture.write(11, 0, "a");
+    fixture.restart_node();
+    assert_eq!(fixture.end(4, true), ErrorCode::None);
+    assert_eq!([fixture.write(11, 1, "b"), fixture.write(11, 1, "b")], [ErrorCode::NotEnoughReplicas, ErrorCode::None]);
+    fixture.restart_node();
+    fixture.send_delayed(&end(fixture.producer, true), 4);
+    assert_eq!([fixture.end(4, false), fixture.end(4, false)], [ErrorCode::ConcurrentTransactions, ErrorCode::None]);
+    assert_eq!(fixture.committed(), stable(&["a"]));
 }
 
 #[test]
 fn a_producer_that_reconnects_ends_each_transaction_at_its_first_attempt() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for (round, is_commit) in [(1, true), (2, false), (3, true)] {
         if round > 1 {
-            assert_eq!(story.send_offset(1, round.into()), ErrorCode::UnknownTopicOrPartition);
+            assert_eq!(fixture.send_offset(1, round.into()), ErrorCode::UnknownTopicOrPartition);
         }
-        assert_eq!(story.send_offset(1, round.into()), ErrorCode::None);
-        story.world.close(story.connection);
-        story.connection = story.connect_counting_from(100 * round);
-        assert_eq!(story.end(1, is_commit), ErrorCode::None);
+        assert_eq!(fixture.send_offset(1, round.into()), ErrorCode::None);
+        fixture.world.close(fixture.connection);
+        fixture.connection = fixture.connect_counting_from(100 * round);
+        assert_eq!(fixture.end(1, is_commit), ErrorCode::None);
     }
-    story.world.run_for(Duration::from_millis(100));
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 3));
+    fixture.world.run_for(Duration::from_millis(100));
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 3));
 }
 
 #[test]
 fn delayed_end_txn_is_not_mistaken_for_a_reconnect() {
     for sign in ["old connection", "old correlation id", "the producer is connected", "its correlation ids restart"] {
-        let mut story = Story::new();
-        story.write(11, 0, "a");
-        let old = story.connect_counting_from(900);
-        story.connection = story.connect_counting_from(if sign == "its correlation ids restart" { 0 } else { 100 });
-        assert_eq!(story.end(4, true), ErrorCode::None);
-        assert_eq!([story.write(11, 1, "b"), story.write(11, 1, "b")][1], ErrorCode::None);
+        let mut fixture = Fixture::new();
+        fixture.write(11, 0, "a");
+        let old = fixture.connect_counting_from(900);
+        fixture.connection = fixture.connect_counting_from(if sign == "its correlation ids restart" { 0 } else { 100 });
+        assert_eq!(fixture.end(4, true), ErrorCode::None);
+        assert_eq!([fixture.write(11, 1, "b"), fixture.write(11, 1, "b")][1], ErrorCode::None);
         if sign != "the producer is connected" {
-            story.world.close(story.connection);
+            fixture.world.close(fixture.connection);
         }
-        story.connection = match sign {
+        fixture.connection = match sign {
             "old connection" => old,
-            "old correlation id" => story.connect_counting_from(50),
-            _ => story.connect_counting_from(900),
+            "old correlation id" => fixture.connect_counting_from(50),
+            _ => fixture.connect_counting_from(900),
         };
-        assert_eq!(story.end(4, true), ErrorCode::ConcurrentTransactions, "{sign}");
-        assert_eq!(story.committed().0, ["a"], "{sign}");
+        assert_eq!(fixture.end(4, true), ErrorCode::ConcurrentTransactions, "{sign}");
+        assert_eq!(fixture.committed().0, ["a"], "{sign}");
     }
 }
 
 #[test]
 fn abort_by_timeout_new_instance_or_operator_fences_the_producer() {
-    let aborts: [fn(&mut Story); 3] = [
-        |story| story.world.run_for(Duration::from_secs(31)),
-        |story| assert_eq!(story.call(&init(30_000), 4).producer_epoch, 2),
-        |story| drop(story.call(&abort_by_operator(story.producer), 1)),
+    let aborts: [fn(&mut Fixture); 3] = [
+        |fixture| fixture.world.run_for(Duration::from_secs(31)),
+        |fixture| assert_eq!(fixture.call(&init(30_000), 4).producer_epoch, 2),
+        |fixture| drop(fixture.call(&abort_by_operator(fixture.producer), 1)),
     ];
     for abort in aborts {
-        let mut story = Story::new();
-        story.write(12, 0, "a");
-        story.send_offset(5, 3);
-        abort(&mut story);
-        assert_eq!((story.committed(), story.stable_offset()), (stable(&[]), (ErrorCode::None, -1)));
-        assert_eq!(story.write(12, 1, "b"), ErrorCode::InvalidProducerEpoch);
+        let mut fixture = Fixture::new();
+        fixture.write(12, 0, "a");
+        fixture.send_offset(5, 3);
+        abort(&mut fixture);
+        assert_eq!((fixture.committed(), fixture.stable_offset()), (stable(&[]), (ErrorCode::None, -1)));
+        assert_eq!(fixture.write(12, 1, "b"), ErrorCode::InvalidProducerEpoch);
         assert_eq!(
-            [story.end(5, true), story.end(1, true)],
+            [fixture.end(5, true), fixture.end(1, true)],
             [ErrorCode::ProducerFenced, ErrorCode::InvalidProducerEpoch]
         );
     }
@@ -343,20 +343,24 @@ fn abort_by_timeout_new_instance_or_operator_fences_the_producer() {
 
 #[test]
 fn a_deleted_topic_does_not_hold_a_transaction_up() {
-    let mut story = Story::new();
-    story.write(12, 0, "a");
-    story.call(&delete_request(), 6);
-    story.call(&create_request(&[TOPIC], 1, 1), 7);
-    assert_eq!(story.end(5, true), ErrorCode::None);
-    assert_eq!((story.write(12, 0, "b"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
-    assert_eq!((story.committed(), story.fetch(0).high_watermark), (stable(&["b"]), 2), "the old marker is not here");
+    let mut fixture = Fixture::new();
+    fixture.write(12, 0, "a");
+    fixture.call(&delete_request(), 6);
+    fixture.call(&create_request(&[TOPIC], 1, 1), 7);
+    assert_eq!(fixture.end(5, true), ErrorCode::None);
+    assert_eq!((fixture.write(12, 0, "b"), fixture.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(
+        (fixture.committed(), fixture.fetch(0).high_watermark),
+        (stable(&["b"]), 2),
+        "the old marker is not here"
+    );
 }
 
 #[test]
 fn a_transaction_whose_coordinator_is_deleted_does_not_hang() {
-    let mut story = Story::new();
-    story.write(12, 0, "a");
-    story.call(
+    let mut fixture = Fixture::new();
+    fixture.write(12, 0, "a");
+    fixture.call(
         &DeleteTopicsRequest {
             topic_names: vec!["__transaction_state".into()],
             timeout_ms: 5_000,
@@ -364,36 +368,36 @@ fn a_transaction_whose_coordinator_is_deleted_does_not_hang() {
         },
         5,
     );
-    assert!(!story.committed().1);
-    story.world.run_for(Duration::from_secs(15));
-    assert_eq!(story.committed(), stable(&[]));
+    assert!(!fixture.committed().1);
+    fixture.world.run_for(Duration::from_secs(15));
+    assert_eq!(fixture.committed(), stable(&[]));
 }
 
 #[test]
 fn aborted_transactions_are_listed_from_the_log_after_they_have_left_the_state() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let count = usize::from(ABORTED_PAGE_ROWS) + 10;
     for _ in 0..count {
-        assert_eq!((story.write(12, 0, "a"), story.end(5, false)), (ErrorCode::None, ErrorCode::None));
+        assert_eq!((fixture.write(12, 0, "a"), fixture.end(5, false)), (ErrorCode::None, ErrorCode::None));
     }
-    story.write(12, 0, "open");
-    assert_eq!(story.fetch(0).aborted_transactions.unwrap().len(), count);
-    assert_eq!(story.fetch(21).aborted_transactions.unwrap()[0].first_offset, 20, "its marker is the first batch");
-    let end = story.fetch(0).high_watermark;
-    assert_eq!(story.world.delete_records(story.connection, end), Ok(end));
-    assert_eq!(story.fetch(end).last_stable_offset, end, "never below the log start");
+    fixture.write(12, 0, "open");
+    assert_eq!(fixture.fetch(0).aborted_transactions.unwrap().len(), count);
+    assert_eq!(fixture.fetch(21).aborted_transactions.unwrap()[0].first_offset, 20, "its marker is the first batch");
+    let end = fixture.fetch(0).high_watermark;
+    assert_eq!(fixture.world.delete_records(fixture.connection, end), Ok(end));
+    assert_eq!(fixture.fetch(end).last_stable_offset, end, "never below the log start");
 }
 
 #[test]
 fn a_fetch_that_repeats_a_partition_lists_a_bounded_number_of_aborted_transactions() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for _ in 0..40 {
-        assert_eq!((story.write(12, 0, "a"), story.end(5, false)), (ErrorCode::None, ErrorCode::None));
+        assert_eq!((fixture.write(12, 0, "a"), fixture.end(5, false)), (ErrorCode::None, ErrorCode::None));
     }
-    story.write(12, 0, "open");
+    fixture.write(12, 0, "open");
     let mut request = FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) };
     request.topics[0].partitions = vec![request.topics[0].partitions[0].clone(); 3_000];
-    let told = story.call(&request, 12);
+    let told = fixture.call(&request, 12);
     let parts = || told.responses.iter().flat_map(|topic| &topic.partitions);
     let listed = |part: &fetch::FetchPartitionData| part.aborted_transactions.as_ref().map_or(0, Vec::len);
     assert!((40..ABORTED_LISTED_MAX + 40).contains(&parts().map(listed).sum()));
@@ -402,46 +406,47 @@ fn a_fetch_that_repeats_a_partition_lists_a_bounded_number_of_aborted_transactio
 
 #[test]
 fn txn_offset_commit_without_the_current_generation_is_rejected() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     let protocols = vec![join_group::JoinGroupRequestProtocol { name: "any".into(), ..Default::default() }];
     let (group_id, protocol_type, session_timeout_ms) = ("g".into(), "any".into(), 10_000);
     let request = JoinGroupRequest { group_id, protocol_type, session_timeout_ms, protocols, ..Default::default() };
-    let member_id = story.call(&request, 0).member_id;
-    let told = story.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(story.producer, 1) }, 5);
+    let member_id = fixture.call(&request, 0).member_id;
+    let told =
+        fixture.call(&TxnOffsetCommitRequest { member_id, generation_id: -1, ..offsets(fixture.producer, 1) }, 5);
     assert_eq!(told.topics[0].partitions[0].error_code, ErrorCode::IllegalGeneration);
 }
 
 #[test]
 fn offsets_name_their_topics_by_id_from_version_6_on() {
-    let mut story = Story::new();
-    let mut request = offsets(story.producer, 7);
-    let topic_id = story.world.metadata(NodeId(1), &[TOPIC]).topics[0].topic_id;
+    let mut fixture = Fixture::new();
+    let mut request = offsets(fixture.producer, 7);
+    let topic_id = fixture.world.metadata(NodeId(1), &[TOPIC]).topics[0].topic_id;
     request.topics.push(TxnOffsetCommitRequestTopic { topic_id, ..request.topics[0].clone() });
     request.topics[0].topic_id = Uuid([9; 16]);
-    let told = story.call(&request, 6).topics;
+    let told = fixture.call(&request, 6).topics;
     let told: Vec<_> = told.iter().map(|topic| (topic.topic_id, topic.partitions[0].error_code)).collect();
     assert_eq!(told, [(request.topics[0].topic_id, ErrorCode::UnknownTopicId), (topic_id, ErrorCode::None)]);
 }
 
 #[test]
 fn an_idle_producer_is_remembered_while_its_transaction_is_open() {
-    let mut story = Story::with(|config| {
+    let mut fixture = Fixture::with(|config| {
         small(config);
         config.producer_id_expiration = Duration::from_secs(10);
     });
-    story.write(12, 0, "a");
-    story.world.run_for(Duration::from_secs(25));
-    assert_eq!((story.write(12, 0, "a"), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
-    assert_eq!(story.committed(), stable(&["a"]));
+    fixture.write(12, 0, "a");
+    fixture.world.run_for(Duration::from_secs(25));
+    assert_eq!((fixture.write(12, 0, "a"), fixture.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    assert_eq!(fixture.committed(), stable(&["a"]));
 }
 
 #[test]
 fn a_pattern_lists_the_ids_that_it_matches_as_a_whole() {
-    let mut story = Story::new();
-    story.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
+    let mut fixture = Fixture::new();
+    fixture.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
     let mut list = |pattern: &'static str| {
         let request = ListTransactionsRequest { transactional_id_pattern: Some(pattern.into()), ..Default::default() };
-        let told = story.call(&request, 2);
+        let told = fixture.call(&request, 2);
         let ids: Vec<&str> = told.transaction_states.iter().map(|listed| listed.transactional_id.as_str()).collect();
         (told.error_code, ids.join(" "))
     };
@@ -455,100 +460,100 @@ fn a_pattern_lists_the_ids_that_it_matches_as_a_whole() {
 
 #[test]
 fn a_batch_for_an_unknown_topic_id_is_refused() {
-    let mut story = Story::new();
-    let topics = story.call(&MetadataRequest { topics: None, ..Default::default() }, 12).topics;
+    let mut fixture = Fixture::new();
+    let topics = fixture.call(&MetadataRequest { topics: None, ..Default::default() }, 12).topics;
     let known = topics.iter().find(|topic| topic.name.as_deref() == Some(TOPIC)).unwrap().topic_id;
     for (topic_id, value, error) in [(Uuid::ZERO, "a", ErrorCode::UnknownTopicId), (known, "b", ErrorCode::None)] {
-        let mut request = produce(story.producer, 0, value);
+        let mut request = produce(fixture.producer, 0, value);
         request.topic_data[0].topic_id = topic_id;
-        let told = story.call(&request, 13);
+        let told = fixture.call(&request, 13);
         assert_eq!((told.responses[0].topic_id, only_part(told).error_code), (topic_id, error));
     }
-    assert_eq!((story.end(5, true), story.committed()), (ErrorCode::None, stable(&["b"])));
+    assert_eq!((fixture.end(5, true), fixture.committed()), (ErrorCode::None, stable(&["b"])));
 }
 
 #[test]
 fn forged_producer_id_fails_without_affecting_its_owner() {
-    let mut story = Story::new();
-    let (forger, producer) = (story.world.connect(NodeId(1)), story.producer);
+    let mut fixture = Fixture::new();
+    let (forger, producer) = (fixture.world.connect(NodeId(1)), fixture.producer);
     let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(producer, 9) };
-    story.world.send(forger, &forged, 5);
-    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
-    let refused = story.world.wait::<TxnOffsetCommitRequest>(forger);
+    fixture.world.send(forger, &forged, 5);
+    assert_eq!(fixture.send_offset(5, 1), ErrorCode::None);
+    let refused = fixture.world.wait::<TxnOffsetCommitRequest>(forger);
     assert_eq!(refused.topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
 }
 
 #[test]
 fn offsets_cannot_enter_the_open_transaction_of_another_transactional_id() {
-    let mut story = Story::new();
-    assert_eq!(story.send_offset(5, 1), ErrorCode::None);
-    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(story.producer, 9) };
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.send_offset(5, 1), ErrorCode::None);
+    let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(fixture.producer, 9) };
     // Send twice, because the first request on a new connection may be rejected as delayed.
-    story.call(&forged, 5);
-    assert_eq!(story.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
-    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
-    assert_eq!(story.end(5, true), ErrorCode::None);
-    story.world.run_for(Duration::from_millis(100));
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 2));
+    fixture.call(&forged, 5);
+    assert_eq!(fixture.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
+    assert_eq!(fixture.send_offset(5, 2), ErrorCode::None);
+    assert_eq!(fixture.end(5, true), ErrorCode::None);
+    fixture.world.run_for(Duration::from_millis(100));
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 2));
 }
 
 #[test]
 fn an_offset_does_not_expire_while_a_transaction_has_another_one_pending() {
-    let mut story = Story::with(|config| {
+    let mut fixture = Fixture::with(|config| {
         small(config);
         (config.offsets_retention, config.offsets_retention_check) = (Duration::from_secs(60), Duration::from_secs(5));
     });
-    assert_eq!((story.send_offset(5, 1), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
-    story.world.run_for(Duration::from_secs(55));
-    assert_eq!(story.send_offset(5, 2), ErrorCode::None);
-    story.world.run_for(Duration::from_secs(22));
-    assert_eq!(story.end(5, false), ErrorCode::None);
-    story.world.run_for(Duration::from_millis(100));
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
-    story.world.run_for(Duration::from_secs(10));
-    assert_eq!(story.stable_offset(), (ErrorCode::None, -1), "it was old enough");
+    assert_eq!((fixture.send_offset(5, 1), fixture.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    fixture.world.run_for(Duration::from_secs(55));
+    assert_eq!(fixture.send_offset(5, 2), ErrorCode::None);
+    fixture.world.run_for(Duration::from_secs(22));
+    assert_eq!(fixture.end(5, false), ErrorCode::None);
+    fixture.world.run_for(Duration::from_millis(100));
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 1), "the input is read again from here");
+    fixture.world.run_for(Duration::from_secs(10));
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, -1), "it was old enough");
 }
 
 #[test]
 fn marker_is_written_despite_a_full_disk() {
-    let mut story = Story::with(|config| {
+    let mut fixture = Fixture::with(|config| {
         small(config);
         (config.segment_bytes, config.checkpoint_interval) = (700_000, Duration::from_secs(1));
     });
-    assert_eq!(story.write(12, 0, "a"), ErrorCode::None);
-    story.world.set_full(&[NodeId(1)], true);
-    let connection = story.world.connect(NodeId(1));
-    let mut fill = || story.world.produce(connection, batch_of_bytes(900_000, 1)).error_code;
+    assert_eq!(fixture.write(12, 0, "a"), ErrorCode::None);
+    fixture.world.set_full(&[NodeId(1)], true);
+    let connection = fixture.world.connect(NodeId(1));
+    let mut fill = || fixture.world.produce(connection, batch_of_bytes(900_000, 1)).error_code;
     assert_eq!((0..300).map(|_| fill()).find(|code| code.is_error()), Some(ErrorCode::KafkaStorageError));
-    assert_eq!(story.fetch(0).last_stable_offset, 0);
-    story.world.run_for(Duration::from_secs(31));
-    let told = story.fetch(0);
+    assert_eq!(fixture.fetch(0).last_stable_offset, 0);
+    fixture.world.run_for(Duration::from_secs(31));
+    let told = fixture.fetch(0);
     assert_eq!(told.last_stable_offset, told.high_watermark, "the transaction has timed out");
-    assert_eq!(story.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
+    assert_eq!(fixture.world.produce(connection, batch(&["b"])).error_code, ErrorCode::KafkaStorageError);
 }
 
 #[test]
 fn transaction_timeout_keeps_running_across_coordinator_restarts() {
-    let mut story = Story::new();
+    let mut fixture = Fixture::new();
     for value in ["a", "b"] {
-        assert_eq!(story.write(12, 0, value), ErrorCode::None);
-        (0..4).for_each(|_| story.restart_node());
-        assert!(!story.committed().1, "28 of 30 s have passed");
-        (0..2).for_each(|_| story.restart_node());
-        assert_eq!(story.committed(), stable(&[]));
-        assert_eq!(story.end(5, false), ErrorCode::None);
+        assert_eq!(fixture.write(12, 0, value), ErrorCode::None);
+        (0..4).for_each(|_| fixture.restart_node());
+        assert!(!fixture.committed().1, "28 of 30 s have passed");
+        (0..2).for_each(|_| fixture.restart_node());
+        assert_eq!(fixture.committed(), stable(&[]));
+        assert_eq!(fixture.end(5, false), ErrorCode::None);
     }
 }
 
 #[test]
 fn offsets_expire_although_no_coordinator_lasts_for_a_check_interval() {
-    let mut story = Story::with(|config| {
+    let mut fixture = Fixture::with(|config| {
         small(config);
         config.offsets_retention = Duration::from_secs(20);
     });
-    assert_eq!((story.send_offset(5, 1), story.end(5, true)), (ErrorCode::None, ErrorCode::None));
-    story.restart_node();
-    assert_eq!(story.stable_offset(), (ErrorCode::None, 1));
-    (0..4).for_each(|_| story.restart_node());
-    assert_eq!(story.stable_offset(), (ErrorCode::None, -1));
+    assert_eq!((fixture.send_offset(5, 1), fixture.end(5, true)), (ErrorCode::None, ErrorCode::None));
+    fixture.restart_node();
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, 1));
+    (0..4).for_each(|_| fixture.restart_node());
+    assert_eq!(fixture.stable_offset(), (ErrorCode::None, -1));
 }

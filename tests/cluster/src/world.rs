@@ -44,16 +44,16 @@ pub(super) struct World {
     next_link: u64,
     next_connection: u64,
     /// If set, captures every slice that this node writes to its WAL, peers and clients.
-    pub(super) seen: Option<(NodeId, Seen)>,
+    pub(super) seen: Option<(NodeId, CapturedOutput)>,
     /// Nodes that joined the cluster instead of founding it.
     joined: BTreeSet<NodeId>,
     /// Machines that no other machine's configuration lists; see [`World::add_machine`].
     unlisted: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),
     /// Set while send windows spuriously report being full. An idle node may then still have messages to send.
-    pub(super) windows_lie: bool,
+    pub(super) fakes_full_windows: bool,
     /// Virtual time that a turn takes per byte written to the WAL or sent to peers. No other node runs meanwhile.
-    pub(super) byte_takes: Duration,
+    pub(super) time_per_byte: Duration,
     /// The transport of new client connections.
     pub(super) transport: Transport,
 }
@@ -65,18 +65,18 @@ pub(super) struct Node {
     inbox: VecDeque<Input>,
     operations: VecDeque<DiskOperation>,
     /// While set, disk operations are queued but not executed.
-    pub(super) disk_held: bool,
+    pub(super) disk_stalled: bool,
     pub(super) exit: Option<Exit>,
     /// Starts the node as a build that supports only the first feature level.
     pub(super) has_old_build: bool,
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<AddressOverride>,
     starts: u64,
     pub(super) polls: u64,
 }
 
 /// Overrides the node id and the addresses in a machine's configuration.
 #[derive(Clone)]
-pub(super) struct Place {
+pub(super) struct AddressOverride {
     pub(super) node: NodeId,
     pub(super) advertised: Endpoint,
     pub(super) peers: Vec<PeerConfig>,
@@ -98,7 +98,7 @@ pub(super) struct Client {
 }
 
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct CapturedOutput {
     pub(super) wal: Vec<Bytes>,
     pub(super) peers: Vec<Bytes>,
     pub(super) clients: Vec<Bytes>,
@@ -126,8 +126,8 @@ impl World {
             joined: BTreeSet::new(),
             unlisted: BTreeSet::new(),
             change_config,
-            windows_lie: false,
-            byte_takes: Duration::ZERO,
+            fakes_full_windows: false,
+            time_per_byte: Duration::ZERO,
             transport: Transport::Plaintext,
         };
         for node in 1..=nodes {
@@ -186,7 +186,7 @@ impl World {
         let seed = 7 + self.nodes[&node].starts;
         let mut config = NodeConfig::new(node, peers.collect(), advertised, seed);
         config.join = listed().filter(|_| joins).map(address).collect();
-        if let Some(Place { node, advertised, peers, join }) = self.nodes[&node].place.clone() {
+        if let Some(AddressOverride { node, advertised, peers, join }) = self.nodes[&node].place.clone() {
             config = NodeConfig::new(node, peers, advertised, seed);
             config.join = join;
         }
@@ -239,7 +239,7 @@ impl World {
         let node = self.nodes.get_mut(&id).unwrap();
         node.shard = None;
         node.inbox.clear();
-        node.disk_held = false;
+        node.disk_stalled = false;
         for operation in std::mem::take(&mut node.operations) {
             let _ = node.disk.run(operation.action);
         }
@@ -317,7 +317,7 @@ impl World {
             }
             if !moved {
                 for id in ids {
-                    self.check_silent(id);
+                    self.assert_idle(id);
                 }
                 return;
             }
@@ -328,7 +328,7 @@ impl World {
     fn turn(&mut self, id: NodeId) -> bool {
         let now = self.clocks_of(id);
         let node = self.nodes.get_mut(&id).unwrap();
-        if !node.disk_held {
+        if !node.disk_stalled {
             while let Some(operation) = node.operations.pop_front() {
                 let result = node.disk.run(operation.action);
                 node.inbox.push_back(Input::Disk { operation: operation.id, result });
@@ -357,13 +357,13 @@ impl World {
     }
 
     /// A node that has no input and no deadline must have nothing to do.
-    fn check_silent(&mut self, id: NodeId) {
+    fn assert_idle(&mut self, id: NodeId) {
         let now = self.clocks_of(id);
         let Some(shard) = &mut self.nodes.get_mut(&id).unwrap().shard else { return };
         let mut effects = Effects::default();
         shard.poll(now, &mut effects);
         shard.assert_invariants();
-        if self.windows_lie {
+        if self.fakes_full_windows {
             return self.carry_out(id, effects);
         }
         let left = [
@@ -393,14 +393,14 @@ impl World {
             seen.peers.extend(effects.peer_sends.iter().flat_map(|send| send.slices.iter().cloned()));
             seen.clients.extend(effects.client_sends.iter().flat_map(|send| send.slices.iter().cloned()));
         }
-        if !self.byte_takes.is_zero() {
+        if !self.time_per_byte.is_zero() {
             let mut bytes: usize = effects.peer_sends.iter().flat_map(|send| &send.slices).map(Bytes::len).sum();
             for operation in &effects.wal {
                 if let kauri_core::io::DiskAction::Write { slices, .. } = &operation.action {
                     bytes += slices.iter().map(Bytes::len).sum::<usize>();
                 }
             }
-            self.now = self.now + self.byte_takes * u32::try_from(bytes).unwrap();
+            self.now = self.now + self.time_per_byte * u32::try_from(bytes).unwrap();
         }
         let node = self.nodes.get_mut(&id).unwrap();
         node.operations.extend(effects.wal);
@@ -495,7 +495,7 @@ impl World {
     }
 
     /// Like `run_until`, but checks `condition` after every turn of every node, to catch transient states.
-    pub(super) fn catch(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
+    pub(super) fn step_until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
         let end = self.now + Duration::from_secs(60);
         let ids: Vec<NodeId> = self.nodes.keys().copied().collect();
         while self.now < end {
@@ -589,9 +589,9 @@ impl World {
             let result = node.disk.run(operation.action);
             node.inbox.push_back(Input::Disk { operation: operation.id, result });
         }
-        node.disk_held = true;
+        node.disk_stalled = true;
         let mut moved = self.turn(victim);
-        self.nodes.get_mut(&victim).unwrap().disk_held = false;
+        self.nodes.get_mut(&victim).unwrap().disk_stalled = false;
         for id in ids {
             moved |= self.turn(id);
         }

@@ -11,7 +11,7 @@ use std::{
 
 use tempfile::TempDir;
 
-use super::{READY_PATIENCE, free_ports};
+use super::{READY_TIMEOUT, free_ports};
 use crate::{
     kafka::{self, Connection},
     patience::until,
@@ -86,7 +86,7 @@ impl ApacheKafka {
                 .and_then(|mut connection| kafka::metadata(&mut connection, &[]))
                 .is_ok_and(|metadata| metadata.brokers.len() == self.addresses.len())
         };
-        until("Apache Kafka serves", 3 * READY_PATIENCE, || {
+        until("Apache Kafka serves", 3 * READY_TIMEOUT, || {
             for process in self.processes.iter_mut().flatten() {
                 assert_eq!(process.ended(), None, "a broker has ended");
             }

@@ -28,9 +28,9 @@ use crate::{
 };
 
 /// Timeout for a cluster to start. It is generous because the machine may be busy.
-pub const READY_PATIENCE: Duration = Duration::from_secs(60);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one readiness probe: another process may have taken the port, and never respond.
-const LOOK_PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a start is tried with new ports when another process has taken one.
 const ATTEMPTS: usize = 5;
 
@@ -132,7 +132,7 @@ impl Cluster {
 
     /// Whether all nodes serve; false if a port was taken before a node bound it.
     fn becomes_ready(&mut self) -> bool {
-        until("a cluster that serves", READY_PATIENCE, || {
+        until("a cluster that serves", READY_TIMEOUT, || {
             for node in &mut self.nodes {
                 if let Some(status) = node.ended() {
                     let log = node.read_log();
@@ -154,7 +154,7 @@ impl Cluster {
     fn serves(&self) -> bool {
         self.nodes.iter().all(|node| {
             let metadata = Connection::open(&node.address).and_then(|mut connection| {
-                connection.stream.set_read_timeout(Some(LOOK_PATIENCE))?;
+                connection.stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
                 kafka::metadata(&mut connection, &[])
             });
             metadata.is_ok_and(|metadata| metadata.brokers.len() == self.nodes.len() && metadata.controller_id >= 0)

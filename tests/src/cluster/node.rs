@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use super::{Setup, power::PowerDisk};
 use crate::{kafka::Connection, patience::until, process::Process};
 
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Node {
@@ -117,7 +117,7 @@ impl Node {
         self.process().signal(Signal::TERM);
         let mut process = self.process.take().expect("it was signalled");
         let what = format!("the end of node {} after SIGTERM", self.id);
-        until(&what, STOP_PATIENCE, || process.ended())
+        until(&what, STOP_TIMEOUT, || process.ended())
     }
 
     /// SIGSTOP.

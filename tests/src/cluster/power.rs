@@ -13,7 +13,7 @@ use std::{
 
 use crate::patience::until;
 
-const MOUNT_PATIENCE: Duration = Duration::from_secs(20);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a sync takes: about what a good drive needs.
 const SYNC_MILLISECONDS: &str = "2";
@@ -63,7 +63,7 @@ impl PowerDisk {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap_or_else(|error| panic!("{} cannot be started: {error}", binary().display()));
-        until("a mounted disk", MOUNT_PATIENCE, || {
+        until("a mounted disk", MOUNT_TIMEOUT, || {
             if let Some(status) = process.try_wait().expect("a child can be waited for") {
                 panic!("powerfs cannot mount at {}, which needs root and /dev/fuse: {status}", mountpoint.display());
             }

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const TOPIC: &str = "burst";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The log message of a node that declares a peer dead.
 const VERDICT: &str = "a node cannot be reached";
 
@@ -28,7 +28,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Full => (10_000, 5),
     };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, 30, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, 30, 3);
     let before = verdicts(&cluster.nodes);
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime can be made");
     for round in 0..rounds {
@@ -63,7 +63,7 @@ async fn arrive(address: &str, clients: usize) -> (Duration, usize) {
                 let length = stream.read_u32().await?;
                 stream.read_exact(&mut vec![0; length as usize]).await
             };
-            let answered = timeout(PATIENCE, ask).await.expect("a client is answered or closed").is_ok();
+            let answered = timeout(TIMEOUT, ask).await.expect("a client is answered or closed").is_ok();
             // Keep the connection open until all clients are done.
             Some((connected, answered, stream))
         });

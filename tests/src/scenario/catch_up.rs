@@ -24,7 +24,7 @@ use crate::{
     rate::Rate,
 };
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// The node that is killed.
 const AWAY: i32 = 3;
 /// Topics of one partition each. The test writes only to those that `AWAY` does not lead.
@@ -44,16 +44,16 @@ pub(super) fn run(extent: Extent) {
     let configuration = format!("wal_file_bytes = {WAL_FILE_BYTES}\nwal_budget_bytes = {BUDGET_BYTES}");
     let mut cluster = Cluster::start_with(3, &configuration);
     let bootstrap = cluster.bootstrap();
-    let mut client = Client::new(&bootstrap, PATIENCE);
+    let mut client = Client::new(&bootstrap, TIMEOUT);
     let mut topics: Vec<String> = (0..TOPICS).map(|number| format!("catch-up-{number}")).collect();
     for topic in &topics {
         client.create_topic(topic, 1, 3);
     }
     // Wait for the preferred leaders, then skip the partitions of `AWAY`, which will have elections.
-    until("leaders as they should be", PATIENCE, || leaders_settled(&cluster, &topics));
+    until("leaders as they should be", TIMEOUT, || leaders_settled(&cluster, &topics));
     topics.retain(|topic| client.leader_id(topic, 0) != AWAY);
     assert!(topics.len() >= 2, "leaders are spread over the nodes");
-    let terms = until("terms", PATIENCE, || terms(&cluster, &topics));
+    let terms = until("terms", TIMEOUT, || terms(&cluster, &topics));
 
     let directories: Vec<PathBuf> = cluster.nodes.iter().map(|node| node.data_directory.clone()).collect();
     let largest: Vec<AtomicU64> = directories.iter().map(|_| AtomicU64::new(0)).collect();
@@ -68,9 +68,9 @@ pub(super) fn run(extent: Extent) {
             }
         });
         // Ends the sampling also if an assertion below does not hold.
-        let _ending = Ending(&done);
+        let _ending = SetOnDrop(&done);
         catch_up(&mut cluster, &topics, bytes);
-        let terms_after = until("terms", PATIENCE, || self::terms(&cluster, &topics));
+        let terms_after = until("terms", TIMEOUT, || self::terms(&cluster, &topics));
         assert_eq!(terms_after, terms, "leader epochs of the groups that were written");
         println!("no election in the groups that were written: terms {:?}", terms.values().collect::<Vec<_>>());
     });
@@ -91,9 +91,9 @@ pub(super) fn run(extent: Extent) {
     assert!(compared > 0 && compared >= bytes.saturating_sub(BUDGET_BYTES), "what no log holds is in segments");
 }
 
-struct Ending<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ending<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -110,7 +110,7 @@ fn catch_up(cluster: &mut Cluster, topics: &[String], bytes: u64) {
         for topic in topics {
             let alive = &alive;
             scope.spawn(move || {
-                let mut client = Client::new(alive, PATIENCE);
+                let mut client = Client::new(alive, TIMEOUT);
                 let batch = batch(topic);
                 for _ in 0..records {
                     client.produce(topic, 0, &batch);
@@ -125,10 +125,10 @@ fn catch_up(cluster: &mut Cluster, topics: &[String], bytes: u64) {
 
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let _ending = Ending(&stop);
+        let _ending = SetOnDrop(&stop);
         let (alive, stop) = (&alive, &stop);
         scope.spawn(move || {
-            let mut client = Client::new(alive, PATIENCE);
+            let mut client = Client::new(alive, TIMEOUT);
             let batches: Vec<(&String, Bytes)> = topics.iter().map(|topic| (topic, batch(topic))).collect();
             while !stop.load(Ordering::Relaxed) {
                 for (topic, batch) in &batches {
@@ -139,10 +139,10 @@ fn catch_up(cluster: &mut Cluster, topics: &[String], bytes: u64) {
         });
         let started = Instant::now();
         cluster.node(AWAY).start();
-        until("replicas in sync", PATIENCE, || all_in_sync(cluster, topics));
+        until("replicas in sync", TIMEOUT, || all_in_sync(cluster, topics));
         println!("node {AWAY} is in sync {:.1} s after its start", started.elapsed().as_secs_f64());
     });
-    until("replicas in sync", PATIENCE, || all_in_sync(cluster, topics));
+    until("replicas in sync", TIMEOUT, || all_in_sync(cluster, topics));
 }
 
 /// A batch of one incompressible record, different for each topic.

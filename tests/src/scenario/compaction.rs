@@ -20,7 +20,7 @@ use super::Extent;
 use crate::{cluster::Cluster, kafka::Client, patience::until, rate::Rate};
 
 const TOPIC: &str = "table";
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const VALUE_BYTES: usize = 100;
 const BATCH_RECORDS: u64 = 200;
 const CONFIGS: [(&str, &str); 2] = [("cleanup.policy", "compact"), ("segment.bytes", "4194304")];
@@ -34,7 +34,7 @@ pub(super) fn run(extent: Extent) {
     };
     let mut cluster = Cluster::start_with(3, "compaction_check_interval_ms = 500\n");
     let bootstrap = cluster.bootstrap();
-    Client::new(&bootstrap, PATIENCE).create_topic_with(TOPIC, 1, 3, &CONFIGS);
+    Client::new(&bootstrap, TIMEOUT).create_topic_with(TOPIC, 1, 3, &CONFIGS);
 
     // The number of the last value of each key; numbers only grow.
     let table = Mutex::new(vec![0; keys]);
@@ -71,7 +71,7 @@ pub(super) fn run(extent: Extent) {
     let began = Instant::now();
     // Twice the table, because a dirty ratio below one half triggers no compaction.
     let most = 2 * (keys * (VALUE_BYTES + 40)) as u64 + SLACK_BYTES;
-    let left = until("the partition compacted on all nodes", PATIENCE, || {
+    let left = until("the partition compacted on all nodes", TIMEOUT, || {
         let left: Vec<u64> = cluster.nodes.iter().map(|node| stored(&node.data_directory)).collect();
         left.iter().all(|bytes| *bytes <= most).then_some(left)
     });
@@ -84,7 +84,7 @@ pub(super) fn run(extent: Extent) {
 
 /// Updates random keys, and returns the latency of each batch.
 fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration> {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let keys = table.lock().expect("nobody panicked").len() as u64;
     let (mut random, mut number) = (1u64, 0u64);
     let batches = (0..records / BATCH_RECORDS).map(|_| {
@@ -112,7 +112,7 @@ fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration
 
 /// The number of the last value of each key that a reader from the beginning sees.
 fn read(bootstrap: &str, keys: usize) -> Vec<u64> {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let end = client.end_offset(TOPIC, 0);
     let (mut table, mut next) = (vec![0; keys], 0);
     while next < end {

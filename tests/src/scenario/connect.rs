@@ -28,13 +28,13 @@ use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
 const TOPIC: &str = "lines";
 const GROUP: &str = "connect";
 /// Workers are slow to start, and to detect a dead worker.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) fn run(extent: Extent, jars: &str) {
     let rounds = if extent == Extent::Full { 5 } else { 1 };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, 3, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, 3, 3);
     let (from, to) = (cluster.directory().join("from"), cluster.directory().join("to"));
     let writer = Writer::start(&from);
     let mut workers: Vec<Worker> = free_ports(2).into_iter().map(|port| Worker::start(&cluster, jars, port)).collect();
@@ -48,7 +48,7 @@ pub(super) fn run(extent: Extent, jars: &str) {
 
     for round in 0..rounds {
         let began = Instant::now();
-        let coordinator = Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id(GROUP);
+        let coordinator = Client::new(&cluster.bootstrap(), TIMEOUT).coordinator_id(GROUP);
         cluster.node(coordinator).kill();
         writer.until_copied(&to);
         let node = began.elapsed();
@@ -66,11 +66,11 @@ pub(super) fn run(extent: Extent, jars: &str) {
         );
         let port = workers[worker].port;
         workers[worker] = Worker::start(&cluster, jars, port);
-        workers[worker].until_it_answers();
+        workers[worker].until_ready();
     }
     let written = writer.finish();
-    until("the end of the copy", PATIENCE, || (lines(&to).len() == written).then_some(()));
-    let stored = until("the topic", PATIENCE, || super::copiers::values(&cluster.bootstrap(), TOPIC, true));
+    until("the end of the copy", TIMEOUT, || (lines(&to).len() == written).then_some(()));
+    let stored = until("the topic", TIMEOUT, || super::copiers::values(&cluster.bootstrap(), TOPIC, true));
     assert_eq!(stored.len(), written, "the topic has lines twice");
     println!("{written} lines: all copied, and each once in the topic");
     cluster.assert_all_running();
@@ -113,19 +113,19 @@ impl Worker {
 
     /// Creates a connector, as soon as the worker takes one.
     fn create(&mut self, connector: &str) {
-        self.until_it_says(&format!(
+        self.until_success(&format!(
             "POST /connectors HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{connector}",
             connector.len()
         ));
     }
 
-    fn until_it_answers(&mut self) {
-        self.until_it_says("GET /connectors HTTP/1.0\r\n\r\n");
+    fn until_ready(&mut self) {
+        self.until_success("GET /connectors HTTP/1.0\r\n\r\n");
     }
 
     /// Repeats the request until it succeeds: workers refuse requests while they rebalance.
-    fn until_it_says(&mut self, request: &str) {
-        until("an answer of a worker", PATIENCE, || {
+    fn until_success(&mut self, request: &str) {
+        until("an answer of a worker", TIMEOUT, || {
             if let Some(status) = self.process.ended() {
                 panic!("a worker ended with {status}:\n{}", fs::read_to_string(&self.log).unwrap_or_default());
             }
@@ -165,7 +165,7 @@ impl Writer {
     /// Waits until a line written after this call has been copied.
     fn until_copied(&self, to: &Path) {
         let last = lines(&self.path).last().copied().unwrap_or_default() + 1;
-        until("a line that was just written", PATIENCE, || lines(to).contains(&last).then_some(()));
+        until("a line that was just written", TIMEOUT, || lines(to).contains(&last).then_some(()));
     }
 
     /// Stops writing, and returns the number of lines.

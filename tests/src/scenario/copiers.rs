@@ -24,7 +24,7 @@ use crate::{
 
 const INPUT: &str = "input";
 const OUTPUT: &str = "output";
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between two input records.
 const PAUSE: Duration = Duration::from_millis(2);
 /// The pause between input records with the proxy. The proxy closes a connection in most transactions, which costs a
@@ -69,7 +69,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
         bootstrap = setup.advertised.join(",");
     }
     for topic in [INPUT, OUTPUT] {
-        Client::new(&bootstrap, PATIENCE).create_topic(topic, 6, 3);
+        Client::new(&bootstrap, TIMEOUT).create_topic(topic, 6, 3);
     }
     let (stop, stopped) = mpsc::channel::<()>();
     let mut writer = with_parent(&binary());
@@ -108,12 +108,12 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
     drop(stop);
     let written = writer.join().expect("the writer does not panic");
     copiers.catch_up();
-    until("the end of all transactions", PATIENCE, || {
+    until("the end of all transactions", TIMEOUT, || {
         kauri(&bootstrap, &["transaction", "list", "--open"])?.is_empty().then_some(())
     });
-    let output = until("the output", PATIENCE, || values(&bootstrap, OUTPUT, true));
+    let output = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, true));
     judge(written, &output);
-    let aborted = until("the output", PATIENCE, || values(&bootstrap, OUTPUT, false)).len() - output.len();
+    let aborted = until("the output", TIMEOUT, || values(&bootstrap, OUTPUT, false)).len() - output.len();
     println!(
         "{written} records in, {} out, each once; {aborted} aborted records are hidden; {} copiers exited by themselves",
         output.len(),
@@ -176,8 +176,8 @@ impl Copiers {
     fn catch_up(&mut self) -> Duration {
         let began = Instant::now();
         let wanted =
-            until("the input", PATIENCE, || values(&self.bootstrap, INPUT, false).filter(|all| !all.is_empty())).len();
-        until("the copy of the input so far", PATIENCE, || {
+            until("the input", TIMEOUT, || values(&self.bootstrap, INPUT, false).filter(|all| !all.is_empty())).len();
+        until("the copy of the input so far", TIMEOUT, || {
             for number in 0..self.processes.len() {
                 if self.processes[number].ended().is_some() {
                     self.exits += 1;

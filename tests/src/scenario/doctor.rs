@@ -12,11 +12,11 @@ use crate::{
     patience::until,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run() {
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic("orders", 3, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic("orders", 3, 3);
     said(&cluster, 0, "3 partitions on 3 nodes can be written");
 
     cluster.nodes[1..].iter().for_each(crate::cluster::Node::pause);
@@ -52,7 +52,7 @@ pub(super) fn run() {
 
 /// Polls until the output contains `what`, because failure detection takes a moment. Then checks the exit code.
 fn said(cluster: &Cluster, code: i32, what: &str) -> String {
-    until(&format!("\"{what}\" from the doctor"), PATIENCE, || {
+    until(&format!("\"{what}\" from the doctor"), TIMEOUT, || {
         let Output { status, stdout, .. } = examine(cluster);
         let text = String::from_utf8(stdout).expect("it writes text");
         let is_said = text.contains(what);

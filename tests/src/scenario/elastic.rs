@@ -29,7 +29,7 @@ use crate::{
 
 const TOPIC: &str = "elastic";
 const PARTITIONS: i32 = 4;
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 const RECORDS: u64 = 500;
 /// The duration of one latency sample.
@@ -49,7 +49,7 @@ pub(super) fn run(extent: Extent) {
 /// Balances traffic when replica counts are even, but node 1 leads all partitions that have producers.
 fn spread_traffic() {
     let mut cluster = Cluster::start_with(3, "traffic_window_ms = 10000\ntraffic_floor_bytes_per_second = 100000");
-    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     for (number, nodes) in ["1,2,3", "2,3,1", "3,1,2"].iter().cycle().take(9).enumerate() {
         client.create_topic(&format!("t{number}"), 1, 3);
         kauri(&cluster, &format!("topic reassign t{number} --partition 0 --to {nodes}"), 0);
@@ -62,13 +62,13 @@ fn spread_traffic() {
     let traffic = |cluster: &Cluster| -> Vec<u64> {
         balance(cluster).nodes.values().filter_map(|node| Some(node.traffic? >> 10)).collect()
     };
-    until("two suggestions", PATIENCE, || (balance(&cluster).moves.len() >= 2).then_some(()));
+    until("two suggestions", TIMEOUT, || (balance(&cluster).moves.len() >= 2).then_some(()));
     assert!(kauri(&cluster, "balance", 0).contains("a node has more traffic than the others"));
     let before = traffic(&cluster);
     kauri(&cluster, "balance --mode auto --watch", 0);
     let after = traffic(&cluster);
-    until("a busy partition on each node", PATIENCE, || {
-        let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    until("a busy partition on each node", TIMEOUT, || {
+        let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
         (BTreeSet::from(busy.map(|topic| client.leader_id(topic, 0))).len() == 3).then_some(())
     });
     producers.into_iter().for_each(|producer| drop(finish(producer, "bench produce", 0)));
@@ -85,7 +85,7 @@ fn upgrade_and_replace() {
         assert!(cluster.node(id).terminate().success());
         cluster.node(id).start_with(&["--newest-feature-level", level]);
         cluster.wait_until_ready();
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
     };
     (1..=3).for_each(|id| install(&mut cluster, id, "2"));
     assert!(kauri(&cluster, "upgrade status", 0).contains("every node knows level 2"));
@@ -94,16 +94,16 @@ fn upgrade_and_replace() {
     assert!(kauri(&cluster, "upgrade finalize", 3).contains("node 2"));
     install(&mut cluster, 2, "2");
     kauri(&cluster, "upgrade finalize", 0);
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
     assert!(cluster.node(2).terminate().success());
     cluster.node(2).start();
-    assert_eq!(until("the end of the old build", PATIENCE, || cluster.node(2).ended()).code(), Some(3));
+    assert_eq!(until("the end of the old build", TIMEOUT, || cluster.node(2).ended()).code(), Some(3));
     println!("three nodes were upgraded one by one; one went back before the finalization, and could not afterwards");
 
     kauri(&cluster, "node replace 2 --with 2", 2);
     assert!(kauri(&cluster, &format!("topic reassign {TOPIC} --partition 0 --to 1,9,3"), 1).contains("node 9"));
     let replacement = spawn(&cluster, "node replace 2 --with 4");
-    until("a successor", PATIENCE, || balance(&cluster).nodes[&2].successor);
+    until("a successor", TIMEOUT, || balance(&cluster).nodes[&2].successor);
     cluster.nodes.retain(|node| node.id != 2);
     cluster.join_unchecked("newest_feature_level = 2");
     finish(replacement, "node replace 2 --with 4", 0);
@@ -183,11 +183,11 @@ pub(super) fn thirty_nodes(extent: Extent) {
 
 fn grow_drain_and_shrink(idle_partitions: i32) {
     let mut cluster = Cluster::start(3);
-    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     client.create_topic(TOPIC, PARTITIONS, 3);
     client.create_topic("idle", idle_partitions, 3);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
 
     let started = Instant::now();
     cluster.join("");
@@ -209,7 +209,7 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     assert!(drained <= DRAIN_MAX, "node {leader} led partitions for {drained:?}");
     assert!(kauri(&cluster, "doctor", 0).contains("node-in-maintenance"));
     assert!(cluster.node(leader).terminate().success());
-    let gap = writer.wait_for(RECORDS, PATIENCE).into_iter().max().unwrap_or_default();
+    let gap = writer.wait_for(RECORDS, TIMEOUT).into_iter().max().unwrap_or_default();
     cluster.node(leader).start();
     cluster.wait_until_ready();
     assert_eq!(balance(&cluster).nodes[&leader].intent, Some(NodeIntent::Active), "a start ends the maintenance");
@@ -228,9 +228,9 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     let started = Instant::now();
     let removal = spawn(&cluster, "node remove 1");
     for id in 1..=4 {
-        until("a move under way", PATIENCE, || balance(&cluster).moves.iter().find_map(|it| it.running_for));
+        until("a move under way", TIMEOUT, || balance(&cluster).moves.iter().find_map(|it| it.running_for));
         cluster.node(id).kill();
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
         cluster.node(id).start();
         cluster.wait_until_ready();
     }
@@ -245,18 +245,18 @@ fn one_to_three_to_one() {
     let mut cluster = Cluster::start(1);
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
     let started = Instant::now();
     cluster.join("");
     cluster.join("");
-    until("three replicas and three voters", PATIENCE, || {
+    until("three replicas and three voters", TIMEOUT, || {
         let balance = balance(&cluster);
         let all = u64::from(PARTITIONS.unsigned_abs());
         (balance.moves.is_empty() && balance.nodes.values().all(|node| node.is_voter && node.replicas == all))
             .then_some(())
     });
     let grown = started.elapsed();
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
     refuse_unsafe_stops(&mut cluster);
     let started = Instant::now();
     // Node 1 is removed too, so only copied data remains.
@@ -299,7 +299,7 @@ fn refuse_unsafe_stops(cluster: &mut Cluster) {
     await_end(cluster, 3);
     fs::remove_dir_all(emptied).expect("a data directory can be removed");
     cluster.join("");
-    until("the third replicas", PATIENCE, || {
+    until("the third replicas", TIMEOUT, || {
         let balance = balance(cluster);
         (balance.moves.is_empty() && balance.nodes.values().all(|node| node.replicas == 4)).then_some(())
     });
@@ -312,7 +312,7 @@ fn join_with_automatic_ids() {
     let mut cluster = Cluster::start(3);
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
     (4..=6).for_each(|_| cluster.configure_joining(Setup::default()).start_with(&AUTO));
     let settled_ids = |cluster: &mut Cluster| -> Vec<i32> {
         cluster.wait_until_ready();
@@ -332,10 +332,10 @@ fn join_with_automatic_ids() {
         cluster.node(id).start_with(&[&AUTO[..], &["--peer-listen", &peer_address]].concat());
         assert_eq!(settled_ids(&mut cluster), ids, "node {id} is the same node with a new disk");
         let address = &cluster.node(id).address;
-        until("all replicas in sync", PATIENCE, || {
+        until("all replicas in sync", TIMEOUT, || {
             (ids.iter().map(|id| in_sync(address, TOPIC, *id)).sum::<usize>() == 12).then_some(())
         });
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
     }
     assert!(cluster.node(5).terminate().success());
     let elsewhere = format!("127.0.0.1:{}", cluster::free_ports(1)[0]);
@@ -384,7 +384,7 @@ fn join_with_a_cluster_key() {
     let ids = |cluster: &Cluster| -> Vec<String> {
         admin(cluster, "node list").lines().skip(1).map(|line| line[..1].to_owned()).collect()
     };
-    until("node 3 in the cluster", PATIENCE, || (ids(&cluster).len() > 1).then_some(()));
+    until("node 3 in the cluster", TIMEOUT, || (ids(&cluster).len() > 1).then_some(()));
     admin(&cluster, "node remove 1 --lower-replicas");
     await_end(&mut cluster, 1);
     assert_eq!(ids(&cluster), ["3"], "node 2 has another key");
@@ -397,7 +397,7 @@ pub(super) fn measure_a_move(extent: Extent) {
     // Three quarters of the data move. The full form needs 50 GiB of disk.
     let gib: u64 = if extent == Extent::Full { 14 } else { 2 };
     let mut cluster = Cluster::start_with(3, "balance = \"suggest\"\nretention_check_interval_ms = 1000");
-    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     client.create_topic("bulk", 12, 3);
     client.create_topic_with("load", 3, 3, &[("retention.bytes", "100000000"), ("segment.bytes", "33554432")]);
     // Pin these partitions, so that the fourth node gets only partitions that do not grow.
@@ -411,7 +411,7 @@ pub(super) fn measure_a_move(extent: Extent) {
     let mut before: Vec<f64> = (0..if extent == Extent::Full { 6 } else { 3 }).map(|_| p99(&cluster)).collect();
 
     cluster.join("balance = \"suggest\"");
-    until("a plan", PATIENCE, || (!balance(&cluster).moves.is_empty()).then_some(()));
+    until("a plan", TIMEOUT, || (!balance(&cluster).moves.is_empty()).then_some(()));
     let (started, mut during) = (Instant::now(), Vec::new());
     let mut moves = spawn(&cluster, "balance --mode auto --watch");
     let took = thread::scope(|scope| {
@@ -451,13 +451,13 @@ fn number(output: &str, pointer: &str) -> f64 {
 
 /// The process of a removed or refused node ends by itself, and the cluster forgets the node.
 fn await_end(cluster: &mut Cluster, id: i32) {
-    let status = until(&format!("the end of node {id}"), PATIENCE, || cluster.node(id).ended());
+    let status = until(&format!("the end of node {id}"), TIMEOUT, || cluster.node(id).ended());
     assert_eq!(status.code(), Some(3), "node {id} was removed or refused");
     cluster.nodes.retain(|node| node.id != id);
 }
 
 fn verify(cluster: &mut Cluster, mut writer: Writer) {
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
     let verified = writer.verify(cluster, TOPIC, PARTITIONS);
     cluster.stop_and_verify();
     println!("{} records, {} acknowledged: each once and in order", verified.records, verified.acknowledged);
@@ -465,7 +465,7 @@ fn verify(cluster: &mut Cluster, mut writer: Writer) {
 
 fn balance(cluster: &Cluster) -> Balance {
     let runtime = runtime();
-    let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE);
+    let admin = sdk_client(&runtime, cluster).admin().timeout(TIMEOUT);
     runtime.block_on(admin.describe_balance(&[])).expect("the cluster has a controller")
 }
 
@@ -476,7 +476,7 @@ fn kauri(cluster: &Cluster, words: &str, code: i32) -> String {
 
 fn spawn(cluster: &Cluster, words: &str) -> Child {
     let mut command = Command::new("timeout");
-    command.arg((4 * PATIENCE).as_secs().to_string()).arg(cluster::binary()).args(words.split(' '));
+    command.arg((4 * TIMEOUT).as_secs().to_string()).arg(cluster::binary()).args(words.split(' '));
     command.args(["--bootstrap", &cluster.bootstrap()]).stdout(Stdio::piped()).stderr(Stdio::piped());
     command.spawn().expect("the binary can be run")
 }

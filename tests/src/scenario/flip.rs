@@ -21,9 +21,9 @@ use crate::{
 
 const TOPIC: &str = "flipped";
 const PARTITIONS: i32 = 6;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The scrubber begins a minute after a start.
-const SCRUB_PATIENCE: Duration = Duration::from_secs(180);
+const SCRUB_TIMEOUT: Duration = Duration::from_secs(180);
 const SECTOR_BYTES: u64 = 512;
 /// The unit of segment repair.
 const CHUNK_BYTES: u64 = 64 << 10;
@@ -44,7 +44,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Full => (10, 50_000, 4),
     };
     let mut cluster = Cluster::start_with(3, CONFIGURATION);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let mut written = Vec::new();
     let mut seen = BTreeMap::from([(2, 0), (3, 0)]);
     for round in 0..rounds {
@@ -72,16 +72,16 @@ pub(super) fn run(extent: Extent) {
             );
             flipped.push(hit.len());
         }
-        let said = [2, 3].map(|id| told(cluster.node(id), IS_WHOLE));
+        let said = [2, 3].map(|id| count_log_lines(cluster.node(id), IS_WHOLE));
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.wait_until_ready();
         check_records(&cluster, TOPIC, &written);
         for (id, said) in [2, 3].into_iter().zip(said) {
             let node = cluster.node(id);
-            let damaged = told(node, IS_DAMAGED);
-            until("repaired logs", PATIENCE, || (told(node, IS_WHOLE) == damaged).then_some(()));
-            assert!(told(node, IS_WHOLE) > said, "node {id} lost something and repaired nothing");
-            assert_eq!(told(node, SWITCHED), 0, "node {id} needed a state");
+            let damaged = count_log_lines(node, IS_DAMAGED);
+            until("repaired logs", TIMEOUT, || (count_log_lines(node, IS_WHOLE) == damaged).then_some(()));
+            assert!(count_log_lines(node, IS_WHOLE) > said, "node {id} lost something and repaired nothing");
+            assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a state");
         }
         let [first, second] = flipped[..] else { panic!("two nodes were damaged") };
         println!("round {round}: {first} and {second} payloads flipped on two nodes, {} records read", written.len());
@@ -111,10 +111,10 @@ fn flip_segments(cluster: &mut Cluster, round: u64, written: &[String]) {
     check_records(cluster, TOPIC, written);
     for (place, (id, _)) in nodes.into_iter().enumerate() {
         let node = cluster.node(id);
-        until("repaired segments", SCRUB_PATIENCE, || {
+        until("repaired segments", SCRUB_TIMEOUT, || {
             (chunks_repaired(node) >= repaired[place] + flipped[place]).then_some(())
         });
-        assert_eq!(told(node, SWITCHED), 0, "node {id} needed a state");
+        assert_eq!(count_log_lines(node, SWITCHED), 0, "node {id} needed a state");
     }
     let [first, second] = flipped;
     println!(
@@ -139,7 +139,7 @@ const IS_WHOLE: &str = "all lost entries of a replica are repaired";
 const SWITCHED: &str = "installed a snapshot";
 
 /// The number of log lines that contain `what`.
-fn told(node: &Node, what: &str) -> usize {
+fn count_log_lines(node: &Node, what: &str) -> usize {
     let log = node.read_log();
     log.lines().filter(|line| line.contains(what)).count()
 }

@@ -16,7 +16,7 @@ use kauri_protocol::{
 };
 
 use super::{
-    members::{Member, Work},
+    members::{Member, ProcessedRecords},
     metrics,
 };
 use crate::{
@@ -30,7 +30,7 @@ const NODES: usize = 3;
 const PARTITIONS: i32 = 3;
 const RECORDS: usize = 10;
 /// Less than the five minutes after which clients ask the leader again by themselves.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(commands: &[String]) {
     for is_killed in [false, true] {
@@ -42,14 +42,14 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
     let configuration = "group_initial_rebalance_delay_ms = 0".to_owned();
     let mut cluster = Cluster::start_as(NODES, &Setup { configuration, racks: true, ..Setup::default() });
     let bootstrap = cluster.bootstrap();
-    let mut client = Client::new(&bootstrap, PATIENCE);
+    let mut client = Client::new(&bootstrap, TIMEOUT);
     client.create_topic(TOPIC, PARTITIONS, 3);
     let mut builder = BatchBuilder::new(Compression::None);
     for _ in 0..RECORDS {
         builder.append(-1, None, Some(&Bytes::from_static(b"value")), &[]).expect("it is small");
     }
     let batch = builder.build(Producer::default()).expect("it has records");
-    let works: [Work; NODES] = Default::default();
+    let works: [ProcessedRecords; NODES] = Default::default();
     let mut written = 0;
     let mut write = |client: &mut Client| {
         for partition in 0..PARTITIONS {
@@ -61,14 +61,14 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
     let await_consumers = |written: usize| {
         for (work, command) in works.iter().zip(commands) {
             let what = format!("{written} records from {command}");
-            until(&what, PATIENCE, || (work.records().len() == written).then_some(()));
+            until(&what, TIMEOUT, || (work.records().len() == written).then_some(()));
         }
     };
 
     // The consumers find the first round as a backlog, and wait for the second.
     let backlog = write(&mut client);
     // Leaders rightly serve consumers until the followers of a new partition have responded.
-    let first_leaders = until("a leader on each node that redirects to both followers", PATIENCE, || {
+    let first_leaders = until("a leader on each node that redirects to both followers", TIMEOUT, || {
         let leaders = leaders(&bootstrap);
         let is_ready = |node: &Node| {
             let Some((partition, _)) = (0..).zip(&leaders).find(|(_, leader)| **leader == node.id) else {
@@ -78,7 +78,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
         };
         cluster.nodes.iter().all(is_ready).then_some(leaders)
     });
-    let start = |(node, (command, work)): (usize, (&String, &Work))| {
+    let start = |(node, (command, work)): (usize, (&String, &ProcessedRecords))| {
         let command = format!("env KAURI_CLIENT_RACK=rack-{node} {command}");
         Member::start(&command, &bootstrap, TOPIC, &format!("rack-{node}"), work)
     };
@@ -110,13 +110,13 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
         assert!(cluster.nodes[NODES - 1].terminate().success(), "the last node stops");
         "stopped"
     };
-    await_consumers(write(&mut Client::new(&bootstrap, PATIENCE)));
+    await_consumers(write(&mut Client::new(&bootstrap, TIMEOUT)));
     println!("node {NODES} is {how}: all consumers have new records after {:.1} s", began.elapsed().as_secs_f64());
     members.into_iter().for_each(Member::end);
 }
 
 fn leaders(bootstrap: &str) -> Vec<i32> {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     (0..PARTITIONS).map(|partition| client.leader_id(TOPIC, partition)).collect()
 }
 

@@ -17,7 +17,7 @@ use super::{
     Extent,
     feed::{Feed, runtime, sdk_client},
     kill::summary,
-    members::Work,
+    members::ProcessedRecords,
 };
 use crate::{cluster::Cluster, kafka::Client, patience::until};
 
@@ -25,18 +25,18 @@ const TOPIC: &str = "shared";
 const GROUP: &str = "workers";
 const PARTITIONS: i32 = 12;
 const MEMBERS: usize = 4;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// A member commits the offsets that are multiples of this value.
 const COMMIT_EVERY: i64 = 5;
 
 pub(super) fn run(extent: Extent) {
     let rounds = if extent == Extent::Full { 20 } else { 3 };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let feed = Feed::start(&cluster, TOPIC, PARTITIONS);
-    let work = Work::default();
+    let work = ProcessedRecords::default();
     let mut members: Vec<Member> = (0..MEMBERS).map(|_| Member::start(&cluster, &work)).collect();
-    let first = until("a group in which everybody has a part", PATIENCE, || {
+    let first = until("a group in which everybody has a part", TIMEOUT, || {
         let states: Vec<State> = members.iter().map(Member::state).collect();
         let generation = states[0].generation;
         let is_shared = states.iter().all(|state| state.generation == generation && state.partitions == 3);
@@ -47,7 +47,7 @@ pub(super) fn run(extent: Extent) {
     let mut gaps = Vec::new();
     for round in 0..rounds {
         everybody_commits(&members, Instant::now());
-        let coordinator = Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id(GROUP);
+        let coordinator = Client::new(&cluster.bootstrap(), TIMEOUT).coordinator_id(GROUP);
         let killed = Instant::now();
         cluster.node(coordinator).kill();
         let gap = everybody_commits(&members, killed);
@@ -65,14 +65,14 @@ pub(super) fn run(extent: Extent) {
 
     let killed = Instant::now();
     members.pop().expect("there are some").kill();
-    until("a group of those that are left", PATIENCE, || {
+    until("a group of those that are left", TIMEOUT, || {
         let all: usize = members.iter().map(|member| member.state().partitions).sum();
         (all == PARTITIONS as usize).then_some(())
     });
     println!("a member is killed; the others have its partitions after {} ms", killed.elapsed().as_millis());
 
     let written = feed.finish();
-    until("the end of all partitions", PATIENCE, || (work.records().len() == written).then_some(()));
+    until("the end of all partitions", TIMEOUT, || (work.records().len() == written).then_some(()));
     members.into_iter().for_each(Member::close);
     let again = work.records().values().filter(|times| **times > 1).count();
     println!("{written} records: each processed, {again} of them more than once");
@@ -82,7 +82,7 @@ pub(super) fn run(extent: Extent) {
 /// How long after `since` every member has begun and finished a commit.
 fn everybody_commits(members: &[Member], since: Instant) -> Duration {
     let last = members.iter().map(|member| {
-        until("a commit of every member", PATIENCE, || member.state().committed.filter(|(begun, _)| *begun > since)).1
+        until("a commit of every member", TIMEOUT, || member.state().committed.filter(|(begun, _)| *begun > since)).1
     });
     last.max().expect("there are members").duration_since(since)
 }
@@ -104,7 +104,7 @@ struct Member {
 }
 
 impl Member {
-    fn start(cluster: &Cluster, work: &Work) -> Self {
+    fn start(cluster: &Cluster, work: &ProcessedRecords) -> Self {
         let runtime = runtime();
         let (state, stops) = (Arc::new(Mutex::new(State::default())), Arc::new(AtomicBool::new(false)));
         let kauri = sdk_client(&runtime, cluster);
@@ -127,7 +127,12 @@ impl Member {
     }
 }
 
-async fn work_on(kauri: kauri_client::Client, work: Work, state: Arc<Mutex<State>>, stops: Arc<AtomicBool>) {
+async fn work_on(
+    kauri: kauri_client::Client,
+    work: ProcessedRecords,
+    state: Arc<Mutex<State>>,
+    stops: Arc<AtomicBool>,
+) {
     let subscribe = kauri.subscribe(TOPIC).group(GROUP).manual_commits().session_timeout(Duration::from_secs(10));
     let mut consumer = subscribe.await.expect("the topic exists");
     while !stops.load(Ordering::Acquire) {

@@ -36,7 +36,7 @@ use crate::{
 };
 
 const TOPIC: &str = "hostile";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The nodes' connection limit. Only `flood` exceeds it.
 const CONNECTIONS_PER_ADDRESS: usize = 600;
 /// The longest that the well-behaved client may wait for one write and one read.
@@ -50,7 +50,7 @@ pub(super) fn run(extent: Extent) {
     let mut cluster =
         Cluster::start_with(3, &format!("{MEMORY}max_connections_per_address = {CONNECTIONS_PER_ADDRESS}\n"));
     let bootstrap = cluster.bootstrap();
-    Client::new(&bootstrap, PATIENCE).create_topic(TOPIC, 3, 3);
+    Client::new(&bootstrap, TIMEOUT).create_topic(TOPIC, 3, 3);
     let attacks: [(&str, Attack); 10] = [
         ("arrays of 2^31-1 elements", arrays),
         ("lengths that no frame has", lengths),
@@ -113,7 +113,7 @@ struct Target {
 impl Target {
     fn connect(&self) -> Connection {
         // A listener's queue may be full for a moment.
-        until("a connection", PATIENCE, || Connection::open(&self.address).ok())
+        until("a connection", TIMEOUT, || Connection::open(&self.address).ok())
     }
 
     fn open(&self) -> TcpStream {
@@ -136,7 +136,7 @@ struct Served {
 
 /// Writes and reads a batch, over and over.
 fn behave(bootstrap: &str, over: &AtomicBool, slowest_ms: &AtomicU64) -> Served {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let mut served = Served { batches: 0, slowest: Duration::ZERO };
     while !over.load(Ordering::Relaxed) {
         let start = Instant::now();
@@ -320,7 +320,7 @@ fn damaged_batches(target: &Target, scale: usize) {
 /// Batches of up to 1 MiB that decompress to as much as 256 MiB, and timestamp searches that must decompress them.
 fn bombs(target: &Target, scale: usize) {
     const TOPIC: &str = "bombs";
-    let mut client = Client::new(&target.bootstrap, PATIENCE);
+    let mut client = Client::new(&target.bootstrap, TIMEOUT);
     client.create_topic(TOPIC, 1, 3);
     for (time, (compression, too_large)) in (1i64..).zip([
         (Compression::Gzip, Some(256)),
@@ -424,7 +424,7 @@ fn flood(target: &Target, scale: usize) {
             let reads = open.into_iter().map(|mut stream| async move { stream.read(&mut [0]).await });
             let mut reads: JoinSet<_> = reads.collect();
             while reads.len() > CONNECTIONS_PER_ADDRESS {
-                let end = tokio::time::timeout(PATIENCE, reads.join_next()).await;
+                let end = tokio::time::timeout(TIMEOUT, reads.join_next()).await;
                 assert!(matches!(end, Ok(Some(Ok(Ok(0) | Err(_))))), "a connection too many stays open");
             }
             reads.shutdown().await;
@@ -435,7 +435,7 @@ fn flood(target: &Target, scale: usize) {
 /// Connections that send large fetches and never read the responses.
 fn deaf(target: &Target, scale: usize) {
     const TOPIC: &str = "deaf";
-    let mut client = Client::new(&target.bootstrap, PATIENCE);
+    let mut client = Client::new(&target.bootstrap, TIMEOUT);
     client.create_topic(TOPIC, 1, 3);
     while client.end_offset(TOPIC, 0) < 32 {
         let mut builder = BatchBuilder::new(Compression::None);

@@ -14,7 +14,7 @@ use crate::{
 
 const TOPIC: &str = "killed";
 const PARTITIONS: i32 = 6;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Acknowledgements to wait for on each partition. This exceeds the writer's 200 records in flight, so it proves new
 /// progress.
 const RECORDS: u64 = 500;
@@ -33,7 +33,7 @@ pub(super) fn leader(extent: Extent) {
     for round in 0..rounds(extent) {
         let partition = i32::try_from(round).expect("few rounds") % PARTITIONS;
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
-        let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+        let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
         let leader = client.leader_id(TOPIC, partition);
         let led: Vec<i32> = (0..PARTITIONS).filter(|led| client.leader_id(TOPIC, *led) == leader).collect();
         let survivor = cluster.nodes.iter().find(|node| node.id != leader).expect("there are three nodes");
@@ -43,10 +43,10 @@ pub(super) fn leader(extent: Extent) {
         let killed = Instant::now();
         cluster.node(leader).kill();
         for partition in &led {
-            until("another leader", PATIENCE, || other_leader(&mut survivor, *partition, leader));
+            until("another leader", TIMEOUT, || other_leader(&mut survivor, *partition, leader));
         }
         let gap = killed.elapsed();
-        let gaps = writer.wait_for(RECORDS, PATIENCE);
+        let gaps = writer.wait_for(RECORDS, TIMEOUT);
         let longest = led.iter().map(|partition| gaps[*partition as usize]).max();
         let longest = longest.expect("it led one partition at least");
         println!(
@@ -78,7 +78,7 @@ pub(super) fn all(extent: Extent) {
         cluster.nodes.iter_mut().for_each(Node::start);
         cluster.wait_until_ready();
         let ready = started.elapsed();
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
         let acknowledged = started.elapsed();
         println!(
             "round {round}: all nodes killed and started; all ready after {} ms; records acknowledged after {} ms",
@@ -97,7 +97,7 @@ pub(super) fn all(extent: Extent) {
 
 fn start() -> (Cluster, Writer) {
     let cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let writer = Writer::start(&cluster, TOPIC, PARTITIONS);
     (cluster, writer)
 }
@@ -105,14 +105,14 @@ fn start() -> (Cluster, Writer) {
 /// Waits until every partition has a leader and all its replicas in sync, and the writer makes progress.
 pub(super) fn settle(cluster: &Cluster, writer: &mut Writer, topic: &str, partitions: i32) {
     for node in &cluster.nodes {
-        until("partitions in sync", PATIENCE, || {
+        until("partitions in sync", TIMEOUT, || {
             let answer = metadata(&mut Connection::open(&node.address).ok()?, &[topic]).ok()?;
             let found = &answer.topics.first()?.partitions;
             let in_sync = found.iter().filter(|partition| partition.leader_id >= 0 && partition.isr_nodes.len() == 3);
             (in_sync.count() == partitions as usize).then_some(())
         });
     }
-    writer.wait_for(RECORDS, PATIENCE);
+    writer.wait_for(RECORDS, TIMEOUT);
 }
 
 /// Whether a node names a leader other than the one that was killed.

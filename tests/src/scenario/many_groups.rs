@@ -39,7 +39,7 @@ const MEMBERS: usize = 10;
 const CROWD: usize = 100;
 /// At most one in this many groups may need a second generation.
 const GROUPS_PER_REPEATED: usize = 10;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const HEARTBEAT: Duration = Duration::from_secs(3);
 const SESSION_MS: i32 = 45_000;
 
@@ -50,7 +50,7 @@ pub(super) fn run(extent: Extent) {
     };
     let mut cluster = Cluster::start(3);
     // The first FindCoordinator request creates the offsets topic.
-    Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id("first");
+    Client::new(&cluster.bootstrap(), TIMEOUT).coordinator_id("first");
     let before: Vec<u64> = cluster.nodes.iter().map(Node::memory_bytes).collect();
     let runtime = runtime();
 
@@ -59,7 +59,7 @@ pub(super) fn run(extent: Extent) {
     for group in 0..groups {
         all.join(&runtime, &cluster, &format!("group-{group}"), MEMBERS);
     }
-    until("all groups", PATIENCE, || (all.stable(MEMBERS).len() == groups).then_some(()));
+    until("all groups", TIMEOUT, || (all.stable(MEMBERS).len() == groups).then_some(()));
     println!("{groups} groups of {MEMBERS} members are stable after {:.1} s", began.elapsed().as_secs_f64());
     let again = all.stable(MEMBERS).values().filter(|generation| **generation > 1).count();
     println!("{again} of them needed more than one generation");
@@ -80,7 +80,7 @@ pub(super) fn run(extent: Extent) {
     for crowd in 1..=2 {
         let began = Instant::now();
         all.join(&runtime, &cluster, "crowd", CROWD);
-        let generation = until("a crowd", PATIENCE, || all.stable(crowd * CROWD).get("crowd").copied());
+        let generation = until("a crowd", TIMEOUT, || all.stable(crowd * CROWD).get("crowd").copied());
         println!(
             "{CROWD} members joined at once: stable after {:.1} s, in generation {generation}",
             began.elapsed().as_secs_f64()

@@ -34,14 +34,14 @@ const GROUP: &str = "members";
 const PARTITIONS: i32 = 6;
 const MEMBERS: usize = 3;
 /// Clients wait for seconds between their attempts, and the machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) fn run(extent: Extent, command: &str) {
     let rounds = if extent == Extent::Full { 5 } else { 1 };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let feed = Feed::start(&cluster, TOPIC, PARTITIONS);
-    let work = Work::default();
+    let work = ProcessedRecords::default();
     let observer = Observer::new(&cluster);
     let bootstrap = cluster.bootstrap();
     let start = || Member::start(command, &bootstrap, TOPIC, GROUP, &work);
@@ -49,12 +49,12 @@ pub(super) fn run(extent: Extent, command: &str) {
     observer.until_shared_by(MEMBERS, &mut members);
 
     for round in 0..rounds {
-        work.until_all_get_on();
+        work.until_all_progress();
         let began = Instant::now();
         // Kill one member, pause another beyond its session timeout, and kill the coordinator.
         members.remove(0).kill();
         members[0].process.signal(Signal::STOP);
-        let coordinator = Client::new(&cluster.bootstrap(), PATIENCE).coordinator_id(GROUP);
+        let coordinator = Client::new(&cluster.bootstrap(), TIMEOUT).coordinator_id(GROUP);
         cluster.node(coordinator).kill();
         observer.until_shared_by(1, &mut members);
         let alone = began.elapsed();
@@ -63,7 +63,7 @@ pub(super) fn run(extent: Extent, command: &str) {
         members[0].process.signal(Signal::CONT);
         members.push(start());
         observer.until_shared_by(MEMBERS, &mut members);
-        work.until_all_get_on();
+        work.until_all_progress();
         println!(
             "round {round}: one of {MEMBERS} members killed, one paused, node {coordinator} killed; the last one has everything after {:.1} s, and all share it again after {:.1} s",
             alone.as_secs_f64(),
@@ -73,9 +73,9 @@ pub(super) fn run(extent: Extent, command: &str) {
     // The Java client commits nothing for a partition while it validates its position with a new leader (KIP-320). So
     // no leadership may be on its way back to the restarted node when the members leave.
     observer.elect_preferred_leaders(&cluster);
-    work.until_all_get_on();
+    work.until_all_progress();
     let written = feed.finish();
-    until("the end of all partitions", PATIENCE, || (work.records().len() == written).then_some(()));
+    until("the end of all partitions", TIMEOUT, || (work.records().len() == written).then_some(()));
     members.into_iter().for_each(Member::end);
     let committed: i64 = observer.committed().values().sum();
     assert_eq!(usize::try_from(committed), Ok(written), "members that leave commit what they processed");
@@ -93,7 +93,7 @@ struct Observer {
 impl Observer {
     fn new(cluster: &Cluster) -> Self {
         let runtime = runtime();
-        let admin = sdk_client(&runtime, cluster).admin().timeout(PATIENCE);
+        let admin = sdk_client(&runtime, cluster).admin().timeout(TIMEOUT);
         Self { runtime, admin }
     }
 
@@ -107,7 +107,7 @@ impl Observer {
 
     fn elect_preferred_leaders(&self, cluster: &Cluster) {
         let request = ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 };
-        until("partitions led by their preferred replicas", PATIENCE, || {
+        until("partitions led by their preferred replicas", TIMEOUT, || {
             Connection::open(&cluster.nodes[0].address).ok()?.call(&request, 2).ok()?;
             let partitions = self.runtime.block_on(self.admin.describe_topic(TOPIC)).ok()?.partitions;
             partitions.values().all(|partition| partition.leader.as_ref() == partition.replicas.first()).then_some(())
@@ -117,7 +117,7 @@ impl Observer {
     /// Waits until the group has `members` members with the same number of partitions each.
     fn until_shared_by(&self, members: usize, processes: &mut [Member]) {
         let what = format!("a group in which {members} members share the partitions evenly");
-        until(&what, PATIENCE, || {
+        until(&what, TIMEOUT, || {
             processes.iter_mut().for_each(Member::assert_running);
             let group = self.group()?;
             let shares: Vec<usize> = group.members.iter().map(|member| member.assignment.len()).collect();
@@ -128,9 +128,9 @@ impl Observer {
 
 /// How often each record was processed, by partition and offset.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Work(Arc<Mutex<BTreeMap<(i32, i64), u32>>>);
+pub(super) struct ProcessedRecords(Arc<Mutex<BTreeMap<(i32, i64), u32>>>);
 
-impl Work {
+impl ProcessedRecords {
     pub(super) fn records(&self) -> MutexGuard<'_, BTreeMap<(i32, i64), u32>> {
         self.0.lock().expect("nobody panics with it")
     }
@@ -141,9 +141,9 @@ impl Work {
     }
 
     /// Waits until new records of every partition are processed.
-    fn until_all_get_on(&self) {
+    fn until_all_progress(&self) {
         let before = self.ends();
-        until("progress in all partitions", PATIENCE, || {
+        until("progress in all partitions", TIMEOUT, || {
             let now = self.ends();
             let is_ahead = |partition| now.get(&partition) > before.get(&partition);
             (0..PARTITIONS).all(is_ahead).then_some(())
@@ -157,7 +157,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub(super) fn start(command: &str, bootstrap: &str, topic: &str, group: &str, work: &Work) -> Self {
+    pub(super) fn start(command: &str, bootstrap: &str, topic: &str, group: &str, work: &ProcessedRecords) -> Self {
         let mut process = Process::spawn(
             Command::new("sh")
                 .args(["-c", &format!("exec {command}")])
@@ -191,7 +191,7 @@ impl Member {
     /// Sends SIGTERM, and waits until the member has left and exited.
     pub(super) fn end(mut self) {
         self.process.signal(Signal::TERM);
-        until("the end of a member", PATIENCE, || self.process.ended());
+        until("the end of a member", TIMEOUT, || self.process.ended());
         self.reader.join().expect("the reader does not panic");
     }
 }

@@ -13,7 +13,7 @@ use crate::{cluster::Cluster, kafka::Client, rate::Rate};
 
 const TOPIC: &str = "memory";
 const PARTITIONS: i32 = 6;
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// A fixed memory setting, because the default depends on the machine.
 pub(super) const MEMORY: &str = "memory = \"1GiB\"\n";
 /// The limit on each node's peak resident memory.
@@ -32,7 +32,7 @@ fn bytes_in(extent: Extent) -> usize {
 pub(super) fn run(extent: Extent) {
     let mut cluster = Cluster::start_with(3, MEMORY);
     let bootstrap = cluster.bootstrap();
-    Client::new(&bootstrap, PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&bootstrap, TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let records = bytes_in(extent) / VALUE_BYTES / PARTITIONS as usize;
     let total = (records * VALUE_BYTES * PARTITIONS as usize) as u64;
 
@@ -67,7 +67,7 @@ pub(super) fn assert_memory(cluster: &Cluster) {
 }
 
 fn write(bootstrap: &str, partition: i32, records: usize) {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let mut next = 0;
     for turn in 0.. {
         if next == records {
@@ -85,7 +85,7 @@ fn write(bootstrap: &str, partition: i32, records: usize) {
 
 /// Reads a partition as it grows, up to its last record.
 fn read(bootstrap: &str, partition: i32, records: usize) {
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let mut next = 0;
     while next < records {
         let mut bytes = client.fetch(TOPIC, partition, next as i64, 1 << 20);

@@ -20,11 +20,11 @@ use crate::{
 const TOPIC: &str = "measured";
 const GROUP: &str = "readers \"of\" it";
 const RECORDS: usize = 10;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) fn run() {
     let mut cluster = Cluster::start(3);
-    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     client.create_topic(TOPIC, 2, 3);
     let now = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).expect("after 1970");
     let now = i64::try_from(now.as_millis()).expect("a date");
@@ -34,13 +34,13 @@ pub(super) fn run() {
     }
     client.produce(TOPIC, 1, &batch.build(Producer::default()).expect("it has records"));
     let runtime = runtime();
-    let admin = sdk_client(&runtime, &cluster).admin().timeout(PATIENCE);
+    let admin = sdk_client(&runtime, &cluster).admin().timeout(TIMEOUT);
     runtime.block_on(admin.set_group_offsets(GROUP, [(TOPIC, 1, 3)])).expect("a group without members takes offsets");
 
     for node in &cluster.nodes {
         check(&get(node, "/metrics").1);
         assert_eq!(["/healthz", "/readyz/clients", "/other"].map(|path| get(node, path).0), [200, 200, 404]);
-        until("the new partitions in sync", PATIENCE, || (get(node, "/readyz").0 == 200).then_some(()));
+        until("the new partitions in sync", TIMEOUT, || (get(node, "/readyz").0 == 200).then_some(()));
         let [free, size] = ["kauri_disk_free_bytes", "kauri_disk_size_bytes"].map(|name| read(node, name, &[]));
         assert!(0.0 < free && free <= size, "{free} of {size} bytes are free");
     }
@@ -57,12 +57,12 @@ pub(super) fn run() {
 
     cluster.nodes[0].kill();
     await_sums("all partitions led by two nodes, and not in sync", &cluster.nodes[1..], [all, all, 0.0]);
-    until("node 2 missing only node 1", PATIENCE, || {
+    until("node 2 missing only node 1", TIMEOUT, || {
         (["1", "3"].map(|peer| read(&cluster.nodes[1], "kauri_peer_up", &[("peer", peer)])) == [0.0, 1.0]).then_some(())
     });
     cluster.nodes[0].start();
     cluster.wait_until_ready();
-    until("everything in sync", PATIENCE, || {
+    until("everything in sync", TIMEOUT, || {
         (sum(&cluster, "kauri_under_replicated_partitions", &[]) == 0.0).then_some(())
     });
     cluster.assert_all_running();
@@ -71,7 +71,7 @@ pub(super) fn run() {
 /// Waits until the nodes' sums of led, under-replicated and leaderless partitions equal `expected`.
 fn await_sums(what: &str, nodes: &[Node], expected: [f64; 3]) {
     let names = ["kauri_led_partitions", "kauri_under_replicated_partitions", "kauri_leaderless_partitions"];
-    until(&format!("{what}: {expected:?} of {names:?}"), PATIENCE, || {
+    until(&format!("{what}: {expected:?} of {names:?}"), TIMEOUT, || {
         let found = names.map(|name| nodes.iter().map(|node| read(node, name, &[])).sum::<f64>());
         (found == expected).then_some(())
     });
@@ -107,7 +107,7 @@ pub(super) fn read(node: &Node, name: &str, labels: &[(&str, &str)]) -> f64 {
 /// Sends an HTTP GET, and returns status and body.
 fn get(node: &Node, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(&node.metrics).expect("a node that runs tells how it is");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a socket has a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a socket has a timeout");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", node.metrics).expect("it reads");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).expect("the answer is text");

@@ -23,7 +23,7 @@ use crate::{
     patience::until,
 };
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// More partitions are split into several topics, as in real clusters.
 const TOPIC_PARTITIONS: i32 = 1_000;
 /// The time after a change until the nodes count as idle.
@@ -47,7 +47,7 @@ pub(super) fn run(extent: Extent) {
 fn measure(partitions: i32, idle: Duration) {
     let mut cluster = Cluster::start(3);
     let began = Instant::now();
-    let mut client = Client::new(&cluster.bootstrap(), PATIENCE);
+    let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
     let topics: Vec<(String, i32)> = (0..partitions)
         .step_by(TOPIC_PARTITIONS as usize)
         .map(|first| (format!("topic-{first}"), TOPIC_PARTITIONS.min(partitions - first)))
@@ -77,7 +77,7 @@ fn measure(partitions: i32, idle: Duration) {
 
     cluster.nodes[0].start();
     let started = Instant::now();
-    until("all replicas in sync", PATIENCE, || {
+    until("all replicas in sync", TIMEOUT, || {
         let names: Vec<&str> = topics.iter().map(|(topic, _)| topic.as_str()).collect();
         let told = look(&cluster, &names)?;
         let mut partitions = told.topics.iter().flat_map(|topic| &topic.partitions);
@@ -96,7 +96,7 @@ fn look(cluster: &Cluster, topics: &[&str]) -> Option<MetadataResponse> {
 fn serve(cluster: &Cluster, topics: &[(String, i32)]) {
     let all = topics.iter().flat_map(|(topic, count)| (0..*count).map(|index| (topic.clone(), index)));
     let mut missing: BTreeSet<(String, i32)> = all.collect();
-    until("the ends of all partitions", PATIENCE, || {
+    until("the ends of all partitions", TIMEOUT, || {
         let names: BTreeSet<&str> = missing.iter().map(|(topic, _)| topic.as_str()).collect();
         let told = look(cluster, &names.into_iter().collect::<Vec<_>>())?;
         let mut by_leader: BTreeMap<i32, BTreeMap<String, Vec<i32>>> = BTreeMap::new();

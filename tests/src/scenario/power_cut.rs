@@ -11,7 +11,7 @@ use std::{
 use super::{
     Extent,
     kill::{settle, summary},
-    writer::{Kept, Writer},
+    writer::{LossCounts, Writer},
 };
 use crate::{
     cluster::{Cluster, Keep, Node, PowerDisk, Setup},
@@ -21,7 +21,7 @@ use crate::{
 const TOPIC: &str = "cut";
 const PARTITIONS: i32 = 6;
 const NODES: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 500;
 /// Small files, so that cuts also hit file creation.
 const CONFIGURATION: &str = "wal_file_bytes = 41943040\nsegment_bytes = 4194304";
@@ -54,20 +54,20 @@ pub(super) fn run(extent: Extent) {
     };
     let setup = Setup { configuration: CONFIGURATION.to_owned(), has_power_disks: true, ..Setup::default() };
     let mut cluster = Cluster::start_as(NODES, &setup);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
     let mut until_ready = Vec::new();
     let mut until_acknowledgement = Vec::new();
     for cut in (0..cuts).map(Cut::nth) {
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
         // Vary the time between recovery and the next cut.
-        writer.wait_for(RECORDS * (cut.number as u64 % 4), PATIENCE);
+        writer.wait_for(RECORDS * (cut.number as u64 % 4), TIMEOUT);
         let what = cut_power(&mut cluster, &cut);
         let started = Instant::now();
         cut.victims.iter().for_each(|victim| cluster.nodes[*victim].start());
         cluster.wait_until_ready();
         let ready = started.elapsed();
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
         let acknowledged = started.elapsed();
         println!(
             "cut {}: {what}; all ready after {} ms, records acknowledged after {} ms",
@@ -101,7 +101,7 @@ pub(super) fn planted(extent: Extent) {
     assert!(with.lost > 0, "a Kauri that acknowledges before its sync lost nothing: power cuts are not noticed");
 }
 
-fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) -> Kept {
+fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&LossCounts) -> bool) -> LossCounts {
     let binary = std::env::var_os("KAURI_MUTANTS").map(PathBuf::from);
     let binary = binary.expect("KAURI_MUTANTS names a kauri built with --features mutants");
     let setup = Setup {
@@ -111,11 +111,11 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&Kept) -> bool) 
         environment: bug.iter().map(|bug| ("PLANTED_BUG".to_owned(), (*bug).to_owned())).collect(),
         ..Setup::default()
     };
-    let mut all = Kept::default();
+    let mut all = LossCounts::default();
     for number in 0..cuts {
         // A new cluster for each cut, because the behaviour after a loss is not under test.
         let mut cluster = Cluster::start_as(NODES, &setup);
-        Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+        Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
         let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
         let cut = Cut { number, victims: (0..NODES).collect(), keep: Keep::Nothing };

@@ -18,7 +18,7 @@ use kauri_protocol::messages::*;
 /// One of this many requests of each API is held.
 const HELD_ONE_IN: usize = 8;
 const DELAYS_MS: [u64; 4] = [200, 350, 500, 800];
-const RESPONSE_PATIENCE: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct Count {
@@ -115,7 +115,7 @@ fn forward_requests(
         client.shutdown(Shutdown::Both)?;
         thread::sleep(Duration::from_millis(DELAYS_MS[number % DELAYS_MS.len()]));
         node.write_all(&request)?;
-        if std::iter::from_fn(|| responses.recv_timeout(RESPONSE_PATIENCE).ok()).any(|id| id == request[8..12]) {
+        if std::iter::from_fn(|| responses.recv_timeout(RESPONSE_TIMEOUT).ok()).any(|id| id == request[8..12]) {
             lock().entry(api).or_default().late += 1;
         }
         return Ok(());

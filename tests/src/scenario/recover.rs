@@ -24,7 +24,7 @@ use crate::{
 
 const TOPIC: &str = "recovered";
 const PARTITIONS: i32 = 6;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(extent: Extent) {
     let (rounds, records) = match extent {
@@ -32,7 +32,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Full => (9, 50_000),
     };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let mut written: Vec<String> = Vec::new();
     let mut until_refilled = Vec::new();
     for round in 0..rounds {
@@ -114,7 +114,7 @@ fn write(cluster: &Cluster, values: impl Iterator<Item = String>, written: &mut 
 fn until_in_sync(cluster: &mut Cluster) {
     let witness = cluster.nodes[0].address.clone();
     let all = PARTITIONS as usize;
-    until("all replicas in sync", PATIENCE, || (1..=3).all(|node| in_sync(&witness, TOPIC, node) == all).then_some(()));
+    until("all replicas in sync", TIMEOUT, || (1..=3).all(|node| in_sync(&witness, TOPIC, node) == all).then_some(()));
 }
 
 /// All files below a directory.

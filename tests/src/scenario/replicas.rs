@@ -29,7 +29,7 @@ use crate::{
 };
 
 const TOPIC: &str = "replicas";
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The limit on the time from process start until every partition serves its end offset.
 const START_MAX: Duration = Duration::from_secs(5);
 /// The memory limit of an idle replica.
@@ -65,7 +65,7 @@ pub(super) fn run(extent: Extent) {
     let empty_node_bytes = node.memory_bytes();
 
     let created = Instant::now();
-    Client::new(&node.address, PATIENCE).create_topic(TOPIC, partitions, 1);
+    Client::new(&node.address, TIMEOUT).create_topic(TOPIC, partitions, 1);
     ends(node, partitions, 0);
     println!("{partitions} partitions created and led after {:.2} s", created.elapsed().as_secs_f64());
     measure("without records", node, partitions, empty_node_bytes, idle);
@@ -101,7 +101,7 @@ pub(super) fn run(extent: Extent) {
 fn settle(node: &Node) {
     let mut before = node.processor_time();
     let mut looked = Instant::now();
-    until("a node with nothing to do", PATIENCE, || {
+    until("a node with nothing to do", TIMEOUT, || {
         thread::sleep(SETTLE_WINDOW);
         let used = node.processor_time().saturating_sub(before);
         let share = used.as_secs_f64() / looked.elapsed().as_secs_f64() * 100.0;
@@ -140,7 +140,7 @@ fn restarts(what: &str, node: &mut Node, partitions: i32, end: i64) {
         node.kill();
         let started = Instant::now();
         node.start();
-        until("a node that answers", PATIENCE, || {
+        until("a node that answers", TIMEOUT, || {
             let answer = metadata(&mut Connection::open(&node.address).ok()?, &[]).ok()?;
             (answer.controller_id >= 0).then_some(())
         });
@@ -167,7 +167,7 @@ fn write(node: &Node, partitions: i32) {
     for first in (0..partitions).step_by(REQUEST_PARTITIONS as usize) {
         let indexes = first..(first + REQUEST_PARTITIONS).min(partitions);
         let mut missing: Vec<i32> = indexes.collect();
-        until("batches in every partition", PATIENCE, || {
+        until("batches in every partition", TIMEOUT, || {
             let data = missing.iter().map(|index| PartitionProduceData { index: *index, records: Some(batch.clone()) });
             let request = ProduceRequest {
                 acks: -1,
@@ -197,7 +197,7 @@ fn write(node: &Node, partitions: i32) {
 fn ends(node: &Node, partitions: i32, end: i64) {
     let mut connection = node.connect();
     let mut missing: Vec<i32> = (0..partitions).collect();
-    until("the ends of all partitions", PATIENCE, || {
+    until("the ends of all partitions", TIMEOUT, || {
         let asked = missing.iter().map(|index| ListOffsetsPartition {
             partition_index: *index,
             timestamp: LATEST_TIMESTAMP,

@@ -26,9 +26,9 @@ use crate::{
 
 const TOPIC: &str = "wiped";
 const PARTITIONS: i32 = 6;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Long, because the node copies the whole log while a producer writes at full speed.
-const REFILL_PATIENCE: Duration = Duration::from_secs(300);
+const REFILL_TIMEOUT: Duration = Duration::from_secs(300);
 const RECORDS: u64 = 500;
 
 pub(super) fn run(extent: Extent) {
@@ -37,7 +37,7 @@ pub(super) fn run(extent: Extent) {
         Extent::Full => 12,
     };
     let mut cluster = Cluster::start(3);
-    Client::new(&cluster.bootstrap(), PATIENCE).create_topic(TOPIC, PARTITIONS, 3);
+    Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
     let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
     let mut until_refilled = Vec::new();
     for round in 0..rounds {
@@ -45,16 +45,16 @@ pub(super) fn run(extent: Extent) {
         settle(&cluster, &mut writer, TOPIC, PARTITIONS);
         let witness = cluster.nodes.iter().find(|node| node.id != victim).expect("there are three nodes");
         let witness = witness.address.clone();
-        let before = until("partitions led by their preferred replicas", PATIENCE, || preferred_leaders(&witness));
+        let before = until("partitions led by their preferred replicas", TIMEOUT, || preferred_leaders(&witness));
 
         cluster.node(victim).kill();
-        until("a node that is missed", PATIENCE, || (in_sync(&witness, TOPIC, victim) == 0).then_some(()));
+        until("a node that is missed", TIMEOUT, || (in_sync(&witness, TOPIC, victim) == 0).then_some(()));
         let node = cluster.node(victim);
         fs::remove_dir_all(&node.data_directory).expect("a data directory can be removed");
         let started = Instant::now();
         node.start();
         let all = PARTITIONS as usize;
-        until("a node that is refilled", REFILL_PATIENCE, || (in_sync(&witness, TOPIC, victim) == all).then_some(()));
+        until("a node that is refilled", REFILL_TIMEOUT, || (in_sync(&witness, TOPIC, victim) == all).then_some(()));
         let refilled = started.elapsed();
         let after = leaders(&witness);
         let mut kept = 0;
@@ -62,7 +62,7 @@ pub(super) fn run(extent: Extent) {
             assert_eq!(after[&partition], (leader, epoch), "{TOPIC}-{partition} was led by another node all along");
             kept += 1;
         }
-        writer.wait_for(RECORDS, PATIENCE);
+        writer.wait_for(RECORDS, TIMEOUT);
         cluster.wait_until_ready();
         println!(
             "round {round}: node {victim} lost its disk; in sync again after {} ms; {kept} partitions kept leader and epoch",

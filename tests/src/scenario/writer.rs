@@ -45,7 +45,7 @@ pub(super) struct Acknowledged {
 
 /// How many records were acknowledged, and how many of them are lost.
 #[derive(Debug, Default)]
-pub(super) struct Kept {
+pub(super) struct LossCounts {
     pub(super) acknowledged: u64,
     pub(super) lost: u64,
 }
@@ -149,8 +149,8 @@ impl Writer {
 
 impl Acknowledged {
     /// Counts the records that are missing at their acknowledged offset.
-    pub(super) fn compare(&self, cluster: &Cluster, topic: &str, partitions: i32) -> Kept {
-        let mut kept = Kept::default();
+    pub(super) fn compare(&self, cluster: &Cluster, topic: &str, partitions: i32) -> LossCounts {
+        let mut kept = LossCounts::default();
         let mut client = Client::new(&cluster.bootstrap(), Duration::from_secs(60));
         for partition in 0..partitions {
             let log = numbers(&mut client, topic, partition);

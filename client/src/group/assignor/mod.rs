@@ -14,7 +14,7 @@ use std::{
 
 use kauri_protocol::wire::Str;
 
-use super::protocol::{Place, Subscription, decode_sticky};
+use super::protocol::{Subscription, TopicPartition, decode_sticky};
 
 /// Kafka's assignment strategies. They interoperate with members that use other clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +56,7 @@ pub(super) struct Member {
     pub(super) instance_id: Option<Str>,
     pub(super) topics: BTreeSet<Str>,
     /// The member's current or previous assignment, from `generation`.
-    pub(super) owned: BTreeSet<Place>,
+    pub(super) owned: BTreeSet<TopicPartition>,
     pub(super) generation: i32,
 }
 
@@ -77,7 +77,7 @@ pub(super) fn assign(
     assignor: Assignor,
     mut members: Vec<Member>,
     partitions: &BTreeMap<Str, i32>,
-) -> BTreeMap<Str, BTreeSet<Place>> {
+) -> BTreeMap<Str, BTreeSet<TopicPartition>> {
     // Sort static members first, by instance id, so that they get the same partitions in every generation.
     members.sort_by(|a, b| {
         let rank = |member: &Member| (Reverse(member.instance_id.is_some()), member.instance_id.clone());
@@ -89,14 +89,14 @@ pub(super) fn assign(
         Assignor::Sticky | Assignor::CooperativeSticky => sticky::assign(&members, partitions),
     };
     if assignor.is_cooperative() {
-        leave_out_what_others_have(&members, &mut shares);
+        withhold_owned_partitions(&members, &mut shares);
     }
     members.into_iter().map(|member| member.id).zip(shares).collect()
 }
 
 /// Withholds partitions that another member still owns. That member revokes them, which causes a second rebalance.
-fn leave_out_what_others_have(members: &[Member], shares: &mut [BTreeSet<Place>]) {
-    let mut owners: BTreeMap<&Place, Vec<usize>> = BTreeMap::new();
+fn withhold_owned_partitions(members: &[Member], shares: &mut [BTreeSet<TopicPartition>]) {
+    let mut owners: BTreeMap<&TopicPartition, Vec<usize>> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {
         member.owned.iter().for_each(|place| owners.entry(place).or_default().push(index));
     }
@@ -106,7 +106,7 @@ fn leave_out_what_others_have(members: &[Member], shares: &mut [BTreeSet<Place>]
 }
 
 /// All partitions of a topic.
-fn places<'a>((topic, count): (&'a Str, &'a i32)) -> impl Iterator<Item = Place> + use<'a> {
+fn places<'a>((topic, count): (&'a Str, &'a i32)) -> impl Iterator<Item = TopicPartition> + use<'a> {
     (0..*count).map(|partition| (topic.clone(), partition))
 }
 

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::wire::Str;
 
-use super::{super::protocol::Place, Member, places};
+use super::{super::protocol::TopicPartition, Member, places};
 
-pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Place>> {
+pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut shares = vec![BTreeSet::new(); members.len()];
     for topic in partitions {
         let readers = shares.iter_mut().zip(members).filter(|(_, member)| member.topics.contains(topic.0));
-        let mut readers: Vec<&mut BTreeSet<Place>> = readers.map(|(share, _)| share).collect();
+        let mut readers: Vec<&mut BTreeSet<TopicPartition>> = readers.map(|(share, _)| share).collect();
         let count = readers.len();
         let mut places = places(topic);
         let all = usize::try_from(*topic.1).unwrap_or_default();

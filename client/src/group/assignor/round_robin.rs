@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::wire::Str;
 
-use super::{super::protocol::Place, Member, places};
+use super::{super::protocol::TopicPartition, Member, places};
 
-pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Place>> {
+pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut shares = vec![BTreeSet::new(); members.len()];
     let mut turn = (0..members.len()).cycle();
     for topic in partitions {

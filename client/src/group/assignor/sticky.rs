@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_protocol::wire::Str;
 
-use super::{super::protocol::Place, Member, places};
+use super::{super::protocol::TopicPartition, Member, places};
 
-pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Place>> {
+pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut shares = kept(members, partitions);
-    let taken: BTreeSet<Place> = shares.iter().flatten().cloned().collect();
+    let taken: BTreeSet<TopicPartition> = shares.iter().flatten().cloned().collect();
     for topic in partitions {
         let readers: Vec<usize> = (0..members.len()).filter(|index| members[*index].topics.contains(topic.0)).collect();
         for place in places(topic).filter(|place| !taken.contains(place)) {
@@ -26,10 +26,11 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
 
 /// The owned partitions that members can keep. The newest generation wins a conflict; a tie leaves the partition
 /// unowned.
-fn kept(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Place>> {
-    let mut claims: BTreeMap<&Place, (i32, Option<usize>)> = BTreeMap::new();
+fn kept(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
+    let mut claims: BTreeMap<&TopicPartition, (i32, Option<usize>)> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {
-        let exists = |place: &&Place| partitions.get(&place.0).is_some_and(|count| (0..*count).contains(&place.1));
+        let exists =
+            |place: &&TopicPartition| partitions.get(&place.0).is_some_and(|count| (0..*count).contains(&place.1));
         for place in member.owned.iter().filter(|place| member.topics.contains(&place.0)).filter(exists) {
             let claim = claims.entry(place).or_insert((member.generation, Some(index)));
             if member.generation > claim.0 {
@@ -51,11 +52,11 @@ fn kept(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<Pla
 struct Balance<'a> {
     members: &'a [Member],
     topics: &'a BTreeMap<Str, i32>,
-    shares: Vec<BTreeSet<Place>>,
+    shares: Vec<BTreeSet<TopicPartition>>,
 }
 
 impl Balance<'_> {
-    fn reach(mut self) -> Vec<BTreeSet<Place>> {
+    fn reach(mut self) -> Vec<BTreeSet<TopicPartition>> {
         // Members without a chain to a less loaded member. Later searches can skip them.
         let mut settled = vec![false; self.members.len()];
         while let Some(from) =
@@ -106,7 +107,7 @@ impl Balance<'_> {
     }
 
     /// Prefers a partition that the taker owned before, then one that the giver did not own: neither adds a move.
-    fn to_give(&self, giver: usize, taker: usize, topic: &Str) -> Place {
+    fn to_give(&self, giver: usize, taker: usize, topic: &Str) -> TopicPartition {
         let count = self.topics.get(topic).copied().unwrap_or_default();
         let of_topic = || self.shares[giver].range((topic.clone(), 0)..(topic.clone(), count));
         let returns = of_topic().find(|place| self.members[taker].owned.contains(place));

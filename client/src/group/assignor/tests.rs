@@ -24,8 +24,8 @@ fn topics(topics: &[(&str, i32)]) -> BTreeMap<Str, i32> {
 }
 
 /// Formats an assignment as "a: t0 t1 | b: t2".
-fn text(shares: &BTreeMap<Str, BTreeSet<Place>>) -> String {
-    let share = |(id, places): (&Str, &BTreeSet<Place>)| {
+fn text(shares: &BTreeMap<Str, BTreeSet<TopicPartition>>) -> String {
+    let share = |(id, places): (&Str, &BTreeSet<TopicPartition>)| {
         let places: Vec<String> = places.iter().map(|(topic, partition)| format!("{topic}{partition}")).collect();
         format!("{id}: {}", places.join(" "))
     };
@@ -33,7 +33,7 @@ fn text(shares: &BTreeMap<Str, BTreeSet<Place>>) -> String {
 }
 
 /// The same members in the next generation, owning their assignments.
-fn next(mut members: Vec<Member>, shares: &BTreeMap<Str, BTreeSet<Place>>, generation: i32) -> Vec<Member> {
+fn next(mut members: Vec<Member>, shares: &BTreeMap<Str, BTreeSet<TopicPartition>>, generation: i32) -> Vec<Member> {
     for member in &mut members {
         member.owned = shares[&member.id].clone();
         member.generation = generation;
@@ -146,13 +146,13 @@ fn any_group() -> impl Strategy<Value = (Vec<Member>, BTreeMap<Str, i32>)> {
 }
 
 /// Whether the assignment has the smallest possible sum of squared loads.
-fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<Place>>) -> bool {
+fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<TopicPartition>>) -> bool {
     // By Harvey's theorem it suffices that no chain leads to a member with two fewer partitions.
-    let wants = |member: &Member, place: &Place| member.topics.contains(&place.0);
+    let wants = |member: &Member, place: &TopicPartition| member.topics.contains(&place.0);
     members.iter().all(|from| {
         let mut reached = BTreeSet::from([&from.id]);
         loop {
-            let givers: Vec<&Place> = reached.iter().flat_map(|id| &shares[*id]).collect();
+            let givers: Vec<&TopicPartition> = reached.iter().flat_map(|id| &shares[*id]).collect();
             let takers = members.iter().filter(|member| givers.iter().any(|place| wants(member, place)));
             let more: BTreeSet<&Str> = takers.map(|member| &member.id).chain(reached.iter().copied()).collect();
             if more.len() == reached.len() {
@@ -168,14 +168,14 @@ proptest! {
     fn each_subscribed_partition_goes_to_exactly_one_subscriber((members, partitions) in any_group()) {
         for assignor in [Assignor::Range, Assignor::RoundRobin, Assignor::Sticky] {
             let shares = assign(assignor, members.clone(), &partitions);
-            let mut given: Vec<&Place> = Vec::new();
+            let mut given: Vec<&TopicPartition> = Vec::new();
             for member in &members {
                 let share = &shares[&member.id];
                 prop_assert!(share.iter().all(|(topic, _)| member.topics.contains(topic)));
                 given.extend(share);
             }
             given.sort();
-            let wanted: Vec<Place> = partitions
+            let wanted: Vec<TopicPartition> = partitions
                 .iter()
                 .filter(|(topic, _)| members.iter().any(|member| member.topics.contains(*topic)))
                 .flat_map(places)

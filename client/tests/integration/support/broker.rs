@@ -125,7 +125,7 @@ impl Partition {
 
 /// An error injected into a Produce response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lie {
+pub enum InjectedError {
     /// The batch is appended, but the response has this error.
     AfterAppend(ErrorCode),
     /// The batch is refused.
@@ -149,7 +149,7 @@ pub struct Brokers {
     /// Topics that metadata denies.
     pub denied: Vec<Str>,
     /// The errors for the next batches, by partition.
-    pub lies: BTreeMap<(Str, i32), VecDeque<Lie>>,
+    pub injected_errors: BTreeMap<(Str, i32), VecDeque<InjectedError>>,
     /// Whether errors name the leader.
     pub hints: bool,
     /// Nodes that serve fixed, stale metadata.
@@ -190,8 +190,8 @@ impl Brokers {
         &mut self.topics.get_mut(topic).unwrap()[index as usize]
     }
 
-    pub fn lie(&mut self, topic: &str, index: i32, lie: Lie) {
-        self.lies.entry((Str::from(topic), index)).or_default().push_back(lie);
+    pub fn inject_error(&mut self, topic: &str, index: i32, inject_error: InjectedError) {
+        self.injected_errors.entry((Str::from(topic), index)).or_default().push_back(inject_error);
     }
 
     pub fn end_sessions(&mut self) {
@@ -421,10 +421,11 @@ impl Brokers {
             for data in topic.partition_data {
                 let index = data.index;
                 let mut answer = PartitionProduceResponse { index, base_offset: -1, ..Default::default() };
-                let lie = self.lies.get_mut(&(topic.name.clone(), index)).and_then(VecDeque::pop_front);
+                let inject_error =
+                    self.injected_errors.get_mut(&(topic.name.clone(), index)).and_then(VecDeque::pop_front);
                 let partition =
                     self.topics.get_mut(&topic.name).and_then(|partitions| partitions.get_mut(index as usize));
-                let result = match (partition, lie) {
+                let result = match (partition, inject_error) {
                     (None, _) => Err(ErrorCode::UnknownTopicOrPartition),
                     (Some(partition), _) if partition.leader != node => {
                         if self.hints {
@@ -442,8 +443,8 @@ impl Brokers {
                         }
                         Err(ErrorCode::NotLeaderOrFollower)
                     }
-                    (Some(_), Some(Lie::Instead(error))) => Err(error),
-                    (Some(partition), Some(Lie::AfterAppend(error))) => {
+                    (Some(_), Some(InjectedError::Instead(error))) => Err(error),
+                    (Some(partition), Some(InjectedError::AfterAppend(error))) => {
                         let _ = partition.append(data.records.unwrap());
                         Err(error)
                     }

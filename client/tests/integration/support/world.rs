@@ -31,7 +31,7 @@ enum Event {
     Refused(ConnectionId),
     Request(ConnectionId, Bytes),
     /// Another try of a held request, with its deadline.
-    Patience(ConnectionId, Bytes, Monotonic),
+    Held(ConnectionId, Bytes, Monotonic),
     Response(ConnectionId, Bytes),
     Closed(ConnectionId),
 }
@@ -285,7 +285,7 @@ impl World {
                 }
                 self.answer(id, frame, self.now.monotonic + Duration::from_millis(500), true);
             }
-            Event::Patience(id, frame, until) => self.answer(id, frame, until, false),
+            Event::Held(id, frame, until) => self.answer(id, frame, until, false),
         }
     }
 
@@ -345,7 +345,7 @@ impl World {
             None if silent => {}
             None => {
                 let at = (self.now.monotonic + Duration::from_millis(20)).min(until);
-                self.push(at, Event::Patience(id, frame, until));
+                self.push(at, Event::Held(id, frame, until));
             }
         }
     }

@@ -11,11 +11,11 @@ use super::{Family, Histogram, Kind};
 
 #[derive(Debug, Default)]
 pub struct Requests {
-    by_api: BTreeMap<ApiKey, Answered>,
+    by_api: BTreeMap<ApiKey, ApiMetrics>,
 }
 
 #[derive(Debug, Default)]
-struct Answered {
+struct ApiMetrics {
     times: Histogram,
     bytes_in: u64,
     bytes_out: u64,

@@ -24,7 +24,8 @@ mod verify;
 
 pub use self::{
     compacted::{
-        CompactedCheck, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassResult, PassSettings, PassStep, PassWork,
+        CompactedCheck, Compaction, CompactionPolicy, CopyMismatch, Offer, PartPlan, PassResult, PassSettings,
+        PassStep, PassWork,
     },
     flush_policy::{SyncPace, Unwritten, Writes, fewest_to_write, writes_due},
     format::{
@@ -34,8 +35,8 @@ pub use self::{
     recovery::LogRecovery,
     removal::Removal,
     repair::{
-        Care, ChunkPlan, ChunkRead, Look, Mended, ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest,
-        ServePlan, Serving, Want,
+        ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairStep, ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed,
+        SegmentDigest, ServeMode, ServePlan, Serving,
     },
     retention::Retention,
     store::{AheadError, Batches, LogSettings, Read, ReadPlan, ReadResult},

@@ -20,7 +20,8 @@ use kauri_base::{
 
 use super::{
     compacted::{
-        Compacted, Compaction, Dirt, NotTheFile, Offer, PartPlan, PassResult, PassSettings, PassStep, PassWork,
+        Compacted, Compaction, CompactionPolicy, CopyMismatch, Offer, PartPlan, PassResult, PassSettings, PassStep,
+        PassWork,
     },
     flush_policy::Unwritten,
     format::{
@@ -29,8 +30,9 @@ use super::{
     },
     removal::Removal,
     repair::{
-        Care, ChunkPlan, ChunkRead, Look, Mended, RepairPlanner, RepairWriter, ScrubCursor, ScrubPlan, Scrubbed,
-        ServePlan, Serving, Want, mark_unread, plan_rescue, read_rescued, rescue_batches, serve, still_damaged,
+        ChunkPlan, ChunkRead, DamagedRange, RepairOutcome, RepairPlanner, RepairStep, RepairWriter, ScrubCursor,
+        ScrubPlan, Scrubbed, ServeMode, ServePlan, Serving, mark_unread, plan_rescue, read_rescued, rescue_batches,
+        serve, still_damaged,
     },
     retention::Retention,
     store::{
@@ -628,12 +630,12 @@ impl PartitionLog {
 
     /// Reduces `want` to the bytes after the deleted records at its start. Returns false if no batch boundary is known
     /// that has only deleted records before it. `peer_begin` is [`PartitionLog::served_from`] of another replica.
-    pub fn skip_deleted(&self, want: &mut Want, peer_begin: Option<(Offset, u64)>) -> bool {
+    pub fn skip_deleted(&self, want: &mut DamagedRange, peer_begin: Option<(Offset, u64)>) -> bool {
         want.skip_deleted(&self.segments, self.needed_from(), peer_begin)
     }
 
     /// Plans a page-by-page read of the damaged range. `None` if the range is no longer valid.
-    pub fn plan_salvage(&mut self, want: &Want) -> Option<ChunkPlan> {
+    pub fn plan_salvage(&mut self, want: &DamagedRange) -> Option<ChunkPlan> {
         want.plan_salvage(&mut self.segments)
     }
 
@@ -653,7 +655,7 @@ impl PartitionLog {
     }
 
     /// Reads bytes at a partition position for another replica's repair.
-    pub fn serve(&mut self, position: u64, length: usize, care: Care) -> Serving {
+    pub fn serve(&mut self, position: u64, length: usize, care: ServeMode) -> Serving {
         serve(&mut self.segments, &mut self.tail, position, length, care)
     }
 
@@ -701,7 +703,7 @@ impl PartitionLog {
 
     /// Plans the next repair step from partition position `from`, wrapping around. The order is: chunks with a known
     /// checksum, lost checksums, then chunks that lost both.
-    pub fn look_again(&mut self, from: u64) -> Look {
+    pub fn look_again(&mut self, from: u64) -> RepairStep {
         self.planner.look_again(&mut self.segments, &mut self.mending, from)
     }
 
@@ -711,30 +713,30 @@ impl PartitionLog {
     }
 
     /// The first range that is still damaged after a reread.
-    pub fn want(&self, read: &ChunkRead) -> Option<Want> {
+    pub fn want(&self, read: &ChunkRead) -> Option<DamagedRange> {
         still_damaged(&self.segments, read)
     }
 
     /// Verifies a fetched copy and writes it. If the checksum is lost, two copies must agree, unless `only` says that
     /// the sender, which verified its copy, is the only other replica.
-    pub fn mend(&mut self, want: &Want, bytes: &Bytes, only: bool) -> Mended {
+    pub fn mend(&mut self, want: &DamagedRange, bytes: &Bytes, only: bool) -> RepairOutcome {
         want.mend(&mut self.segments, &mut self.mending, bytes, only)
     }
 
     /// The offsets that may be unreadable until `want` is repaired.
-    pub fn offsets_of(&self, want: &Want) -> Option<Range<Offset>> {
+    pub fn offsets_of(&self, want: &DamagedRange) -> Option<Range<Offset>> {
         let segment = &self.segments[self.segments.segment_at(want.position)?];
         let (first, end) = segment.span(&want.chunks);
         Some(first.offset..end.offset)
     }
 
     /// Assembles the range from its damaged copies. `None` if the result fails the checksums.
-    pub fn merge(&self, want: &Want) -> Option<Bytes> {
+    pub fn merge(&self, want: &DamagedRange) -> Option<Bytes> {
         want.merge(&self.segments)
     }
 
     /// The read for [`PartitionLog::rescue`]. `None` if a rescue is impossible or would find nothing new.
-    pub fn plan_rescue(&mut self, want: &Want) -> Option<ChunkPlan> {
+    pub fn plan_rescue(&mut self, want: &DamagedRange) -> Option<ChunkPlan> {
         plan_rescue(&mut self.segments, want)
     }
 
@@ -742,7 +744,7 @@ impl PartitionLog {
     /// remain unreadable, or `None` if the segment changed during the read.
     pub fn rescue(
         &mut self,
-        want: &Want,
+        want: &DamagedRange,
         read: &ChunkRead,
         epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
         budget: &mut usize,
@@ -837,7 +839,7 @@ impl PartitionLog {
     }
 
     /// Appends received bytes to the copy.
-    pub fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
+    pub fn copy(&mut self, bytes: Bytes) -> Result<(), CopyMismatch> {
         self.compacted.copy(bytes)
     }
 
@@ -849,7 +851,7 @@ impl PartitionLog {
     }
 
     /// The offset to compact up to, or `None` if compaction is not due.
-    pub fn compaction_due(&self, dirt: Dirt) -> Option<Offset> {
+    pub fn compaction_due(&self, dirt: CompactionPolicy) -> Option<Offset> {
         self.compacted.compaction_due(&self.segments, self.log_start, dirt)
     }
 

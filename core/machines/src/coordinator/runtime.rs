@@ -20,7 +20,7 @@ use super::{AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext, any_coord
 
 #[derive(Debug, Default)]
 pub struct Runtime {
-    led: BTreeMap<GroupId, Led>,
+    led: BTreeMap<GroupId, Leadership>,
     last_token: u64,
     waiting: BTreeMap<(GroupId, WaiterToken), Caller>,
     by_request: BTreeSet<(RequestId, GroupId, WaiterToken)>,
@@ -37,7 +37,7 @@ pub enum Caller {
 }
 
 #[derive(Debug)]
-struct Led {
+struct Leadership {
     term: Term,
     leader: Box<dyn AnyLeader>,
     batches: Batches,
@@ -79,7 +79,7 @@ impl Batches {
     }
 }
 
-impl Led {
+impl Leadership {
     fn is_due(&self, now: Monotonic) -> bool {
         !self.batches.entries.is_empty() || self.leader.next_deadline().is_some_and(|due| due <= now)
     }
@@ -90,7 +90,7 @@ impl Runtime {
     pub fn lead(&mut self, context: &LeaderContext<'_>, partition: GroupId, term: Term, state: &dyn AnyState) {
         self.resign(partition);
         let batches = Batches { partition, entries: Vec::new() };
-        self.led.insert(partition, Led { term, leader: state.lead(context), batches });
+        self.led.insert(partition, Leadership { term, leader: state.lead(context), batches });
     }
 
     /// The leadership has ended. Waiting requests fail, and their clients look for the next coordinator.

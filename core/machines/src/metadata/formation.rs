@@ -33,7 +33,7 @@ use crate::metadata::TopicConfigs;
 /// The retry interval of [`Message::Ask`].
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval of warnings while the cluster has not formed.
-const TELL_INTERVAL: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The id and the initial members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ enum State {
         ask_at: Monotonic,
         /// The first round of requests has begun.
         has_asked: bool,
-        tell_at: Monotonic,
+        warn_at: Monotonic,
         /// The minter's directory, once this node has responded to it.
         promised: Option<DirectoryId>,
     },
@@ -183,7 +183,7 @@ impl Formation {
                 answers: BTreeMap::new(),
                 ask_at: now.monotonic + if config.join.is_empty() { config.formation_delay } else { Duration::ZERO },
                 has_asked: false,
-                tell_at: now.monotonic + TELL_INTERVAL,
+                warn_at: now.monotonic + WARNING_INTERVAL,
                 promised: None,
             },
             Some(_) => State::Formed(FormationRecord::decode(&identity.formation)?),
@@ -354,12 +354,12 @@ impl Formation {
         // Every empty node sends `Ask`, to get a record that it may have missed. Empty nodes respond only to the
         // minter.
         let mints = self.minter == Some(self.own);
-        if let State::Empty { answers, ask_at, has_asked, tell_at, .. } = &mut self.state
+        if let State::Empty { answers, ask_at, has_asked, warn_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
         {
             (*ask_at, *has_asked) = (now.monotonic + ASK_INTERVAL, true);
-            if *tell_at <= now.monotonic {
-                *tell_at = now.monotonic + TELL_INTERVAL;
+            if *warn_at <= now.monotonic {
+                *warn_at = now.monotonic + WARNING_INTERVAL;
                 self.steps.push(Step::StillWaiting);
             }
             // The responses of an incomplete round may be stale.

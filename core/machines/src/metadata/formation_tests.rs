@@ -200,7 +200,7 @@ fn a_waiting_node_warns_periodically() {
     let (config, mut now) = (config(2, THREE), Now::default());
     let mut formation = start(&config, &identity(2, 2), now);
     let mut told = 0;
-    for _ in 0..(TELL_INTERVAL * 3).as_millis() / ASK_INTERVAL.as_millis() {
+    for _ in 0..(WARNING_INTERVAL * 3).as_millis() / ASK_INTERVAL.as_millis() {
         now.monotonic = now.monotonic + ASK_INTERVAL;
         told += formation.poll(now).iter().filter(|step| **step == Step::StillWaiting).count();
     }

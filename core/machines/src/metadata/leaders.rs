@@ -90,17 +90,17 @@ impl Leaders {
     ) {
         in_sync.sort_unstable();
         in_sync.dedup();
-        self.say(group, origin, term, true, in_sync, voters);
+        self.update_own(group, origin, term, true, in_sync, voters);
     }
 
     /// Announces that this node has stopped leading `group` in `term`.
     pub fn withdraw(&mut self, group: GroupId, term: Term) {
         if let Some(known) = self.known.get(&group).filter(|known| known.node == self.own) {
-            self.say(group, known.origin, term, false, Vec::new(), Vec::new());
+            self.update_own(group, known.origin, term, false, Vec::new(), Vec::new());
         }
     }
 
-    fn say(
+    fn update_own(
         &mut self,
         group: GroupId,
         origin: ReplicaId,

@@ -179,7 +179,7 @@ fn down<'a>(
 }
 
 /// A node's index in [`Plan::nodes`].
-type Place = usize;
+type Slot = usize;
 
 /// A node's number of replicas or of preferred leaders.
 #[derive(Clone, Copy, Debug, Default)]
@@ -194,8 +194,8 @@ struct Load {
 #[derive(Clone, Copy, Debug)]
 struct Move {
     partition: usize,
-    from: Place,
-    to: Place,
+    from: Slot,
+    to: Slot,
 }
 
 struct Plan {
@@ -205,7 +205,7 @@ struct Plan {
     replicas: Vec<Load>,
     leaders: Vec<Load>,
     /// The replicas of each partition; the first one leads.
-    partitions: Vec<Vec<Place>>,
+    partitions: Vec<Vec<Slot>>,
     spread: u64,
 }
 
@@ -241,7 +241,7 @@ impl Plan {
     /// Greedily chooses the replicas of one more partition.
     fn add_partition(&mut self, factor: usize) {
         let number = self.partitions.len() as u64;
-        let mut chosen: Vec<Place> = Vec::with_capacity(factor);
+        let mut chosen: Vec<Slot> = Vec::with_capacity(factor);
         for _ in 0..factor {
             let free = (0..self.nodes.len()).filter(|place| !chosen.contains(place));
             let best = free.min_by_key(|&place| {
@@ -290,7 +290,7 @@ impl Plan {
     }
 
     /// Whether a replica can move between these nodes without reducing the spread over racks.
-    fn may_move(&self, partition: &[Place], from: Place, to: Place) -> bool {
+    fn may_move(&self, partition: &[Slot], from: Slot, to: Slot) -> bool {
         let in_rack = |rack: usize| {
             let others = partition.iter().filter(|place| **place != from);
             others.filter(|place| self.racks[**place] == rack).count()
@@ -307,11 +307,11 @@ impl Plan {
         }
         let places = 0..self.nodes.len();
         for from in places.clone() {
-            let is_end = |to: Place| self.replicas[from].exceeds(self.replicas[to]);
+            let is_end = |to: Slot| self.replicas[from].exceeds(self.replicas[to]);
             if !places.clone().any(is_end) {
                 continue;
             }
-            let mut reached: Vec<Option<(usize, Place)>> = vec![None; self.nodes.len()];
+            let mut reached: Vec<Option<(usize, Slot)>> = vec![None; self.nodes.len()];
             let mut queue = VecDeque::from([from]);
             while let Some(place) = queue.pop_front() {
                 for &partition in &held[place] {
@@ -322,7 +322,7 @@ impl Plan {
                         reached[to] = Some((partition, place));
                         if is_end(to) {
                             let steps = path(&reached, from, to).into_iter();
-                            let step = |(partition, to): (usize, Place)| {
+                            let step = |(partition, to): (usize, Slot)| {
                                 let (_, from) = reached[to].expect("it is on the path");
                                 Move { partition, from, to }
                             };
@@ -352,13 +352,13 @@ impl Plan {
 
     /// The shortest chain of leader changes that shifts one leadership from an overloaded node to an underloaded one,
     /// last step first.
-    fn uneven_leaders(&self) -> Option<Vec<(usize, Place)>> {
+    fn uneven_leaders(&self) -> Option<Vec<(usize, Slot)>> {
         let mut led = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {
             led[partition[0]].push(number);
         }
         for from in 0..self.nodes.len() {
-            let mut reached: Vec<Option<(usize, Place)>> = vec![None; self.nodes.len()];
+            let mut reached: Vec<Option<(usize, Slot)>> = vec![None; self.nodes.len()];
             let mut queue = VecDeque::from([from]);
             while let Some(place) = queue.pop_front() {
                 for &partition in &led[place] {
@@ -384,7 +384,7 @@ impl Plan {
     }
 
     /// Breaks ties differently for each partition, so that replica sets vary.
-    fn tie(&self, partition: u64, place: Place) -> u64 {
+    fn tie(&self, partition: u64, place: Slot) -> u64 {
         // The finalizer of SplitMix64.
         let mut mixed = self.spread ^ (partition << 32) ^ place as u64;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -393,7 +393,7 @@ impl Plan {
     }
 
     fn into_assignment(self) -> Vec<Vec<NodeId>> {
-        let nodes = |places: &Vec<Place>| places.iter().map(|place| self.nodes[*place]).collect();
+        let nodes = |places: &Vec<Slot>| places.iter().map(|place| self.nodes[*place]).collect();
         self.partitions.iter().map(nodes).collect()
     }
 }
@@ -417,7 +417,7 @@ impl Load {
 }
 
 /// The steps that lead from `from` to `to`, the last one first.
-fn path(reached: &[Option<(usize, Place)>], from: Place, to: Place) -> Vec<(usize, Place)> {
+fn path(reached: &[Option<(usize, Slot)>], from: Slot, to: Slot) -> Vec<(usize, Slot)> {
     let mut steps = Vec::new();
     let mut place = to;
     while place != from {

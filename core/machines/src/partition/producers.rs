@@ -148,10 +148,10 @@ impl Producers {
         }
     }
 
-    /// Checks a batch after a sequence gap. Returns `at_last` once enough retries show that the gap is final.
-    fn judge_gap(&mut self, producer: Producer, stamp: Wall, at_last: Verdict) -> Verdict {
+    /// Checks a batch after a sequence gap. Returns `final_verdict` once enough retries show that the gap is final.
+    fn judge_gap(&mut self, producer: Producer, stamp: Wall, final_verdict: Verdict) -> Verdict {
         if planted!(RefusalForgotten) {
-            return at_last;
+            return final_verdict;
         }
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
         let new = Gap { epoch, sequence, refusals: 0, behind: 0, last: stamp };
@@ -171,7 +171,7 @@ impl Producers {
         }
         gap.behind = 0;
         if gap.refusals == SEQUENCE_GAP_REFUSALS {
-            return at_last;
+            return final_verdict;
         }
         gap.refusals += 1;
         sometimes!(SequenceGapRefused);

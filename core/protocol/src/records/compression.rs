@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::BatchError;
 
 /// A consumer of streamed, decompressed records. This is a trait because each library has its own reader type.
-pub(super) trait Reading {
+pub(super) trait BodyVisitor {
     type Output;
 
     fn read(self, body: impl BufRead) -> Result<Self::Output, BatchError>;
@@ -62,7 +62,7 @@ impl Compression {
 
     /// Streams the decompressed `body` to `reading` without holding all of it. Unframed snappy is one block, of up to
     /// [`SNAPPY_BLOCK_BYTES_MAX`].
-    pub(super) fn stream<R: Reading>(self, body: &[u8], reading: R) -> Result<R::Output, BatchError> {
+    pub(super) fn stream<R: BodyVisitor>(self, body: &[u8], reading: R) -> Result<R::Output, BatchError> {
         match self {
             Self::None => reading.read(body),
             #[cfg(feature = "compression")]
@@ -126,7 +126,7 @@ mod libraries {
 
     use flate2::{Compress, Crc, FlushCompress, Status};
 
-    use super::{BatchError, Compression, Reading};
+    use super::{BatchError, BodyVisitor, Compression};
     use crate::records::{lz4::FrameReader, zstd};
 
     /// The header of snappy-java: its magic, version 1, compatible with 1.
@@ -158,7 +158,7 @@ mod libraries {
         }
     }
 
-    pub(super) fn stream<R: Reading>(
+    pub(super) fn stream<R: BodyVisitor>(
         compression: Compression,
         body: &[u8],
         reading: R,

@@ -4,7 +4,7 @@
 
 use std::io::BufRead;
 
-use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::Reading, varint};
+use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::BodyVisitor, varint};
 
 /// The largest block of LZ4, which is decompressed before its first byte is read.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
@@ -55,7 +55,7 @@ struct Validation<'a, V> {
     visit: V,
 }
 
-impl<V: FnMut(RecordSummary)> Reading for Validation<'_, V> {
+impl<V: FnMut(RecordSummary)> BodyVisitor for Validation<'_, V> {
     type Output = ();
 
     fn read(self, body: impl BufRead) -> Result<(), BatchError> {

@@ -197,7 +197,7 @@ impl Group {
 
     /// Makes a leader leave a joint configuration. If it will not be a voter afterwards, it first tries to transfer
     /// leadership.
-    pub(super) fn tend_membership(&mut self) {
+    pub(super) fn leave_joint_configuration(&mut self) {
         if !self.membership.is_joint()
             || !self.is_leader()
             || self.node.raft.has_pending_conf()

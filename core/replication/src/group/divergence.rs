@@ -171,7 +171,8 @@ impl Group {
 
     fn check_leader(&mut self, message: &mut Message, anchor: &Anchor) -> Result<(), Refused> {
         let (comparison, index) = (self.compare(anchor), LogIndex(anchor.index));
-        let conflict = if comparison == Comparison::Conflict { Some(index) } else { self.first_namesake(message) };
+        let conflict =
+            if comparison == Comparison::Conflict { Some(index) } else { self.first_conflicting_entry(message) };
         if let Some(index) = conflict {
             self.divergence.disputed = Some((Term(message.term), index));
         }
@@ -202,7 +203,7 @@ impl Group {
     }
 
     /// The first entry of an append that this log has under the same index and term, but with other bytes.
-    fn first_namesake(&self, message: &Message) -> Option<LogIndex> {
+    fn first_conflicting_entry(&self, message: &Message) -> Option<LogIndex> {
         let (log, last) = (self.log(), self.divergence.last_at_start.min(self.last_hashed()));
         message.entries.iter().take_while(|entry| entry.index <= last.0).find_map(|entry| {
             let (index, term) = (LogIndex(entry.index), Term(entry.term));

@@ -15,12 +15,12 @@ use super::{Fetch, Group, GroupOutput, Payload};
 
 #[derive(Debug, Default)]
 pub(super) struct LogReads {
-    under_way: BTreeMap<LogIndex, UnderWay>,
+    under_way: BTreeMap<LogIndex, PendingRead>,
     to_start: Vec<Fetch>,
 }
 
 #[derive(Debug)]
-struct UnderWay {
+struct PendingRead {
     /// Terms of the entries that are read, to tell later whether they are still those of the log.
     terms: Vec<Term>,
     /// Appends that raft-rs sends once the payloads are read.
@@ -77,7 +77,7 @@ impl Group {
         }
         let terms: Vec<_> = (first.0..).map(LogIndex).take(locations.len()).map(|index| log.log_term(index)).collect();
         let deliveries = delivery.into_iter().collect();
-        reads.under_way.insert(first, UnderWay { terms: terms.clone(), deliveries });
+        reads.under_way.insert(first, PendingRead { terms: terms.clone(), deliveries });
         reads.to_start.push(Fetch { first, terms, locations });
     }
 

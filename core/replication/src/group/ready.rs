@@ -15,7 +15,7 @@ impl Group {
     pub fn poll(&mut self, out: &mut GroupOutput) {
         loop {
             self.start_read_round();
-            self.tend_membership();
+            self.leave_joint_configuration();
             self.serve_log_reads();
             if !self.node.has_ready() {
                 break;
@@ -90,7 +90,7 @@ impl Group {
         let changes_vote = (hard_state.term, hard_state.vote) != (self.written.term, self.written.vote);
         let mut records = Vec::new();
         for entry in entries {
-            self.meet_members_of(&entry);
+            self.introduce_members_of(&entry);
             records.push(WalRecord::Entry(EntryRecord {
                 group: self.group,
                 index: LogIndex(entry.index),
@@ -124,7 +124,7 @@ impl Group {
     }
 
     /// Accepts messages of the replicas that a membership change names, even before it is applied.
-    fn meet_members_of(&mut self, entry: &Entry) {
+    fn introduce_members_of(&mut self, entry: &Entry) {
         let Some(change) = membership_change(entry.get_entry_type(), &entry.data) else { return };
         for step in &change.changes {
             self.introduce(ReplicaId(step.node_id));

@@ -127,7 +127,7 @@ impl Group {
     }
 
     /// The start of the group that replaces this one at the snapshot `position`. The caller pauses this group until the
-    /// switch record is durable. The old log is dropped, except for the part that [`GroupStart::keep_behind`] keeps.
+    /// switch record is durable. The old log is dropped, except for the part that [`GroupStart::keep_suffix`] keeps.
     /// `removed`: the former members that the sender knows.
     pub fn switch(
         &self,

@@ -47,7 +47,7 @@ pub enum StartError {
     #[error("the entry at {index} has term {term}, the one before it {before}")]
     TermDecreases { index: LogIndex, term: Term, before: Term },
     #[error("entries up to {commit} were committed, but the log ends at {last}")]
-    CommitBehindLog { commit: LogIndex, last: LogIndex },
+    CommitBeyondLog { commit: LogIndex, last: LogIndex },
     #[error("entries up to {applied} were applied, but the log holds those behind {truncated} up to {last}")]
     AppliedOutsideLog { applied: LogIndex, truncated: LogIndex, last: LogIndex },
     #[error("the log ends in term {last}, but the hard state knows only term {term}")]
@@ -101,7 +101,7 @@ impl GroupStart {
     /// Keeps the old log's entries after the snapshot, if that log holds the snapshot's last entry: they may have been
     /// acknowledged (Raft, section 7). Otherwise its entries are in the snapshot or were never committed. `log` must be
     /// durable.
-    pub fn keep_behind(&mut self, log: &LogView, commit: LogIndex) {
+    pub fn keep_suffix(&mut self, log: &LogView, commit: LogIndex) {
         let (index, term) = (self.log.truncated_index(), self.log.log_term(self.log.truncated_index()));
         if let Some(log) = log.behind(index, term) {
             self.hard_state.commit = self.hard_state.commit.max(commit.min(log.last_log_index()));
@@ -128,7 +128,7 @@ impl GroupStart {
             return Err(StartError::AppliedOutsideLog { applied: self.applied, truncated, last });
         }
         if self.commit() > last {
-            return Err(StartError::CommitBehindLog { commit: self.commit(), last });
+            return Err(StartError::CommitBeyondLog { commit: self.commit(), last });
         }
         let last_term = self.log.log_term(last);
         if last_term > self.hard_state.term {

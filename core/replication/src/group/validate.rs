@@ -47,7 +47,7 @@ pub enum Invalid {
     #[error("malformed membership change entry")]
     EntryChange,
     #[error("everything up to {commit} is committed, but this log, which was acknowledged, ends at {last}")]
-    CommitBehindLog { commit: LogIndex, last: LogIndex },
+    CommitBeyondLog { commit: LogIndex, last: LogIndex },
     #[error("entries up to {index} are acknowledged that were never sent")]
     Acknowledgement { index: LogIndex },
     #[error("a snapshot needs a place that agrees with the log and a membership that names its receiver")]
@@ -67,7 +67,7 @@ impl Receiver<'_> {
     /// Validates a message and returns its type.
     pub(super) fn check(&self, message: &Message) -> Result<MessageType, Invalid> {
         let message_type = MessageType::try_from(message.msg_type).map_err(|_| Invalid::Type(message.msg_type))?;
-        if !travels(message_type) {
+        if !is_peer_message(message_type) {
             return Err(Invalid::Type(message.msg_type));
         }
         self.check_sender(message)?;
@@ -80,7 +80,7 @@ impl Receiver<'_> {
                 // A heartbeat's commit index never exceeds the index that this replica acknowledged.
                 if is_current && message.commit > self.last.0 {
                     let commit = LogIndex(message.commit);
-                    return Err(Invalid::CommitBehindLog { commit, last: self.last });
+                    return Err(Invalid::CommitBeyondLog { commit, last: self.last });
                 }
             }
             MessageType::MsgAppendResponse => {
@@ -129,7 +129,7 @@ impl Receiver<'_> {
 
 /// Whether a message type may come from a peer. Proposals, reads and transfer requests are never forwarded through
 /// Raft.
-fn travels(message_type: MessageType) -> bool {
+fn is_peer_message(message_type: MessageType) -> bool {
     match message_type {
         MessageType::MsgAppend
         | MessageType::MsgAppendResponse

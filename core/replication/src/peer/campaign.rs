@@ -46,7 +46,7 @@ pub fn majority_up(voters: impl IntoIterator<Item = ReplicaId>, mut up: impl FnM
 #[derive(Debug)]
 pub struct Campaign {
     /// This replica's rank among the voters that are up. `None` if it is not a voter.
-    place: Option<Place>,
+    place: Option<Rank>,
     /// The last known value of [`Electorate::electable`].
     electable: bool,
     next: Option<Monotonic>,
@@ -57,7 +57,7 @@ pub struct Campaign {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct Rank {
     rank: u32,
     of: u32,
 }
@@ -65,14 +65,14 @@ struct Place {
 impl Campaign {
     /// Starts a schedule when the leader is lost.
     pub fn new(now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) -> Self {
-        let place = Place::of(electorate);
+        let place = Rank::of(electorate);
         let next = place.map(|place| place.first_slot(now, jitter));
         Self { place, electable: electorate.electable, next, attempts: 0, under_way: false }
     }
 
     /// Adapts the schedule to the current view of the voters.
     pub fn follow(&mut self, now: Monotonic, electorate: &Electorate<'_>, jitter: &mut Stream) {
-        let place = Place::of(electorate);
+        let place = Rank::of(electorate);
         let was_electable = std::mem::replace(&mut self.electable, electorate.electable);
         if place != self.place || electorate.electable && !was_electable {
             self.place = place;
@@ -94,7 +94,7 @@ impl Campaign {
             self.next = Some(place.next_slot(now, self.attempts.min(DOUBLINGS_MAX), jitter));
             self.attempts += 1;
         } else {
-            self.next = Some(now + limits::CAMPAIGN_HOPELESS_PAUSE);
+            self.next = Some(now + limits::CAMPAIGN_NO_QUORUM_PAUSE);
         }
         self.under_way
     }
@@ -115,7 +115,7 @@ impl Campaign {
     }
 }
 
-impl Place {
+impl Rank {
     fn of(electorate: &Electorate<'_>) -> Option<Self> {
         let mut place = None;
         let mut up = 0;

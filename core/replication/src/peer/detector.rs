@@ -39,7 +39,7 @@ pub struct Echo {
 
 /// The failure detection fields of a received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Heard {
+pub struct ReceivedPing {
     pub boot: BootNumber,
     pub ping: Ping,
     pub echo: Option<Echo>,
@@ -172,7 +172,7 @@ impl Detector {
     }
 
     /// A frame of this peer arrived. Frames of an earlier process of the peer change nothing.
-    pub fn handle_frame(&mut self, now: Monotonic, node: NodeId, heard: &Heard) {
+    pub fn handle_frame(&mut self, now: Monotonic, node: NodeId, heard: &ReceivedPing) {
         self.handle_boot(now, node, heard.boot);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
         if pair.boot != Some(heard.boot) {
@@ -260,7 +260,7 @@ impl Detector {
         let pause = since.saturating_sub(limits::PEER_OWN_PAUSE);
         if !pause.is_zero() {
             for pair in self.pairs.values_mut() {
-                pair.stand_still(now, pause);
+                pair.extend_deadlines(now, pause);
             }
         }
         self.last_turn = self.last_turn.max(Some(now));
@@ -372,7 +372,7 @@ impl Pair {
         self.doublings != before
     }
 
-    fn stand_still(&mut self, now: Monotonic, pause: Duration) {
+    fn extend_deadlines(&mut self, now: Monotonic, pause: Duration) {
         self.proven = (self.proven + pause).min(now);
         if let Some(relink) = &mut self.relink {
             relink.deadline = relink.deadline + pause;

@@ -19,10 +19,10 @@ use kauri_base::{
 use super::{Hello, Peer, Peers, Rejection};
 
 /// A guest that is down is forgotten this long after its last hello.
-const GUEST_PATIENCE: Duration = Duration::from_secs(10);
+const GUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum PeerRole {
     Member,
     Guest { until: Monotonic },
     Seed,
@@ -37,9 +37,9 @@ impl Peers {
 
     /// Introduces this node at these addresses, again and again, until the next call.
     pub fn set_seeds(&mut self, now: Now, addresses: &[String]) {
-        self.remove_peers(now.monotonic, |_, peer| peer.standing == Standing::Seed);
+        self.remove_peers(now.monotonic, |_, peer| peer.standing == PeerRole::Seed);
         for (address, number) in addresses.iter().zip(1..) {
-            self.peers.insert(NodeId(-number), Peer::new(now.monotonic, address.clone(), Standing::Seed));
+            self.peers.insert(NodeId(-number), Peer::new(now.monotonic, address.clone(), PeerRole::Seed));
             self.rest = None;
         }
     }
@@ -50,16 +50,16 @@ impl Peers {
 
     /// Makes the sender of a hello a peer, if it is none yet.
     pub(super) fn admit(&mut self, now: Monotonic, node: NodeId, hello: &Hello) -> Result<(), Rejection> {
-        let guest = Standing::Guest { until: now + GUEST_PATIENCE };
+        let guest = PeerRole::Guest { until: now + GUEST_TIMEOUT };
         if let Some(peer) = self.peers.get_mut(&node) {
-            if peer.standing != Standing::Member {
+            if peer.standing != PeerRole::Member {
                 peer.standing = guest;
             }
             return Ok(());
         }
-        let has_seeds = self.peers.values().any(|peer| peer.standing == Standing::Seed);
-        let is_alone = self.peers.values().all(|peer| peer.standing != Standing::Member);
-        let guests = self.peers.values().filter(|peer| matches!(peer.standing, Standing::Guest { .. })).count();
+        let has_seeds = self.peers.values().any(|peer| peer.standing == PeerRole::Seed);
+        let is_alone = self.peers.values().all(|peer| peer.standing != PeerRole::Member);
+        let guests = self.peers.values().filter(|peer| matches!(peer.standing, PeerRole::Guest { .. })).count();
         let is_open = self.configured.is_some() && (self.own.cluster.is_some() || has_seeds || is_alone);
         if !is_open || guests >= PEER_GUESTS_MAX || !is_address(&hello.address) {
             return Err(Rejection::UnknownNode(node));
@@ -81,7 +81,7 @@ impl Peers {
     }
 
     pub(super) fn expire_guests(&mut self, now: Monotonic) {
-        let is_over = |peer: &Peer| matches!(peer.standing, Standing::Guest { until } if until <= now);
+        let is_over = |peer: &Peer| matches!(peer.standing, PeerRole::Guest { until } if until <= now);
         let over = self.peers.iter().filter(|(node, peer)| is_over(peer) && !self.detector.is_up(**node));
         let over: Vec<NodeId> = over.map(|(node, _)| *node).collect();
         self.remove_peers(now, |node, _| over.contains(&node));

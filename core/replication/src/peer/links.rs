@@ -249,22 +249,22 @@ impl Outgoing {
     }
 
     /// Whether the link has timed out and must be closed.
-    pub(super) fn is_hopeless(&self, now: Monotonic, lane: Lane, down: bool) -> Hopeless {
+    pub(super) fn timeout_kind(&self, now: Monotonic, lane: Lane, down: bool) -> LinkTimeout {
         match self.state {
-            OutgoingState::Idle { .. } => Hopeless::No,
-            OutgoingState::Dialling { deadline, .. } if deadline <= now => Hopeless::DialTimeout,
-            OutgoingState::Dialling { .. } => Hopeless::No,
+            OutgoingState::Idle { .. } => LinkTimeout::No,
+            OutgoingState::Dialling { deadline, .. } if deadline <= now => LinkTimeout::DialTimeout,
+            OutgoingState::Dialling { .. } => LinkTimeout::No,
             OutgoingState::Established { since, .. } => {
                 let silent = down && now.since(since) >= limits::PEER_REDIAL_WHILE_DOWN;
                 let stalled = lane == Lane::Bulk && self.stalled_at().is_some_and(|at| at <= now);
-                if silent || stalled { Hopeless::Silent } else { Hopeless::No }
+                if silent || stalled { LinkTimeout::Silent } else { LinkTimeout::No }
             }
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Hopeless {
+pub(super) enum LinkTimeout {
     No,
     DialTimeout,
     Silent,

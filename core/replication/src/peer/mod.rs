@@ -34,14 +34,14 @@ use self::{
     clock::ClockSample,
     detector::{Detector, LinkChange, Verdict},
     frame::{Header, Lane, Received},
-    guests::Standing,
-    links::{Hopeless, Incoming, LinkIds, Outgoing},
+    guests::PeerRole,
+    links::{Incoming, LinkIds, LinkTimeout, Outgoing},
     section::RaftSection,
     window::{Backlog, SendWindow},
 };
 pub use self::{
     receive::Rejection,
-    section::{ControlKind, Envelope, Hello, Seen, Spoken},
+    section::{ControlKind, Envelope, Hello, MessageSummary, Seen},
 };
 
 #[cfg(test)]
@@ -154,12 +154,12 @@ pub struct Peers {
     /// Collected since the last poll.
     events: Vec<PeerEvent>,
     /// Set when a poll leaves no work, and cleared by any later event.
-    rest: Option<Rest>,
+    rest: Option<Idle>,
 }
 
 /// Nothing is to be done before `until`, unless something happens.
 #[derive(Clone, Copy, Debug)]
-struct Rest {
+struct Idle {
     until: Option<Monotonic>,
 }
 
@@ -170,7 +170,7 @@ struct Peer {
     has_told_address: bool,
     /// The address of a member in the metadata. The configuration or a hello may override it in `address`.
     registered_address: String,
-    standing: Standing,
+    standing: PeerRole,
     outgoing: [Outgoing; 2],
     window: SendWindow,
     /// Per lane the newest link that the peer dialled.
@@ -195,7 +195,7 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(now: Monotonic, address: String, standing: Standing) -> Self {
+    fn new(now: Monotonic, address: String, standing: PeerRole) -> Self {
         Self {
             address,
             has_told_address: false,
@@ -250,12 +250,12 @@ impl Peers {
     /// Links to a member that is no longer named or has moved are closed.
     pub fn set_peers(&mut self, now: Now, addresses: &BTreeMap<NodeId, String>) {
         let now = now.monotonic;
-        self.remove_peers(now, |node, peer| peer.standing == Standing::Member && !addresses.contains_key(&node));
+        self.remove_peers(now, |node, peer| peer.standing == PeerRole::Member && !addresses.contains_key(&node));
         let own = self.own.node;
         for (&node, registered) in addresses.iter().filter(|&(&node, _)| node != own) {
             let address = self.configured_address(node).unwrap_or(registered).clone();
-            let peer = self.peers.entry(node).or_insert_with(|| Peer::new(now, address.clone(), Standing::Member));
-            peer.standing = Standing::Member;
+            let peer = self.peers.entry(node).or_insert_with(|| Peer::new(now, address.clone(), PeerRole::Member));
+            peer.standing = PeerRole::Member;
             peer.registered_address.clone_from(registered);
             if !peer.has_told_address {
                 self.set_address(now, node, address);
@@ -295,14 +295,14 @@ impl Peers {
 
     fn peers_changed(&mut self, now: Monotonic) {
         self.rest = None;
-        let nodes = self.peers.iter().filter(|(_, peer)| peer.standing != Standing::Seed);
+        let nodes = self.peers.iter().filter(|(_, peer)| peer.standing != PeerRole::Seed);
         self.detector.set_peers(now, nodes.map(|(node, _)| *node));
     }
 
     /// The other members, and the guests that are up.
     pub fn others(&self) -> impl Iterator<Item = NodeId> + Clone {
         let others =
-            self.peers.iter().filter(|(node, peer)| peer.standing == Standing::Member || self.detector.is_up(**node));
+            self.peers.iter().filter(|(node, peer)| peer.standing == PeerRole::Member || self.detector.is_up(**node));
         others.map(|(node, _)| *node)
     }
 
@@ -385,7 +385,7 @@ impl Peers {
             && !self.peers.values().any(owes_frame);
         // Work that was pending before this frame is still pending.
         let had_rest = self.rest.is_some();
-        self.rest = (is_calm && had_rest).then_some(Rest { until });
+        self.rest = (is_calm && had_rest).then_some(Idle { until });
         if is_calm { Urgency::CanWait } else { Urgency::Now }
     }
 
@@ -457,7 +457,7 @@ impl Peers {
         self.backlog.handed_on(backlog);
         // Fast path: most turns have no work for the peers.
         let moved = self.detector.pass(now.monotonic);
-        if let Some(Rest { until }) = self.rest
+        if let Some(Idle { until }) = self.rest
             && !moved
             && until.is_none_or(|until| until > now.monotonic)
         {
@@ -481,13 +481,13 @@ impl Peers {
         }
         events.append(&mut self.events);
         self.flush(now, effects);
-        self.rest = Some(Rest { until: self.find_deadline() });
+        self.rest = Some(Idle { until: self.find_deadline() });
     }
 
     /// When [`Peers::poll`] has to be called if nothing else happens.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         match self.rest {
-            Some(Rest { until }) => until,
+            Some(Idle { until }) => until,
             None => self.find_deadline(),
         }
     }
@@ -615,7 +615,7 @@ impl Peers {
         let established = outgoing.established().is_some();
         outgoing.lost(now, &mut self.jitter);
         peer.window.link_lost(lane);
-        if peer.standing == Standing::Seed {
+        if peer.standing == PeerRole::Seed {
             return;
         }
         let change = if established { LinkChange::Lost } else { LinkChange::DialFailed };
@@ -661,22 +661,22 @@ impl Peers {
         for (&node, peer) in &self.peers {
             let down = !self.detector.is_up(node);
             for lane in Lane::ALL {
-                match peer.outgoing[lane.index()].is_hopeless(now, lane, down) {
-                    Hopeless::No => {}
-                    reason @ (Hopeless::DialTimeout | Hopeless::Silent) => hopeless.push((node, lane, reason)),
+                match peer.outgoing[lane.index()].timeout_kind(now, lane, down) {
+                    LinkTimeout::No => {}
+                    reason @ (LinkTimeout::DialTimeout | LinkTimeout::Silent) => hopeless.push((node, lane, reason)),
                 }
             }
         }
         for (node, lane, reason) in hopeless {
             match reason {
-                Hopeless::No => {}
-                Hopeless::DialTimeout => {
+                LinkTimeout::No => {}
+                LinkTimeout::DialTimeout => {
                     let peer = self.peers.get_mut(&node).expect("it was just looked at");
                     peer.refuses_since = None;
                     self.closes.extend(peer.outgoing[lane.index()].link());
                     self.dialled_link_lost(now, node, lane);
                 }
-                Hopeless::Silent => self.renew_lane(now, node, lane),
+                LinkTimeout::Silent => self.renew_lane(now, node, lane),
             }
         }
         let late: Vec<LinkId> = self
@@ -734,7 +734,7 @@ impl Peers {
             }
             for lane in Lane::ALL {
                 if let Some(link) = peer.outgoing[lane.index()].dial(now.monotonic, &mut self.ids) {
-                    let node = (peer.standing != Standing::Seed).then_some(node);
+                    let node = (peer.standing != PeerRole::Seed).then_some(node);
                     effects.peer_dials.push(PeerDial { link, node, address: peer.address.clone() });
                 }
             }

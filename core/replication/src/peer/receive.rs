@@ -17,15 +17,15 @@ use raft::prelude::{Message, MessageType};
 use crate::peer::{
     PeerEvent, Peers,
     clock::ClockSample,
-    detector::Heard,
+    detector::ReceivedPing,
     frame::{Frame, FrameError, Header, Lane, Sections},
-    guests::Standing,
+    guests::PeerRole,
     links::{Incoming, LinkIds, OpenLink},
     section::{ControlKind, Hello, Section, Seen},
 };
 
 /// How often the wall time that a majority agrees on is recorded.
-const AGREED_ANEW: Duration = Duration::from_secs(1);
+const AGREED_TIME_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a link was closed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,7 +93,7 @@ impl Peers {
             None => match self.dialled(link) {
                 Some((node, lane)) => {
                     self.closes.push(link);
-                    let is_seed = self.peers[&node].standing == Standing::Seed;
+                    let is_seed = self.peers[&node].standing == PeerRole::Seed;
                     let refusal = if is_seed { self.decode_refusal(frame) } else { None };
                     self.events.push(refusal.unwrap_or(PeerEvent::Rejected {
                         link,
@@ -328,10 +328,10 @@ impl Peers {
                 let round_trip = now.monotonic.since(Monotonic(echo.ping.0)).saturating_sub(echo.hold);
                 peer.clock = Some(ClockSample::new(now, header.wall, round_trip));
             }
-            let heard = Heard { boot: header.boot, ping: header.ping, echo: header.echo };
+            let heard = ReceivedPing { boot: header.boot, ping: header.ping, echo: header.echo };
             self.detector.handle_frame(now.monotonic, header.from, &heard);
             // The monotonic clock extrapolates between these samples.
-            let is_old = self.agreed.is_none_or(|(then, _)| now.monotonic.since(then) >= AGREED_ANEW);
+            let is_old = self.agreed.is_none_or(|(then, _)| now.monotonic.since(then) >= AGREED_TIME_INTERVAL);
             if is_old && let Some(offset) = self.median_clock_offset(now) {
                 self.agreed = Some((now.monotonic, Wall(now.wall.0.saturating_add(offset))));
             }

@@ -74,7 +74,7 @@ pub struct Envelope {
 
 /// A summary of a Raft message, for traces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Spoken {
+pub struct MessageSummary {
     pub envelope: Envelope,
     pub message: MessageType,
     pub term: Term,
@@ -85,14 +85,14 @@ pub struct Spoken {
     pub is_refusal: bool,
 }
 
-impl Spoken {
+impl MessageSummary {
     /// Whether the message is a heartbeat or a response to one.
     pub fn is_heartbeat(&self) -> bool {
         matches!(self.message, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
     }
 }
 
-impl fmt::Display for Spoken {
+impl fmt::Display for MessageSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { envelope, message, term, entries, index, is_refusal } = self;
         write!(f, "{message:?} of group {} in term {term}, index {index}", envelope.group)?;
@@ -153,10 +153,10 @@ impl SectionKind {
 
 impl Section {
     /// Summarizes a Raft message; `None` for other sections.
-    pub fn spoken(&self) -> Option<Spoken> {
+    pub fn spoken(&self) -> Option<MessageSummary> {
         let Self::Raft(envelope, message) = self else { return None };
         let ends = message.entries.first().zip(message.entries.last());
-        Some(Spoken {
+        Some(MessageSummary {
             envelope: *envelope,
             message: message.msg_type(),
             term: Term(message.term),

@@ -20,11 +20,11 @@ use crate::group::{FaultyEntry, Payload};
 
 /// One replica's search for the payload of its first faulty entry.
 #[derive(Debug)]
-pub struct Asking {
+pub struct PayloadSearch {
     entry: Option<FaultyEntry>,
     open: Option<Open>,
     /// The result from each member in this round.
-    round: BTreeMap<ReplicaId, Heard>,
+    round: BTreeMap<ReplicaId, MemberResult>,
     /// The member that got the last request. Members take turns in id order.
     last: ReplicaId,
     pause: Duration,
@@ -40,7 +40,7 @@ struct Open {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
+enum MemberResult {
     /// The member did not respond, or was busy.
     Nothing,
     Compacted,
@@ -61,7 +61,7 @@ pub enum Next {
     Unknown,
 }
 
-impl Default for Asking {
+impl Default for PayloadSearch {
     fn default() -> Self {
         Self {
             entry: None,
@@ -74,7 +74,7 @@ impl Default for Asking {
     }
 }
 
-impl Asking {
+impl PayloadSearch {
     /// The next step for `entry`, the first faulty one without a running repair. `others` are the other members.
     /// `number` counts the requests of this process.
     pub fn poll(
@@ -89,7 +89,7 @@ impl Asking {
             *self = Self { entry: Some(entry), last: self.last, ..Self::default() };
         }
         if let Some(open) = self.open.take_if(|open| open.until <= now) {
-            self.round.insert(open.to, Heard::Nothing);
+            self.round.insert(open.to, MemberResult::Nothing);
         }
         if self.open.is_some() || self.pause_until.is_some_and(|until| until > now) {
             return Next::Wait;
@@ -109,9 +109,9 @@ impl Asking {
         let round = std::mem::take(&mut self.round);
         self.pause_until = Some(now + self.pause);
         self.pause = (self.pause * 2).min(REPAIR_PAUSE_MAX);
-        if round.values().any(|heard| *heard == Heard::Compacted) {
+        if round.values().any(|heard| *heard == MemberResult::Compacted) {
             Next::Compacted
-        } else if round.values().all(|heard| *heard == Heard::HasNot) {
+        } else if round.values().all(|heard| *heard == MemberResult::HasNot) {
             Next::Nowhere
         } else {
             Next::Unknown
@@ -121,7 +121,7 @@ impl Asking {
     /// Records that the last request could not be sent.
     pub fn not_sent(&mut self) {
         if let Some(open) = self.open.take() {
-            self.round.insert(open.to, Heard::Nothing);
+            self.round.insert(open.to, MemberResult::Nothing);
         }
     }
 
@@ -137,12 +137,12 @@ impl Asking {
         let heard = match answer.reply {
             Reply::Payload(payload) => {
                 // If the payload turns out to be wrong, this member counts as not having it.
-                self.round.insert(open.to, Heard::HasNot);
+                self.round.insert(open.to, MemberResult::HasNot);
                 return Some((entry, payload));
             }
-            Reply::Refused(Refusal::Compacted) => Heard::Compacted,
-            Reply::Refused(Refusal::Lost | Refusal::Absent) => Heard::HasNot,
-            Reply::Refused(Refusal::Busy) => Heard::Nothing,
+            Reply::Refused(Refusal::Compacted) => MemberResult::Compacted,
+            Reply::Refused(Refusal::Lost | Refusal::Absent) => MemberResult::HasNot,
+            Reply::Refused(Refusal::Busy) => MemberResult::Nothing,
         };
         self.round.insert(open.to, heard);
         None
@@ -170,14 +170,14 @@ mod tests {
     const OWN: (GroupId, ReplicaId) = (GroupId(7), ReplicaId(1));
 
     struct Story {
-        asking: Asking,
+        asking: PayloadSearch,
         number: u64,
         now: Monotonic,
     }
 
     impl Story {
         fn new() -> Self {
-            Self { asking: Asking::default(), number: 0, now: AT }
+            Self { asking: PayloadSearch::default(), number: 0, now: AT }
         }
 
         fn poll(&mut self) -> Next {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn without_other_members_the_entry_is_lost() {
-        let mut asking = Asking::default();
+        let mut asking = PayloadSearch::default();
         assert_eq!(asking.poll(AT, OWN, ENTRY, &BTreeSet::new(), &mut 0), Next::Nowhere);
     }
 }

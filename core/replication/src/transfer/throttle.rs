@@ -11,7 +11,7 @@ use kauri_base::{
 };
 
 /// The interval between two samples of the gap.
-const LOOK: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The rate is high enough if the gap closes within this time.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ impl Throttle {
         self.paid_at = self.paid_at.max(now) + cost;
         match self.looked {
             None => self.looked = Some((now, gap)),
-            Some((at, before)) if now.since(at) >= LOOK => {
+            Some((at, before)) if now.since(at) >= SAMPLE_INTERVAL => {
                 let closed = u128::from(before.saturating_sub(gap));
                 let in_time = closed * CLOSED_WITHIN.as_nanos() >= u128::from(gap) * now.since(at).as_nanos();
                 if !in_time {

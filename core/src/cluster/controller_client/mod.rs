@@ -229,7 +229,7 @@ impl ControllerClient {
             };
             self.calls.start(now, command, Caller::Registration);
         }
-        if self.producer_ids.should_ask(now) {
+        if self.producer_ids.should_request(now) {
             let command = AllocateProducerIds { node: self.registration.node, count: producer_ids::BLOCK };
             self.calls.start(now, MetadataCommand::AllocateProducerIds(command), Caller::ProducerIds);
         }

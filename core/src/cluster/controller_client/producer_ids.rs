@@ -54,7 +54,7 @@ impl ProducerIds {
     }
 
     /// Whether to request a block now. If so, the caller must report the result with `arrived` or `failed`.
-    pub(super) fn should_ask(&mut self, now: Monotonic) -> bool {
+    pub(super) fn should_request(&mut self, now: Monotonic) -> bool {
         let left: i64 = self.blocks.iter().map(|(next, end)| end - next).sum();
         self.retry_at.take_if(|at| *at <= now);
         let ask = !self.asked && left < REFILL_BELOW && self.retry_at.is_none();
@@ -93,17 +93,17 @@ mod tests {
         let mut ids = ProducerIds::default();
         assert_eq!(ids.take(), None);
         let now = Monotonic(1);
-        assert!(ids.should_ask(now));
-        assert!(!ids.should_ask(now), "one block at a time");
+        assert!(ids.should_request(now));
+        assert!(!ids.should_request(now), "one block at a time");
         ids.failed(now);
-        assert!(!ids.should_ask(now), "a failure is not repeated at once");
+        assert!(!ids.should_request(now), "a failure is not repeated at once");
         let now = now + RETRY;
-        assert!(ids.should_ask(now));
+        assert!(ids.should_request(now));
         ids.arrived(now, ProducerId(5000), BLOCK);
         let mut taken = BTreeSet::new();
         for _ in 0..BLOCK {
             assert!(taken.insert(ids.take().unwrap()));
-            if ids.should_ask(now) {
+            if ids.should_request(now) {
                 ids.arrived(now, ProducerId(9000), BLOCK);
             }
         }

@@ -38,7 +38,7 @@ pub(crate) struct Quorum {
 }
 
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct PendingRead {
     leader: NodeId,
     /// `None` if the read failed and awaits a retry.
     number: Option<u64>,
@@ -51,7 +51,7 @@ pub(crate) struct Asked {
 pub(super) struct MetadataReadIndex {
     /// Client requests that wait for the next read.
     waiting: BTreeSet<RequestId>,
-    asked: Option<Asked>,
+    asked: Option<PendingRead>,
     last_number: u64,
     /// Confirmed requests, by the image version that they wait for.
     behind: BTreeMap<ImageVersion, BTreeSet<RequestId>>,
@@ -99,8 +99,13 @@ impl MetadataReadIndex {
         self.is_wanted = false;
         self.last_number += 1;
         let requests = std::mem::take(&mut self.waiting);
-        self.asked =
-            Some(Asked { leader, number: Some(self.last_number), sent: now, until: now + RESPONSE_MAX, requests });
+        self.asked = Some(PendingRead {
+            leader,
+            number: Some(self.last_number),
+            sent: now,
+            until: now + RESPONSE_MAX,
+            requests,
+        });
         Some((leader, self.last_number))
     }
 
@@ -111,7 +116,7 @@ impl MetadataReadIndex {
         number: u64,
         confirmed: Option<(ImageVersion, Quorum)>,
     ) {
-        let is_answered = |asked: &&mut Asked| (asked.leader, asked.number) == (leader, Some(number));
+        let is_answered = |asked: &&mut PendingRead| (asked.leader, asked.number) == (leader, Some(number));
         let Some(asked) = self.asked.as_mut().filter(is_answered) else { return };
         if let Some((version, quorum)) = confirmed {
             self.behind.entry(version).or_default().append(&mut asked.requests);

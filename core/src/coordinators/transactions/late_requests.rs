@@ -6,7 +6,7 @@
 //! refused request comes again. A late copy is never retried, because its connection is closed.
 //!
 //! kafkajs does not repeat EndTxn, so a transaction coordinator skips the refusal if the request cannot be such a copy:
-//! see [`Known::rules_out_late_copy`].
+//! see [`TrackedProducer::rules_out_late_copy`].
 //!
 //! Invariant: forgetting a connection costs its producer one retry, and never admits a late copy.
 
@@ -28,8 +28,8 @@ use crate::{
 /// Each producer's connection. A full `recent` replaces `older`, so forged producer ids evict only idle producers.
 #[derive(Debug, Default)]
 pub(super) struct ProducerConnections {
-    recent: BTreeMap<Key, Known>,
-    older: BTreeMap<Key, Known>,
+    recent: BTreeMap<Key, TrackedProducer>,
+    older: BTreeMap<Key, TrackedProducer>,
     /// Connections that had a request admitted and are not closed yet.
     open: BTreeSet<ConnectionId>,
 }
@@ -38,7 +38,7 @@ pub(super) struct ProducerConnections {
 type Key = (GroupId, ProducerId, TransactionalId);
 
 #[derive(Debug)]
-struct Known {
+struct TrackedProducer {
     term: Term,
     epoch: ProducerEpoch,
     /// The last admitted request.
@@ -62,7 +62,7 @@ struct Attempt {
     fingerprint: u64,
 }
 
-impl Known {
+impl TrackedProducer {
     /// Whether a request to a transaction coordinator cannot belong to an earlier transaction than the last admitted
     /// one.
     ///
@@ -100,7 +100,7 @@ impl ProducerConnections {
         if self.recent.len() >= PRODUCERS_MAX / 2 {
             self.older = std::mem::take(&mut self.recent);
         }
-        let new = || Known {
+        let new = || TrackedProducer {
             term,
             epoch: producer.epoch,
             last: None,

@@ -33,10 +33,10 @@ pub(super) struct Transfers {
     /// Outgoing transfers.
     senders: BTreeMap<GroupId, Sender>,
     /// Responses to send.
-    answers: Vec<(NodeId, PeerResponse)>,
+    responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
-    last_question: u64,
+    last_request: u64,
     /// The number of snapshots installed since the start.
     pub(super) received: u64,
     last_snapshot: u64,

@@ -131,17 +131,17 @@ impl Repair {
                         "from" => ?local.source);
                     let receiver = self.transfers.receivers.remove(&id).expect("looked at above");
                     if let Some(source) = local.source {
-                        let question = receiver.give_up(source, &mut self.transfers.last_question);
+                        let request = receiver.give_up(source, &mut self.transfers.last_request);
                         // If this message is lost, the leader's timeout has the same effect.
-                        self.send_snapshot_request(host, now, &question);
+                        self.send_snapshot_request(host, now, &request);
                     }
                     continue;
                 }
             }
-            let Transfers { receivers, last_question, .. } = &mut self.transfers;
+            let Transfers { receivers, last_request, .. } = &mut self.transfers;
             let receiver = receivers.get_mut(&id).expect("it is removed above only");
-            if let Some(question) = receiver.poll(now.monotonic, &local, last_question)
-                && !self.send_snapshot_request(host, now, &question)
+            if let Some(request) = receiver.poll(now.monotonic, &local, last_request)
+                && !self.send_snapshot_request(host, now, &request)
                 && let Some(receiver) = self.transfers.receivers.get_mut(&id)
             {
                 receiver.not_sent(now.monotonic);
@@ -185,9 +185,9 @@ impl Repair {
         candidates.min_by_key(rank).map(|(member, _)| member).filter(|member| Some(*member) != replica.group.leader())
     }
 
-    fn send_snapshot_request(&mut self, host: &mut Host<'_>, now: Now, question: &PeerRequest) -> bool {
-        let node = host.replicas.get(&question.group).and_then(|replica| replica.node_of(question.to));
-        host.network.try_request(now, node, PeerMessage::SnapshotRequest, question.encode())
+    fn send_snapshot_request(&mut self, host: &mut Host<'_>, now: Now, request: &PeerRequest) -> bool {
+        let node = host.replicas.get(&request.group).and_then(|replica| replica.node_of(request.to));
+        host.network.try_request(now, node, PeerMessage::SnapshotRequest, request.encode())
     }
 
     pub(crate) fn on_snapshot_response(

@@ -49,9 +49,9 @@ impl Repair {
         from: NodeId,
         bytes: &Bytes,
     ) -> Decoded {
-        let question = PeerRequest::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&question.group) else { return Ok(()) };
-        if replica.node_of(question.from) != Some(from) || question.to != replica.group.replica() {
+        let request = PeerRequest::decode(bytes)?;
+        let Some(replica) = host.replicas.get(&request.group) else { return Ok(()) };
+        if replica.node_of(request.from) != Some(from) || request.to != replica.group.replica() {
             return Ok(());
         }
         // Without a leader, any replica serves snapshots: a member that lost an entry may need one to lead. Applied
@@ -60,40 +60,40 @@ impl Repair {
         let reply = if others_lead {
             // The image proves that the replica is wanted. This follower may not have applied its addition yet.
             let is_intact =
-                !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(question.group);
-            if let Ask::Batches { from: offset, upper, bytes_max } = question.ask
+                !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(request.group);
+            if let Ask::Batches { from: offset, upper, bytes_max } = request.ask
                 && is_intact
-                && self.is_for_move(host, question.group, question.from)
+                && self.is_for_move(host, request.group, request.from)
             {
-                self.batches_for(host, now.monotonic, from, &question, offset..upper, bytes_max)
+                self.batches_for(host, now.monotonic, from, &request, offset..upper, bytes_max)
             } else {
                 Some(Reply::Refused(Refusal::NotLeader))
             }
         } else if replica.suspended || replica.has_diverged {
             Some(Reply::Refused(Refusal::Busy))
-        } else if !replica.group.membership().contains(question.from) {
+        } else if !replica.group.membership().contains(request.from) {
             Some(Reply::Refused(Refusal::NotMember))
         } else {
-            self.reply(host, now.monotonic, from, &question)
+            self.reply(host, now.monotonic, from, &request)
         };
         if let Some(reply) = reply {
-            self.queue_snapshot_response(from, &question, reply);
+            self.queue_snapshot_response(from, &request, reply);
         }
         Ok(())
     }
 
-    fn queue_snapshot_response(&mut self, node: NodeId, question: &PeerRequest, reply: Reply) {
-        self.transfers.answers.push((node, question.respond(reply)));
+    fn queue_snapshot_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
+        self.transfers.responses.push((node, request.respond(reply)));
     }
 
     /// Builds the response, or returns `None` if it waits for a disk read.
-    fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, question: &PeerRequest) -> Option<Reply> {
-        let (id, asking) = (question.group, question.from);
+    fn reply(&mut self, host: &mut Host<'_>, now: Monotonic, node: NodeId, request: &PeerRequest) -> Option<Reply> {
+        let (id, asking) = (request.group, request.from);
         let sender = self.transfers.senders.entry(id).or_default();
-        match question.ask {
+        match request.ask {
             Ask::Batches { from, upper, bytes_max } => {
                 sender.asked(now, asking);
-                self.batches_for(host, now, node, question, from..upper, bytes_max)
+                self.batches_for(host, now, node, request, from..upper, bytes_max)
             }
             Ask::Snapshot => {
                 sender.asked(now, asking);
@@ -137,19 +137,19 @@ impl Repair {
         host: &mut Host<'_>,
         now: Monotonic,
         node: NodeId,
-        question: &PeerRequest,
+        request: &PeerRequest,
         Range { start: from, end: upper }: Range<Offset>,
         bytes_max: u32,
     ) -> Option<Reply> {
         let budget =
-            Some(&host.storage.moves().serving).filter(|_| self.is_for_move(host, question.group, question.from));
+            Some(&host.storage.moves().serving).filter(|_| self.is_for_move(host, request.group, request.from));
         let bytes_max = budget.map_or(usize::MAX, |budget| budget.response_bytes(1)).min(bytes_max as usize);
         if budget.is_some_and(|budget| budget.refuses(now)) {
             return Some(Reply::Refused(Refusal::Busy));
         }
         let busy = self.transfers.reads >= TRANSFER_READS_MAX;
-        let origin = host.replicas[&question.group].group.batch_origin();
-        let Some(partition) = host.replicas.partition_mut(question.group) else {
+        let origin = host.replicas[&request.group].group.batch_origin();
+        let Some(partition) = host.replicas.partition_mut(request.group) else {
             return Some(Reply::Refused(Refusal::NoBatches));
         };
         let end = end_of(&partition.log, &partition.state);
@@ -174,8 +174,8 @@ impl Repair {
             }
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
-                let pending = PendingResponse { node, question: *question, from, end, origin };
-                host.storage.start_transfer_read(host.ids.next_id(), question.group, plan, Box::new(pending));
+                let pending = PendingResponse { node, request: *request, from, end, origin };
+                host.storage.start_transfer_read(host.ids.next_id(), request.group, plan, Box::new(pending));
                 None
             }
             ReadResult::Empty => Some(Reply::Batches { from, end, origin, batches: Vec::new() }),
@@ -192,18 +192,18 @@ impl Repair {
         result: Result<Vec<Bytes>, Option<ReadError>>,
     ) {
         self.transfers.reads -= 1;
-        let PendingResponse { node, question, from, end, origin } = pending;
+        let PendingResponse { node, request, from, end, origin } = pending;
         let reply = match result {
             Ok(batches) => Reply::Batches { from: *from, end: *end, origin: *origin, batches },
             Err(error) => {
                 if let Some(error) = error {
-                    warn!(logger, "a read for a snapshot failed"; "group" => question.group.0,
+                    warn!(logger, "a read for a snapshot failed"; "group" => request.group.0,
                         "reason" => %error);
                 }
                 Reply::Refused(Refusal::Unreadable)
             }
         };
-        self.queue_snapshot_response(*node, question, reply);
+        self.queue_snapshot_response(*node, request, reply);
     }
 
     /// Takes a snapshot of the current state, for a replica that has fetched nearly all batches.
@@ -238,7 +238,7 @@ impl Repair {
     }
 
     pub(in crate::repair) fn send_snapshot_responses(&mut self, host: &mut Host<'_>, now: Now) {
-        for (node, answer) in std::mem::take(&mut self.transfers.answers) {
+        for (node, answer) in std::mem::take(&mut self.transfers.responses) {
             if let Reply::Batches { batches, .. } = &answer.reply
                 && self.is_for_move(host, answer.group, answer.to)
             {

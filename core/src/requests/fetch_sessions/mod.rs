@@ -39,10 +39,10 @@ const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120)
 const MEAN_NAME_BYTES_MAX: usize = 83;
 
 /// A topic and partition index.
-pub(crate) type Place = (TopicKey, i32);
+pub(crate) type PartitionKey = (TopicKey, i32);
 
 /// High watermark, last stable offset and log start offset.
-type Ends = (i64, i64, i64);
+type PartitionOffsets = (i64, i64, i64);
 
 /// A partition's error and leader hint, as sent to the client.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,12 +60,12 @@ impl Failure {
 /// One partition to fetch from.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    pub(crate) place: Place,
+    pub(crate) place: PartitionKey,
     pub(crate) offset: i64,
     pub(crate) leader_epoch: i32,
     pub(crate) bytes_max: i32,
     /// The error that the client already received for this position.
-    pub(crate) told: Option<Failure>,
+    pub(crate) last_sent: Option<Failure>,
 }
 
 impl Target {
@@ -120,7 +120,7 @@ impl Size {
         self.name_bytes += other.name_bytes;
     }
 
-    fn take_away(&mut self, other: Self) {
+    fn subtract(&mut self, other: Self) {
         self.partitions -= other.partitions;
         self.name_bytes -= other.name_bytes;
     }
@@ -140,21 +140,21 @@ struct State {
     /// A request of the session has no response yet.
     is_busy: bool,
     used: Monotonic,
-    targets: BTreeMap<Place, Known>,
+    targets: BTreeMap<PartitionKey, CachedPartition>,
     /// The order in which partitions are read. For fairness, a partition that returned records moves to the end.
-    order: BTreeMap<u64, Place>,
+    order: BTreeMap<u64, PartitionKey>,
     next_order: u64,
     size: Size,
 }
 
 #[derive(Debug)]
-struct Known {
+struct CachedPartition {
     order: u64,
     offset: i64,
     leader_epoch: i32,
     bytes_max: i32,
     /// The offsets last sent to the client; `None` before the first response.
-    told: Option<Ends>,
+    last_sent: Option<PartitionOffsets>,
     failure: Option<Failure>,
 }
 
@@ -254,7 +254,7 @@ impl FetchSessions {
                 state.forget(&(name.clone(), index));
             }
         }
-        self.size.take_away(before);
+        self.size.subtract(before);
         self.size.add(state.size);
         if self.size.exceeds(self.size_max) {
             self.remove(id);
@@ -268,20 +268,20 @@ impl FetchSessions {
                 offset: known.offset,
                 leader_epoch: known.leader_epoch,
                 bytes_max: known.bytes_max,
-                told: known.failure.clone(),
+                last_sent: known.failure.clone(),
             }
         });
         Ok((Session::Incremental(id), targets.collect()))
     }
 
     /// Records a partition's result, and returns whether the response must include it.
-    pub(crate) fn tell(
+    pub(crate) fn record_result(
         &mut self,
         session: Session,
-        place: &Place,
+        place: &PartitionKey,
         failure: Option<Failure>,
         has_records: bool,
-        ends: Ends,
+        ends: PartitionOffsets,
     ) -> bool {
         let (id, incremental) = match session {
             Session::None => return true,
@@ -291,8 +291,8 @@ impl FetchSessions {
         // The session may have been evicted, or the partition forgotten by a later request, while this one waited.
         let Some(state) = self.sessions.get_mut(&id) else { return true };
         let Some(known) = state.targets.get_mut(place) else { return true };
-        let changed = known.told != Some(ends);
-        known.told = Some(ends);
+        let changed = known.last_sent != Some(ends);
+        known.last_sent = Some(ends);
         let has_failed = failure.is_some();
         known.failure = failure;
         if has_records {
@@ -335,7 +335,7 @@ impl FetchSessions {
 
     fn remove(&mut self, id: i32) {
         if let Some(state) = self.sessions.remove(&id) {
-            self.size.take_away(state.size);
+            self.size.subtract(state.size);
         }
     }
 
@@ -366,7 +366,7 @@ impl State {
             self.next_order += 1;
             self.size.add(Size { partitions: 1, name_bytes: target.place.0.bytes() });
             self.order.insert(order, target.place);
-            Known { order, offset: 0, leader_epoch: -1, bytes_max: 0, told: None, failure: None }
+            CachedPartition { order, offset: 0, leader_epoch: -1, bytes_max: 0, last_sent: None, failure: None }
         });
         if (known.offset, known.leader_epoch) != (target.offset, target.leader_epoch) {
             // The client has changed its position, so any error is new to it.
@@ -377,10 +377,10 @@ impl State {
         known.bytes_max = target.bytes_max;
     }
 
-    fn forget(&mut self, place: &Place) {
+    fn forget(&mut self, place: &PartitionKey) {
         if let Some(known) = self.targets.remove(place) {
             self.order.remove(&known.order);
-            self.size.take_away(Size { partitions: 1, name_bytes: place.0.bytes() });
+            self.size.subtract(Size { partitions: 1, name_bytes: place.0.bytes() });
         }
     }
 }
@@ -391,7 +391,7 @@ fn target(topic: TopicKey, partition: &FetchPartition) -> Target {
         offset: partition.fetch_offset,
         leader_epoch: partition.current_leader_epoch,
         bytes_max: partition.partition_max_bytes,
-        told: None,
+        last_sent: None,
     }
 }
 
@@ -442,18 +442,18 @@ mod tests {
         let Session::Created(id) = session else { panic!("a session was asked for: {session:?}") };
         assert_eq!(offsets(&targets), [(0, 5), (1, 6)]);
         let place = |index| (TopicKey::Name(Str::from("t")), index);
-        assert!(sessions.tell(session, &place(0), None, false, (5, 5, 0)), "the first answer is full");
-        assert!(sessions.tell(session, &place(1), None, false, (6, 6, 0)));
+        assert!(sessions.record_result(session, &place(0), None, false, (5, 5, 0)), "the first answer is full");
+        assert!(sessions.record_result(session, &place(1), None, false, (6, 6, 0)));
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 1, &[(0, 7)])).unwrap();
         assert_eq!(session, Session::Incremental(id));
         assert_eq!(offsets(&targets), [(0, 7), (1, 6)]);
-        assert!(sessions.tell(session, &place(0), None, true, (7, 7, 0)), "records are news");
-        assert!(!sessions.tell(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
+        assert!(sessions.record_result(session, &place(0), None, true, (7, 7, 0)), "records are news");
+        assert!(!sessions.record_result(session, &place(1), None, false, (6, 6, 0)), "nothing changed");
 
         let (session, targets) = sessions.open(NOW, NAMES, &mut request(id, 2, &[])).unwrap();
         assert_eq!(offsets(&targets), [(1, 6), (0, 7)], "what gave records goes to the end");
-        assert!(sessions.tell(session, &place(1), None, false, (9, 9, 0)), "a moved high watermark is told");
+        assert!(sessions.record_result(session, &place(1), None, false, (9, 9, 0)), "a moved high watermark is told");
     }
 
     #[test]

@@ -23,7 +23,7 @@ const DISTINCT_MAX: usize = 100;
 /// The most administrative records per user in one window. One request may name many topics.
 const COMMANDS_MAX: usize = 1000;
 /// The most failure records per anonymous address in one window.
-const STRANGERS_MAX: usize = 10;
+const ANONYMOUS_MAX: usize = 10;
 /// Beyond this many allowances in one window, further addresses share one.
 const ALLOWANCES_MAX: usize = 256;
 /// Client-supplied text is truncated to this length.
@@ -131,7 +131,7 @@ impl Audit {
         }
         let lines_max = match (outcome, allowance.1) {
             (Outcome::Command, _) => COMMANDS_MAX,
-            (Outcome::LoginFailed | Outcome::Refused, Some(_)) => STRANGERS_MAX,
+            (Outcome::LoginFailed | Outcome::Refused, Some(_)) => ANONYMOUS_MAX,
             _ => DISTINCT_MAX,
         };
         let (lines, omitted) = state.window.entry(allowance).or_default();

@@ -135,11 +135,15 @@ impl Security {
     /// one.
     pub(crate) fn await_all_nodes(&mut self, network: &mut Network, cluster: &Cluster, now: Now, request: RequestId) {
         self.barrier.wait(request, cluster.image().version());
-        network.others().collect::<Vec<_>>().into_iter().for_each(|node| self.ask_for_image(network, now, node));
+        network
+            .others()
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|node| self.request_image_version(network, now, node));
     }
 
     /// Asks a node to report when it reaches the awaited image version. Also used to resend a lost request.
-    pub(crate) fn ask_for_image(&mut self, network: &mut Network, now: Now, node: NodeId) {
+    pub(crate) fn request_image_version(&mut self, network: &mut Network, now: Now, node: NodeId) {
         if let Some(bytes) = self.barrier.request() {
             network.send(now, node, PeerMessage::ImageVersion, bytes);
         }

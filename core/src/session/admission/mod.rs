@@ -43,7 +43,7 @@ const DEFERRED_RETRIES_MAX: usize = 256;
 pub(super) enum Scope {
     Node,
     /// Connections that have not logged in yet.
-    Strangers,
+    Unauthenticated,
     User(UserId),
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Admission {
     /// Throttled frames, by the time at which their quota allows reading.
     gated: Timeline,
     /// The connection whose frame has precedence over later ones, and since when.
-    senior: Option<(Monotonic, ConnectionId)>,
+    priority: Option<(Monotonic, ConnectionId)>,
     review_at: Monotonic,
     /// Credits that the next [`Admission::admit`] passes to the driver.
     credits: Vec<(ConnectionId, usize)>,
@@ -220,7 +220,7 @@ impl Admission {
         while let Some(id) = pop_due(&mut self.gated, now) {
             self.wake(now, id);
         }
-        self.choose_senior(now);
+        self.choose_priority(now);
         if self.deferred.len() <= DEFERRED_RETRIES_MAX || self.review_at <= now {
             self.queue.extend(std::mem::take(&mut self.deferred));
         }
@@ -269,7 +269,7 @@ impl Admission {
         let free = self.budget / 4 - self.window_bytes;
         let earned = (8 * account.last_frame_bytes).max(account.unanswered);
         let bytes = earned.min(free / 4).min(WINDOW_BYTES_MAX - account.window);
-        (account.scope != Some(Scope::Strangers) && account.credit + bytes >= frame.length).then_some(bytes)
+        (account.scope != Some(Scope::Unauthenticated) && account.credit + bytes >= frame.length).then_some(bytes)
     }
 
     /// The next piece of credit for a frame. Zero if complete requests hold all the memory.
@@ -286,7 +286,7 @@ impl Admission {
     }
 
     /// Gives precedence to the oldest frame that does not fit, until it is complete or its client pauses.
-    fn choose_senior(&mut self, now: Monotonic) {
+    fn choose_priority(&mut self, now: Monotonic) {
         let goes_on = |(since, id): &(Monotonic, ConnectionId)| {
             self.accounts.get(id).is_some_and(|account| {
                 account.frame.is_some_and(|frame| {
@@ -297,15 +297,15 @@ impl Admission {
             })
         };
         let oldest = self.deferred.first().filter(|(began, _)| *began + STARVED_AFTER <= now);
-        self.senior = self.senior.filter(goes_on).or(oldest.map(|(_, id)| (now, *id)));
+        self.priority = self.priority.filter(goes_on).or(oldest.map(|(_, id)| (now, *id)));
     }
 
     /// The bytes that this frame must leave for the frame with precedence, which smaller frames could otherwise starve.
     fn reserved(&self, now: Monotonic, frame: Frame) -> usize {
         let yields = |since| since < frame.began && now < frame.began + YIELD_MAX && self.is_large(frame);
-        let Some((_, id)) = self.senior.filter(|(since, _)| yields(*since)) else { return 0 };
-        let senior = &self.accounts[&id];
-        senior.frame.map_or(0, |frame| frame.length.saturating_sub(senior.credit))
+        let Some((_, id)) = self.priority.filter(|(since, _)| yields(*since)) else { return 0 };
+        let priority = &self.accounts[&id];
+        priority.frame.map_or(0, |frame| frame.length.saturating_sub(priority.credit))
     }
 
     fn is_large(&self, frame: Frame) -> bool {
@@ -315,7 +315,7 @@ impl Admission {
     fn limit(&self, scope: Scope) -> usize {
         match scope {
             Scope::Node => self.budget,
-            Scope::Strangers => self.budget / 16,
+            Scope::Unauthenticated => self.budget / 16,
             Scope::User(_) => self.budget / 8 * 7,
         }
     }
@@ -328,7 +328,7 @@ impl Admission {
         self.limit(scope).saturating_sub(self.borrowed_in(scope).total())
     }
 
-    /// Whether it is time to ask for [`Admission::overdue`] and [`Admission::in_the_way`]. To be called after
+    /// Whether it is time to ask for [`Admission::overdue`] and [`Admission::blocking_holders`]. To be called after
     /// [`Admission::admit`].
     pub(super) fn begin_review(&mut self, now: Monotonic) -> bool {
         let is_due = self.waiting_frames() > 0 && self.review_at <= now;
@@ -339,7 +339,7 @@ impl Admission {
     }
 
     /// The shortest prefix of `holders` whose complete requests hold the memory that waiting frames need.
-    pub(super) fn in_the_way(&self, holders: impl Iterator<Item = ConnectionId>) -> BTreeSet<ConnectionId> {
+    pub(super) fn blocking_holders(&self, holders: impl Iterator<Item = ConnectionId>) -> BTreeSet<ConnectionId> {
         let wanted = self.queue.iter().flat_map(|(_, id)| self.accounts[id].scopes());
         let full: BTreeSet<Scope> = wanted.filter(|scope| self.free(*scope) == 0).collect();
         let holders = holders.filter(|id| self.accounts[id].scopes().any(|scope| full.contains(&scope)));

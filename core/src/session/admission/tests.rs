@@ -154,7 +154,7 @@ fn long_polls_cannot_keep_the_budget() {
 #[test]
 fn one_user_and_unauthenticated_clients_leave_room_for_another_user() {
     let hoarder = |scope| vec![Sender { scope: Some(scope), is_parked: true, ..sender(MIB) }; 140];
-    let mut node = Node::new([hoarder(Scope::User(UserId(1))), hoarder(Scope::Strangers)].concat());
+    let mut node = Node::new([hoarder(Scope::User(UserId(1))), hoarder(Scope::Unauthenticated)].concat());
     node.run(2);
     assert!(node.serves_within(1, Sender { scope: Some(Scope::User(UserId(2))), ..sender(MIB) }));
 }

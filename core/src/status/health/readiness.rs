@@ -43,7 +43,7 @@ impl NotReady {
 
 /// One group's contribution to this node's readiness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum GroupReadiness {
     /// The leader counts the replica as an in-sync voter, or does not need it.
     Confirmed,
     /// The group has no majority because other nodes are down, which does not make this node unready.
@@ -76,11 +76,11 @@ impl Readiness {
         let partitions = image.partitions().filter(|it| it.is_on(broker.config.node) || it.moving.is_some());
         let (mut waiting, mut has_stopped) = (Vec::new(), false);
         for assignment in partitions.map(Assignment::of_partition).chain([Assignment::of_metadata(image)]) {
-            match standing(broker, &assignment, may_be_successor) {
-                Standing::Confirmed => {}
-                Standing::Stopped => has_stopped = true,
-                Standing::Unconfirmed if was_confirmed => {}
-                Standing::Unconfirmed | Standing::Behind => waiting.push(assignment.group),
+            match group_readiness(broker, &assignment, may_be_successor) {
+                GroupReadiness::Confirmed => {}
+                GroupReadiness::Stopped => has_stopped = true,
+                GroupReadiness::Unconfirmed if was_confirmed => {}
+                GroupReadiness::Unconfirmed | GroupReadiness::Behind => waiting.push(assignment.group),
             }
         }
         if let Some(group) = waiting.first() {
@@ -111,7 +111,7 @@ fn check_node(broker: &Broker) -> Result<(), NotReady> {
     }
 }
 
-fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) -> Standing {
+fn group_readiness(broker: &Broker, assignment: &Assignment, may_be_successor: bool) -> GroupReadiness {
     let (id, node) = (assignment.group, broker.config.node);
     let own = assignment.replicas.iter().find(|replica| replica.node == node).map(|replica| replica.id);
     let replica = broker.replicas.get(&id).filter(|replica| Some(replica.group.replica()) == own);
@@ -123,10 +123,10 @@ fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) ->
     if !is_required && !is_announced {
         match leader {
             Some(leader) if may_be_successor && leader.voters.iter().any(|voter| assignment.is_lost(*voter)) => {
-                return Standing::Unconfirmed;
+                return GroupReadiness::Unconfirmed;
             }
-            Some(_) => return Standing::Confirmed,
-            None if own.is_none() && !may_be_successor => return Standing::Confirmed,
+            Some(_) => return GroupReadiness::Confirmed,
+            None if own.is_none() && !may_be_successor => return GroupReadiness::Confirmed,
             None => {}
         }
     }
@@ -134,31 +134,31 @@ fn standing(broker: &Broker, assignment: &Assignment, may_be_successor: bool) ->
         let is_being_created =
             broker.cluster.image().partition_of_group(id).is_some_and(|partition| !partition.has_moved());
         return if is_required && !is_announced && !is_being_created {
-            Standing::Behind
+            GroupReadiness::Behind
         } else {
-            Standing::Unconfirmed
+            GroupReadiness::Unconfirmed
         };
     };
     if voter.is_paused() || voter.group.is_faulty() || broker.repair.is_receiving(id) {
-        return Standing::Behind;
+        return GroupReadiness::Behind;
     }
     let group = &voter.group;
     match leader.filter(|leader| leader.term >= group.term()) {
-        None if lacks_nodes(broker, voter) => Standing::Stopped,
+        None if lacks_nodes(broker, voter) => GroupReadiness::Stopped,
         Some(leader) if is_announced && !group.membership().is_joint() => {
             if !leader.in_sync.contains(&node) {
-                Standing::Behind
+                GroupReadiness::Behind
             } else if leader.term == group.term()
                 && group.commit_is_current_term()
                 && (group.is_leader() || group.is_history_confirmed())
             {
-                Standing::Confirmed
+                GroupReadiness::Confirmed
             } else {
                 // A new leader assumes that replicas are in sync. Only an entry of its term proves it.
-                Standing::Unconfirmed
+                GroupReadiness::Unconfirmed
             }
         }
-        Some(_) | None => Standing::Unconfirmed,
+        Some(_) | None => GroupReadiness::Unconfirmed,
     }
 }
 

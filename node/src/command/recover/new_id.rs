@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use kauri_core::{
     ids::{ClusterId, Uuid},
-    recover::{IdNotSet, set_cluster_id},
+    recover::{SetClusterIdError, set_cluster_id},
 };
 use serde_json::json;
 
@@ -41,9 +41,13 @@ impl NewId {
         let path = |number: usize| opened[number].path.clone();
         let set = set_cluster_id(&identities, cluster, &mut |number, action| opened[number].disk.carry_out(action));
         set.map_err(|why| match why {
-            IdNotSet::NoCluster(number) => Failure::InNoCluster { path: path(number) },
-            IdNotSet::OtherCluster(number) => Failure::DirectoriesOfClusters { first: path(0), second: path(number) },
-            IdNotSet::Disk(number, error) => Failure::File { path: path(number), error: std::io::Error::other(error) },
+            SetClusterIdError::NoCluster(number) => Failure::InNoCluster { path: path(number) },
+            SetClusterIdError::OtherCluster(number) => {
+                Failure::DirectoriesOfClusters { first: path(0), second: path(number) }
+            }
+            SetClusterIdError::Disk(number, error) => {
+                Failure::File { path: path(number), error: std::io::Error::other(error) }
+            }
         })?;
         let (mut text, mut directories) = (String::new(), Vec::new());
         for Opened { path, identity, .. } in &opened {

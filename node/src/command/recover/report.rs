@@ -9,7 +9,7 @@ use std::{
 use kauri_core::{
     ids::{GroupId, LogIndex, ReplicaId},
     recover::{
-        NotRebuilt, Plan, Rebuilt, Unfit,
+        Plan, RebuildError, Rebuilt, Unfit,
         plan::{Alone, CopyFinding, GroupPlan, Member, Verdict},
     },
 };
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use crate::command::failure::Failure;
 
-pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, NotRebuilt>>;
+pub(super) type Outcomes = BTreeMap<GroupId, Result<Rebuilt, RebuildError>>;
 
 /// How many groups or ranges one sentence lists.
 const NAMES_MAX: usize = 10;

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// The applied and durable index of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct Durability {
     pub node: usize,
     pub group: GroupId,
     pub applied: LogIndex,
@@ -17,8 +17,8 @@ pub struct Found {
     pub durable: Option<LogIndex>,
 }
 
-pub fn check(found: impl IntoIterator<Item = Found>) -> Result<(), Failure> {
-    for Found { node, group, applied, durable } in found {
+pub fn check(found: impl IntoIterator<Item = Durability>) -> Result<(), Failure> {
+    for Durability { node, group, applied, durable } in found {
         // A new replica has no entries, in memory or on disk.
         let is_behind = applied > LogIndex::TRUNCATED_AT_CREATION && durable.is_none_or(|durable| durable < applied);
         if is_behind {
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn a_disk_behind_its_replica_is_caught() {
-        let found = |applied, durable: Option<u64>| Found {
+        let found = |applied, durable: Option<u64>| Durability {
             node: 2,
             group: GroupId(4),
             applied: LogIndex(applied),

@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// A committed entry and the number of its durable copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct Durability {
     pub group: GroupId,
     pub index: LogIndex,
     /// Nodes that hold the same entry.
@@ -17,8 +17,8 @@ pub struct Found {
     pub voters: usize,
 }
 
-pub fn check(found: impl IntoIterator<Item = Found>) -> Result<(), Failure> {
-    for Found { group, index, copies, voters } in found {
+pub fn check(found: impl IntoIterator<Item = Durability>) -> Result<(), Failure> {
+    for Durability { group, index, copies, voters } in found {
         if copies * 2 <= voters {
             let explanation =
                 format!("entry {index} of group {group} is committed, and {copies} of {voters} voters have it on disk");
@@ -34,7 +34,7 @@ mod tests {
 
     #[test]
     fn half_is_not_a_majority() {
-        let found = |copies, voters| Found { group: GroupId(4), index: LogIndex(9), copies, voters };
+        let found = |copies, voters| Durability { group: GroupId(4), index: LogIndex(9), copies, voters };
         assert_eq!(check([found(2, 3), found(3, 5), found(1, 1)]), Ok(()));
         for (copies, voters) in [(1, 3), (2, 4), (2, 5), (0, 1)] {
             assert!(check([found(3, 3), found(copies, voters)]).is_err());

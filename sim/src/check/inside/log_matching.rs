@@ -11,7 +11,7 @@ use crate::failure::Failure;
 
 /// The identity and checksum of an entry in a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct LoggedEntry {
     pub node: usize,
     pub group: GroupId,
     pub index: LogIndex,
@@ -20,10 +20,10 @@ pub struct Named {
     pub crc: u32,
 }
 
-pub fn check(entries: impl IntoIterator<Item = Named>) -> Result<(), Failure> {
-    let mut known: BTreeMap<(GroupId, LogIndex, Term), Named> = BTreeMap::new();
+pub fn check(entries: impl IntoIterator<Item = LoggedEntry>) -> Result<(), Failure> {
+    let mut known: BTreeMap<(GroupId, LogIndex, Term), LoggedEntry> = BTreeMap::new();
     for entry in entries {
-        let Named { node, group, index, term, crc } = entry;
+        let LoggedEntry { node, group, index, term, crc } = entry;
         let first = known.entry((group, index, term)).or_insert(entry);
         if first.crc != crc {
             let explanation = format!(
@@ -40,8 +40,8 @@ pub fn check(entries: impl IntoIterator<Item = Named>) -> Result<(), Failure> {
 mod tests {
     use super::*;
 
-    fn named(node: usize, index: u64, term: u64, crc: u32) -> Named {
-        Named { node, group: GroupId(4), index: LogIndex(index), term: Term(term), crc }
+    fn named(node: usize, index: u64, term: u64, crc: u32) -> LoggedEntry {
+        LoggedEntry { node, group: GroupId(4), index: LogIndex(index), term: Term(term), crc }
     }
 
     #[test]

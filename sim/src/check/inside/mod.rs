@@ -27,7 +27,7 @@ use crate::{failure::Failure, world::core::NodeView};
 
 /// All checks of the nodes' internal state.
 #[derive(Debug)]
-pub struct Inside {
+pub struct InternalChecks {
     election_safety: ElectionSafety,
     equal_state_hash: EqualStateHash,
     positions_monotonic: PositionsMonotonic,
@@ -41,7 +41,7 @@ pub struct Inside {
     pub last_started: Option<usize>,
 }
 
-impl Inside {
+impl InternalChecks {
     pub fn new(nodes: usize) -> Self {
         Self {
             election_safety: ElectionSafety::default(),

@@ -63,14 +63,14 @@ impl PromotedHasCaughtUp {
 #[cfg(test)]
 mod tests {
     use super::{super::story::*, *};
-    use crate::world::core::{GroupView, Led};
+    use crate::world::core::{GroupView, LeaderView};
 
     /// A leader with these voters.
     fn leader(voters: &[u64], applied: u64, is_changing: bool) -> NodeView {
         let applied = LogIndex(applied);
         let group = GroupView { is_leader: true, applied, commit: applied, last: applied, ..group() };
         let voters = voters.iter().map(|id| ReplicaId(*id)).collect();
-        NodeView { led: vec![Led { group: group.group, voters, is_changing }], ..node(group) }
+        NodeView { led: vec![LeaderView { group: group.group, voters, is_changing }], ..node(group) }
     }
 
     fn promoted(last: u64) -> NodeView {

@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// The limit of turns without inputs or effects per [`PERIOD`]. Periodic tasks need only a few dozen.
-const VAIN_TURNS_MAX: u32 = 2_000;
+const IDLE_TURNS_MAX: u32 = 2_000;
 const PERIOD: Span = Span::seconds(1);
 
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub struct RestsWhenIdle {
 #[derive(Clone, Copy, Debug, Default)]
 struct Period {
     since: Instant,
-    vain_turns: u32,
+    idle_turns: u32,
 }
 
 impl RestsWhenIdle {
@@ -27,17 +27,17 @@ impl RestsWhenIdle {
         Self { nodes: vec![Period::default(); nodes] }
     }
 
-    /// Counts a turn. `is_vain`: it had no inputs and no effects.
-    pub fn turn(&mut self, node: usize, now: Instant, is_vain: bool) -> Result<(), Failure> {
+    /// Counts a turn. `is_idle_turn`: it had no inputs and no effects.
+    pub fn turn(&mut self, node: usize, now: Instant, is_idle_turn: bool) -> Result<(), Failure> {
         let period = &mut self.nodes[node];
         if now.since(period.since) >= PERIOD {
-            *period = Period { since: now, vain_turns: 0 };
+            *period = Period { since: now, idle_turns: 0 };
         }
-        period.vain_turns += u32::from(is_vain);
-        if period.vain_turns <= VAIN_TURNS_MAX {
+        period.idle_turns += u32::from(is_idle_turn);
+        if period.idle_turns <= IDLE_TURNS_MAX {
             return Ok(());
         }
-        let explanation = format!("node {node} had {VAIN_TURNS_MAX} turns for nothing within a second");
+        let explanation = format!("node {node} had {IDLE_TURNS_MAX} turns for nothing within a second");
         Err(Failure::new("rests_when_idle", explanation))
     }
 }
@@ -46,9 +46,9 @@ impl RestsWhenIdle {
 mod tests {
     use super::*;
 
-    fn turns(count: u64, every: Span, is_vain: bool) -> Result<(), Failure> {
+    fn turns(count: u64, every: Span, is_idle_turn: bool) -> Result<(), Failure> {
         let mut check = RestsWhenIdle::new(1);
-        (0..count).try_for_each(|turn| check.turn(0, Instant::default() + every * turn, is_vain))
+        (0..count).try_for_each(|turn| check.turn(0, Instant::default() + every * turn, is_idle_turn))
     }
 
     #[test]

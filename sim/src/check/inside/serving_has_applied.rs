@@ -10,7 +10,7 @@ use crate::{failure::Failure, world::core::NodeView};
 
 /// The highest commit indexes of a group seen on any node.
 #[derive(Clone, Copy, Debug, Default)]
-struct Known {
+struct HighestCommits {
     /// The newest term seen. `committed` is the highest commit index in it.
     term: Term,
     committed: LogIndex,
@@ -20,7 +20,7 @@ struct Known {
 
 #[derive(Debug, Default)]
 pub struct ServingHasApplied {
-    groups: BTreeMap<GroupId, Known>,
+    groups: BTreeMap<GroupId, HighestCommits>,
 }
 
 impl ServingHasApplied {
@@ -29,7 +29,7 @@ impl ServingHasApplied {
             let known = self.groups.entry(group.group).or_default();
             if group.term > known.term {
                 let before = known.before.max(known.committed);
-                *known = Known { term: group.term, committed: group.commit, before };
+                *known = HighestCommits { term: group.term, committed: group.commit, before };
             } else if group.term == known.term {
                 known.committed = known.committed.max(group.commit);
             } else {

@@ -15,7 +15,7 @@ use kauri_core::{
     log::checkpoint::{GroupSection, SectionPayload},
 };
 
-use crate::world::disk::{Disk, imprint::Imprint};
+use crate::world::disk::{Disk, imprint::FileSnapshot};
 
 const HEADER_BYTES: usize = 64;
 const FRAME_HEADER_BYTES: usize = 9;
@@ -23,13 +23,13 @@ const GROUP: u8 = 1;
 const CLOSING: u8 = 2;
 
 /// A cache of each checkpoint's parsed sections.
-pub(super) type Known = BTreeMap<CheckpointNumber, (Imprint, Vec<Rc<GroupSection>>)>;
+pub(super) type ParsedCheckpoints = BTreeMap<CheckpointNumber, (FileSnapshot, Vec<Rc<GroupSection>>)>;
 
 /// The sections of all finished checkpoints, keyed by the first WAL write that they may not reflect.
 pub(super) fn sections(
     disk: &Disk,
     finished: &BTreeSet<u64>,
-    known: &mut Known,
+    known: &mut ParsedCheckpoints,
 ) -> BTreeMap<u64, Vec<Rc<GroupSection>>> {
     let mut sections: BTreeMap<u64, Vec<Rc<GroupSection>>> = BTreeMap::new();
     let mut before = std::mem::take(known);

@@ -13,9 +13,9 @@ use crate::{plan::Place, report::trace::Durable, world::disk::Disk};
 
 /// A read position in a WAL.
 #[derive(Debug, Default)]
-pub(crate) struct Follower(Option<(FileSequence, u64)>);
+pub(crate) struct WalTail(Option<(FileSequence, u64)>);
 
-impl Follower {
+impl WalTail {
     pub(crate) fn follow(&mut self, disk: &Disk) -> Vec<Durable> {
         let mut files: Vec<FileSequence> = disk
             .durable_files(Place::Wal)

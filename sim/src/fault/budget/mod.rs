@@ -37,10 +37,10 @@ use kauri_core::{
 };
 use kauri_protocol::records::Batches;
 
-pub(crate) use self::follower::Follower;
-use self::wal::{Entry, Item, KnownFiles, Log, Write};
+pub(crate) use self::follower::WalTail;
+use self::wal::{Entry, Item, Log, ParsedFiles, Write};
 use crate::{
-    check::inside::log_matching::Named,
+    check::inside::log_matching::LoggedEntry,
     plan::DiskBudget,
     rng::Rng,
     world::disk::{Disk, damage::UNREADABLE_BYTES, queue::Queue},
@@ -57,7 +57,7 @@ const NEW_PAYLOADS: usize = 12;
 
 /// Data that must stay readable on some node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Piece {
+enum DamagedData {
     Entry(Entry),
     /// Bytes of a segment, with their content before the damage.
     Segment {
@@ -77,31 +77,31 @@ enum Piece {
 
 /// How a position on disk is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Harm {
+pub(crate) enum DamageKind {
     Flipped,
     Unreadable,
 }
 
 /// The consequence of damaging a position on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Hit {
+enum DamageImpact {
     /// No needed data is there.
     Nothing,
-    Pieces(Vec<Piece>),
+    Pieces(Vec<DamagedData>),
     /// Durable data would be lost without a trace.
-    Traceless(&'static str),
+    Undetectable(&'static str),
     /// The node may lose votes or acknowledgements.
     Node(&'static str),
 }
 
 /// Why some damage exceeds the budget, and the groups that it would break.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Excess {
+pub(crate) struct OverBudget {
     pub(crate) groups: BTreeSet<GroupId>,
     pub(crate) reason: String,
 }
 
-impl fmt::Display for Excess {
+impl fmt::Display for OverBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups: Vec<String> = self.groups.iter().map(ToString::to_string).collect();
         write!(f, "groups {}: {}", groups.join(", "), self.reason)
@@ -110,13 +110,13 @@ impl fmt::Display for Excess {
 
 /// Tracks injected damage and decides whether more fits the budget.
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
+pub(crate) struct DamageBudget {
     budget: DiskBudget,
     spent: BTreeSet<usize>,
     /// Nodes with injected damage of any kind.
     hurt: BTreeSet<usize>,
     /// The data hit by localized damage, with its node.
-    pieces: Vec<(usize, Piece)>,
+    pieces: Vec<(usize, DamagedData)>,
     forfeited: BTreeMap<GroupId, String>,
     /// While replicas move: the nodes whose copies of a group count. Others may be deleted at any time.
     keepers: Option<BTreeSet<(GroupId, usize)>>,
@@ -130,13 +130,13 @@ pub(crate) struct DurableBytes<'a> {
 
 /// Caches a disk's parsed WAL: one fault may query it many times, and few files change between queries.
 #[derive(Debug, Default)]
-pub(crate) struct KnownLog {
-    files: RefCell<KnownFiles>,
+pub(crate) struct WalCache {
+    files: RefCell<ParsedFiles>,
     /// The last result, with the disk's change count at that time.
     newest: RefCell<Option<(u64, Rc<Log>)>>,
 }
 
-impl KnownLog {
+impl WalCache {
     fn read(&self, queue: &Queue) -> Rc<Log> {
         let mut known = self.newest.borrow_mut();
         if let Some((_, log)) = known.as_ref().filter(|(changes, _)| *changes == queue.changes()) {
@@ -161,18 +161,18 @@ fn is_identity(copy: &[u8]) -> bool {
 
 impl<'a> DurableBytes<'a> {
     pub(crate) fn read(disks: Vec<&'a Disk>) -> Self {
-        let logs = disks.iter().map(|disk| Rc::new(Log::read(disk, &mut KnownFiles::default()))).collect();
+        let logs = disks.iter().map(|disk| Rc::new(Log::read(disk, &mut ParsedFiles::default()))).collect();
         Self { disks, logs }
     }
 
     /// Reads the disks of a running simulation, using each node's cache.
-    pub(crate) fn of(nodes: impl Iterator<Item = (&'a Queue, &'a KnownLog)>) -> Self {
+    pub(crate) fn of(nodes: impl Iterator<Item = (&'a Queue, &'a WalCache)>) -> Self {
         let (disks, logs) = nodes.map(|(queue, known)| (queue.disk(), known.read(queue))).unzip();
         Self { disks, logs }
     }
 
     /// The consequence of damaging byte `at` of a node's file.
-    fn hit(&self, node: usize, file: FileName, at: u64) -> Hit {
+    fn hit(&self, node: usize, file: FileName, at: u64) -> DamageImpact {
         let sector = at / 512 * 512..(at / 512 + 1) * 512;
         match file {
             FileName::Wal(sequence) => {
@@ -183,37 +183,41 @@ impl<'a> DurableBytes<'a> {
                     });
                 match touched {
                     Some((place, write)) => self.hit_write(node, log, place, write, &sector),
-                    None => Hit::Nothing,
+                    None => DamageImpact::Nothing,
                 }
             }
             FileName::Segment { group, base, kind: SegmentFile::Log } => {
                 let bytes = self.disks[node].platter(file, sector.start, 512).unwrap_or_default();
                 let next = self.next_base(node, group, base);
-                Hit::Pieces(vec![Piece::Segment { group, file, offset: sector.start, bytes, next }])
+                DamageImpact::Pieces(vec![DamagedData::Segment { group, file, offset: sector.start, bytes, next }])
             }
             FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
                 // Checksums can be rebuilt only from an intact segment.
                 let log = FileName::Segment { group, base, kind: SegmentFile::Log };
                 let bytes = self.disks[node].platter(log, 0, usize::MAX).unwrap_or_default();
                 let next = self.next_base(node, group, base);
-                Hit::Pieces(vec![Piece::Segment { group, file: log, offset: 0, bytes, next }])
+                DamageImpact::Pieces(vec![DamagedData::Segment { group, file: log, offset: 0, bytes, next }])
             }
             FileName::Compacted { group, .. } => match compacted::newest(self.disks[node], group) {
-                Some((newest, until)) if newest == file => Hit::Pieces(vec![Piece::Compacted { group, until }]),
+                Some((newest, until)) if newest == file => {
+                    DamageImpact::Pieces(vec![DamagedData::Compacted { group, until }])
+                }
                 // The file is still being written, or is awaiting deletion.
-                Some(_) | None => Hit::Nothing,
+                Some(_) | None => DamageImpact::Nothing,
             },
             // The node might fall back to an older checkpoint, but the budget does not model that.
-            FileName::Checkpoint(_) | FileName::Image { .. } => Hit::Node("a checkpoint is damaged"),
-            FileName::Diverged(_) => Hit::Nothing,
+            FileName::Checkpoint(_) | FileName::Image { .. } => DamageImpact::Node("a checkpoint is damaged"),
+            FileName::Diverged(_) => DamageImpact::Nothing,
             FileName::Identity | FileName::IdentityNew => {
                 let half = self.disks[node].platter(file, 0, usize::MAX).map_or(0, |bytes| bytes.len() / 2);
                 let other = if at < half as u64 { half as u64 } else { 0 };
                 let is_left = self.disks[node].readable(file, other, half).is_some_and(|copy| is_identity(&copy));
                 if is_left {
-                    Hit::Nothing
+                    DamageImpact::Nothing
                 } else {
-                    Hit::Traceless("both copies of its identity would be damaged, and a person would have to help")
+                    DamageImpact::Undetectable(
+                        "both copies of its identity would be damaged, and a person would have to help",
+                    )
                 }
             }
         }
@@ -234,16 +238,27 @@ impl<'a> DurableBytes<'a> {
         compacted::newest(self.disks[node], group).is_some_and(|(_, until)| until >= before)
     }
 
-    fn hit_write(&self, node: usize, log: &Log, place: usize, write: &Write, sector: &std::ops::Range<u64>) -> Hit {
+    fn hit_write(
+        &self,
+        node: usize,
+        log: &Log,
+        place: usize,
+        write: &Write,
+        sector: &std::ops::Range<u64>,
+    ) -> DamageImpact {
         let Some(next) = log.writes.get(place + 1) else {
-            return Hit::Traceless("the last write of its log would look as if the power had interrupted it");
+            return DamageImpact::Undetectable(
+                "the last write of its log would look as if the power had interrupted it",
+            );
         };
         let is_head = sector.start < write.head_end;
         if write.offset == 0 && sector.start < HEADER_BYTES {
-            return Hit::Node("the header of the first write of a file is damaged, which nothing else repeats");
+            return DamageImpact::Node(
+                "the header of the first write of a file is damaged, which nothing else repeats",
+            );
         }
         if is_head && next.number != write.number + 1 {
-            return Hit::Node("both copies of a directory are damaged");
+            return DamageImpact::Node("both copies of a directory are damaged");
         }
         let overlaps = |range: &std::ops::Range<u64>| range.start < sector.end && sector.start < range.end;
         let mut pieces = Vec::new();
@@ -252,12 +267,12 @@ impl<'a> DurableBytes<'a> {
                 Item::Entry(entry) | Item::Fill(entry) => {
                     if log.is_live(entry) && (is_head || overlaps(entry.payload())) && entry.is_intact(self.disks[node])
                     {
-                        pieces.push(Piece::Entry(entry.clone()));
+                        pieces.push(DamagedData::Entry(entry.clone()));
                     }
                 }
                 Item::Other { payload, .. } => {
                     if overlaps(payload) {
-                        return Hit::Node("the payload of a record that is no entry is damaged");
+                        return DamageImpact::Node("the payload of a record that is no entry is damaged");
                     }
                 }
             }
@@ -266,9 +281,9 @@ impl<'a> DurableBytes<'a> {
         // cannot be identified.
         let before = place.checked_sub(1).map(|before| &log.writes[before]);
         if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
-            return Hit::Node("both copies of a directory are damaged");
+            return DamageImpact::Node("both copies of a directory are damaged");
         }
-        if pieces.is_empty() { Hit::Nothing } else { Hit::Pieces(pieces) }
+        if pieces.is_empty() { DamageImpact::Nothing } else { DamageImpact::Pieces(pieces) }
     }
 
     /// Picks a byte in an entry's payload, within an aligned unit of `unit_bytes` and not in the last WAL write.
@@ -333,8 +348,8 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// Extends a piece to whole pages, because a bad sector makes its whole page unreadable.
-    fn widen(&self, node: usize, piece: &mut Piece) {
-        if let Piece::Segment { file, offset, bytes, .. } = piece {
+    fn widen(&self, node: usize, piece: &mut DamagedData) {
+        if let DamagedData::Segment { file, offset, bytes, .. } = piece {
             let pages = pages(*offset, bytes.len());
             let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
             *offset = pages.start;
@@ -344,8 +359,8 @@ impl<'a> DurableBytes<'a> {
 
     /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage
     /// hides the batch boundaries, the piece extends to the chunk's edges.
-    fn widen_to_batches(&self, node: usize, piece: &mut Piece) {
-        let Piece::Segment { file, offset, bytes, .. } = piece else { return };
+    fn widen_to_batches(&self, node: usize, piece: &mut DamagedData) {
+        let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
         let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
         let hit = *offset..*offset + bytes.len() as u64;
         let (mut start, mut end) = (hit.start / CHUNK_BYTES * CHUNK_BYTES, hit.end.next_multiple_of(CHUNK_BYTES));
@@ -369,9 +384,9 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// The current extent of a damaged piece. Bytes appended to an unreadable page are lost too.
-    fn now(&self, node: usize, piece: &Piece) -> Piece {
+    fn now(&self, node: usize, piece: &DamagedData) -> DamagedData {
         let mut piece = piece.clone();
-        if let Piece::Segment { file, offset, bytes, .. } = &piece {
+        if let DamagedData::Segment { file, offset, bytes, .. } = &piece {
             let pages = pages(*offset, bytes.len());
             let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
             if self.disks[node].readable(*file, pages.start, length).is_none() {
@@ -382,8 +397,8 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// Whether a node still has the bytes of a segment, and cannot read them.
-    fn is_unreadable(&self, node: usize, piece: &Piece) -> bool {
-        let Piece::Segment { file, offset, bytes, .. } = piece else { return false };
+    fn is_unreadable(&self, node: usize, piece: &DamagedData) -> bool {
+        let DamagedData::Segment { file, offset, bytes, .. } = piece else { return false };
         !bytes.is_empty() && self.disks[node].readable(*file, *offset, bytes.len()).is_none()
     }
 
@@ -393,29 +408,29 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// Whether a node holds an intact copy, and will know of it after its next start.
-    fn has(&self, node: usize, piece: &Piece) -> bool {
+    fn has(&self, node: usize, piece: &DamagedData) -> bool {
         let is_known = match piece {
-            Piece::Entry(_) => true,
-            Piece::Segment { group, .. } | Piece::Compacted { group, .. } => self.keeps_up(node, *group),
+            DamagedData::Entry(_) => true,
+            DamagedData::Segment { group, .. } | DamagedData::Compacted { group, .. } => self.keeps_up(node, *group),
         };
         is_known && self.holds(node, piece)
     }
 
     /// Whether a node's disk holds an intact copy.
-    fn holds(&self, node: usize, piece: &Piece) -> bool {
+    fn holds(&self, node: usize, piece: &DamagedData) -> bool {
         match piece {
-            Piece::Entry(entry) => {
+            DamagedData::Entry(entry) => {
                 let (disk, log) = (self.disks[node], &self.logs[node]);
-                log.has_intact(disk, entry) || log.begins_behind(entry.group, entry.index)
+                log.has_intact(disk, entry) || log.covers_index(entry.group, entry.index)
             }
-            Piece::Segment { group, file, offset, bytes, next } => {
+            DamagedData::Segment { group, file, offset, bytes, next } => {
                 let pages = pages(*offset, bytes.len());
                 let length = usize::try_from(pages.end - pages.start).expect("simulated files fit into memory");
                 let is_there = self.disks[node].readable(*file, pages.start, length).is_some()
                     && self.disks[node].platter(*file, *offset, bytes.len()).is_some_and(|found| found == *bytes);
                 is_there || self.has_compacted(node, *group, *next)
             }
-            Piece::Compacted { group, until } => self.has_compacted(node, *group, *until),
+            DamagedData::Compacted { group, until } => self.has_compacted(node, *group, *until),
         }
     }
 
@@ -428,8 +443,8 @@ impl<'a> DurableBytes<'a> {
 
     /// Whether this node's entry can never commit: no other node has it, and all other logs end in later terms, so this
     /// node cannot win an election.
-    fn is_outvoted(&self, node: usize, piece: &Piece) -> bool {
-        let Piece::Entry(Entry { group, .. }) = piece else { return false };
+    fn is_outvoted(&self, node: usize, piece: &DamagedData) -> bool {
+        let DamagedData::Entry(Entry { group, .. }) = piece else { return false };
         let own = self.logs[node].last_term(*group);
         let mut others = self.holders(*group).filter(|other| *other != node).peekable();
         others.peek().is_some()
@@ -437,9 +452,9 @@ impl<'a> DurableBytes<'a> {
     }
 
     /// The identity and checksum of every entry in every WAL.
-    pub(crate) fn named(&self) -> impl Iterator<Item = Named> + '_ {
+    pub(crate) fn named(&self) -> impl Iterator<Item = LoggedEntry> + '_ {
         self.logs.iter().enumerate().flat_map(|(node, log)| {
-            log.entries().map(move |Entry { group, index, term, crc, .. }| Named {
+            log.entries().map(move |Entry { group, index, term, crc, .. }| LoggedEntry {
                 node,
                 group: *group,
                 index: *index,
@@ -459,7 +474,7 @@ impl<'a> DurableBytes<'a> {
         let mut behind = 0;
         let mut held: BTreeMap<_, usize> = BTreeMap::new();
         for (_, (disk, log)) in self.disks.iter().zip(&self.logs).enumerate().filter(|(node, _)| counts(*node)) {
-            if log.begins_behind(group, index) {
+            if log.covers_index(group, index) {
                 behind += 1;
             } else if let Some(entry) = log.intact(disk, group, index).next() {
                 *held.entry(entry).or_default() += 1;
@@ -476,7 +491,7 @@ impl<'a> DurableBytes<'a> {
     }
 }
 
-impl Piece {
+impl DamagedData {
     fn is_same_entry(&self, other: &Self) -> bool {
         matches!((self, other), (Self::Entry(one), Self::Entry(other)) if (one.group, one.index) == (other.group, other.index))
     }
@@ -489,7 +504,7 @@ impl Piece {
     }
 }
 
-impl fmt::Display for Piece {
+impl fmt::Display for DamagedData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Entry(entry) => write!(f, "entry {} of group {}", entry.index, entry.group),
@@ -501,59 +516,61 @@ impl fmt::Display for Piece {
     }
 }
 
-impl Copies {
+impl DamageBudget {
     pub(crate) fn new(budget: DiskBudget) -> Self {
         Self { budget, ..Self::default() }
     }
 
     /// Records damage to one byte of a file. Fails if that exceeds the budget, unless the run is meant to.
-    pub(crate) fn deal_place(
+    pub(crate) fn charge_position(
         &mut self,
         durable_bytes: &DurableBytes<'_>,
         node: usize,
         (file, at): (FileName, u64),
-        harm: Harm,
-    ) -> Result<(), Excess> {
+        harm: DamageKind,
+    ) -> Result<(), OverBudget> {
         let mut hit = durable_bytes.hit(node, file, at);
-        if let Hit::Pieces(pieces) = &mut hit {
+        if let DamageImpact::Pieces(pieces) = &mut hit {
             for piece in pieces {
-                if harm == Harm::Unreadable {
+                if harm == DamageKind::Unreadable {
                     durable_bytes.widen(node, piece);
                 }
                 durable_bytes.widen_to_batches(node, piece);
             }
         }
-        let is_settled = matches!(hit, Hit::Node(_) | Hit::Traceless(_));
-        if harm == Harm::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
+        let is_settled = matches!(hit, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
+        if harm == DamageKind::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
             // WAL files are recycled, so the sector may later be past the log's end, where it could hide a write.
-            self.deal_node(durable_bytes, node, "a sector of its log cannot be read")?;
+            self.charge_node(durable_bytes, node, "a sector of its log cannot be read")?;
         }
         match hit {
-            Hit::Nothing => Ok(()),
-            Hit::Pieces(pieces) => {
+            DamageImpact::Nothing => Ok(()),
+            DamageImpact::Pieces(pieces) => {
                 self.settle(self.missing(durable_bytes, node, &pieces))?;
 
                 self.hurt.insert(node);
                 self.pieces.extend(pieces.into_iter().map(|piece| (node, piece)));
                 Ok(())
             }
-            Hit::Traceless(reason) if !self.budget.over => {
-                Err(Excess { groups: BTreeSet::new(), reason: format!("node {node}: {reason}") })
+            DamageImpact::Undetectable(reason) if !self.budget.over => {
+                Err(OverBudget { groups: BTreeSet::new(), reason: format!("node {node}: {reason}") })
             }
-            Hit::Traceless(reason) | Hit::Node(reason) => self.deal_node(durable_bytes, node, reason),
+            DamageImpact::Undetectable(reason) | DamageImpact::Node(reason) => {
+                self.charge_node(durable_bytes, node, reason)
+            }
         }
     }
 
-    /// Like [`Copies::deal_place`], for damage that may cost a node its hard state or identity.
-    pub(crate) fn deal_node(
+    /// Like [`DamageBudget::charge_position`], for damage that may cost a node its hard state or identity.
+    pub(crate) fn charge_node(
         &mut self,
         durable_bytes: &DurableBytes<'_>,
         node: usize,
         reason: &str,
-    ) -> Result<(), Excess> {
+    ) -> Result<(), OverBudget> {
         // A node that lost its state earlier may have been refilled, and now hold the last copy of some data.
-        let is_spent = self.spent.contains(&node);
-        let excess = if is_spent {
+        let may_have_lost_state = self.spent.contains(&node);
+        let excess = if may_have_lost_state {
             self.last_copies(durable_bytes, node, reason)
         } else {
             self.overdrawn(durable_bytes, node, reason)
@@ -586,7 +603,7 @@ impl Copies {
 
     /// Counts the intact copies that will remain, excluding node `lost`. A move may replace an intact voter by a
     /// learner whose entry was damaged after it had arrived, so each such copy costs one.
-    fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &Piece) -> usize {
+    fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &DamagedData) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
             let mut damage = self.pieces.iter().filter(|(hurt, hit)| *hurt == node && hit.is_same_entry(piece));
@@ -598,10 +615,10 @@ impl Copies {
         intact.saturating_sub(learners.filter(|node| is_damaged(*node)).count())
     }
 
-    fn settle(&mut self, excess: Option<Excess>) -> Result<(), Excess> {
+    fn settle(&mut self, excess: Option<OverBudget>) -> Result<(), OverBudget> {
         match excess {
             None => Ok(()),
-            Some(Excess { groups, reason }) if self.budget.over => {
+            Some(OverBudget { groups, reason }) if self.budget.over => {
                 for group in groups {
                     self.forfeited.entry(group).or_insert_with(|| reason.clone());
                 }
@@ -612,20 +629,21 @@ impl Copies {
     }
 
     /// Pieces of which no other node is sure to keep an intact copy.
-    fn missing(&self, durable_bytes: &DurableBytes<'_>, node: usize, pieces: &[Piece]) -> Option<Excess> {
-        let is_missing = |piece: &&Piece| {
-            let needed = if self.is_keeper(node, piece.group()) || !matches!(piece, Piece::Entry(_)) { 1 } else { 2 };
+    fn missing(&self, durable_bytes: &DurableBytes<'_>, node: usize, pieces: &[DamagedData]) -> Option<OverBudget> {
+        let is_missing = |piece: &&DamagedData| {
+            let needed =
+                if self.is_keeper(node, piece.group()) || !matches!(piece, DamagedData::Entry(_)) { 1 } else { 2 };
             self.copies_left(durable_bytes, node, piece) < needed && !durable_bytes.is_outvoted(node, piece)
         };
-        let missing: Vec<&Piece> = pieces.iter().filter(is_missing).collect();
+        let missing: Vec<&DamagedData> = pieces.iter().filter(is_missing).collect();
         let first = missing.first()?;
-        Some(Excess {
+        Some(OverBudget {
             groups: missing.iter().map(|piece| piece.group()).collect(),
             reason: format!("no other node keeps an intact copy of {first}"),
         })
     }
 
-    fn overdrawn(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<Excess> {
+    fn overdrawn(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
         let spent = |other: usize| other == node || self.spent.contains(&other);
@@ -644,13 +662,13 @@ impl Copies {
         let count = self.spent.len() + 1;
         if count > self.budget.disks as usize && groups.is_empty() && !self.budget.over {
             why = format!("node {node}: {reason}, and it would be number {count} of {}", self.budget.disks);
-            return Some(Excess { groups, reason: why });
+            return Some(OverBudget { groups, reason: why });
         }
-        (!groups.is_empty()).then_some(Excess { groups, reason: why })
+        (!groups.is_empty()).then_some(OverBudget { groups, reason: why })
     }
 
     /// Finds the groups for which this node holds the last intact copy of data damaged elsewhere.
-    fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<Excess> {
+    fn last_copies(&self, durable_bytes: &DurableBytes<'_>, node: usize, reason: &str) -> Option<OverBudget> {
         let mut groups = BTreeSet::new();
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
@@ -665,28 +683,28 @@ impl Copies {
                 why = format!("node {node}: {reason}, and it has the last intact copy of {piece}");
             }
         }
-        (!groups.is_empty()).then_some(Excess { groups, reason: why })
+        (!groups.is_empty()).then_some(OverBudget { groups, reason: why })
     }
 
     /// Whether this node may have lost its hard state or identity.
-    pub(crate) fn is_spent(&self, node: usize) -> bool {
+    pub(crate) fn may_have_lost_state(&self, node: usize) -> bool {
         self.spent.contains(&node)
     }
 
     /// Whether a process of this node may find its disk damaged.
-    pub(crate) fn is_hurt(&self, node: usize) -> bool {
+    pub(crate) fn is_node_damaged(&self, node: usize) -> bool {
         self.hurt.contains(&node)
     }
 
     /// Whether a node has damage outside its segments, or the run is over budget.
-    pub(crate) fn is_hurt_beyond_segments(&self, node: usize) -> bool {
-        let is_entry = |(hurt, piece): &(usize, Piece)| *hurt == node && matches!(piece, Piece::Entry(_));
+    pub(crate) fn has_damage_beyond_segments(&self, node: usize) -> bool {
+        let is_entry = |(hurt, piece): &(usize, DamagedData)| *hurt == node && matches!(piece, DamagedData::Entry(_));
         self.budget.over || self.spent.contains(&node) || self.pieces.iter().any(is_entry)
     }
 
     /// Whether anything but segments was damaged anywhere.
-    pub(crate) fn is_anyone_hurt_beyond_segments(&self) -> bool {
-        self.hurt.iter().chain(&self.spent).any(|node| self.is_hurt_beyond_segments(*node))
+    pub(crate) fn any_damage_beyond_segments(&self) -> bool {
+        self.hurt.iter().chain(&self.spent).any(|node| self.has_damage_beyond_segments(*node))
     }
 
     pub(crate) fn is_over_budget(&self) -> bool {

@@ -59,8 +59,9 @@ fn common_entry(disks: &[Disk]) -> (Entry, FileName, u64) {
             let place = find_place(&durable_bytes.logs[node], entry);
             // A checkpoint that holds or covers the entry would be another copy.
             let log = &durable_bytes.logs[node];
-            let is_alone = log.copies(entry) == 1 && !log.begins_behind(entry.group, entry.index);
-            is_alone && place.is_some_and(|(file, at)| matches!(durable_bytes.hit(node, file, at), Hit::Pieces(_)))
+            let is_alone = log.copies(entry) == 1 && !log.covers_index(entry.group, entry.index);
+            is_alone
+                && place.is_some_and(|(file, at)| matches!(durable_bytes.hit(node, file, at), DamageImpact::Pieces(_)))
         })
     };
     let entries = durable_bytes.logs[0].writes.iter().rev().flat_map(|write| &write.items);
@@ -91,14 +92,14 @@ fn find_place(log: &Log, wanted: &Entry) -> Option<(FileName, u64)> {
 }
 
 fn place_of(disks: &[Disk], node: usize, wanted: &Entry) -> (FileName, u64) {
-    find_place(&Log::read(&disks[node], &mut KnownFiles::default()), wanted).expect("it has it")
+    find_place(&Log::read(&disks[node], &mut ParsedFiles::default()), wanted).expect("it has it")
 }
 
 #[test]
 fn a_log_is_read_as_it_was_written() {
     let disks = disks();
     for disk in &disks {
-        let log = Log::read(disk, &mut KnownFiles::default());
+        let log = Log::read(disk, &mut ParsedFiles::default());
         let numbers: Vec<u64> = log.writes.iter().map(|write| write.number).collect();
         assert!(numbers.len() > 100 && numbers.is_sorted(), "every write is found");
         assert_eq!(numbers.len() as u64, numbers.last().unwrap() - numbers[0] + 1);
@@ -117,43 +118,43 @@ fn a_log_is_read_as_it_was_written() {
 #[test]
 fn the_last_intact_copy_of_an_entry_is_not_damaged() {
     let mut disks = disks();
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     let (entry, file, at) = common_entry(&disks);
     for node in [0, 1] {
         let (file, at) = if node == 0 { (file, at) } else { place_of(&disks, node, &entry) };
-        assert_eq!(copies.deal_place(&durable_bytes(&disks), node, (file, at), Harm::Flipped), Ok(()));
+        assert_eq!(copies.charge_position(&durable_bytes(&disks), node, (file, at), DamageKind::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
-        assert!(!durable_bytes(&disks).has(node, &Piece::Entry(entry.clone())));
+        assert!(!durable_bytes(&disks).has(node, &DamagedData::Entry(entry.clone())));
     }
     let (file, at) = place_of(&disks, 2, &entry);
-    let excess = copies.deal_place(&durable_bytes(&disks), 2, (file, at), Harm::Flipped).unwrap_err();
+    let excess = copies.charge_position(&durable_bytes(&disks), 2, (file, at), DamageKind::Flipped).unwrap_err();
     assert!(excess.groups.contains(&entry.group));
     assert!(excess.reason.contains(&format!("entry {} of group {}", entry.index, entry.group)), "{excess}");
     // The node with the last copy must not be wiped either, until another copy is repaired.
-    let excess = copies.deal_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
+    let excess = copies.charge_node(&durable_bytes(&disks), 2, "gone").unwrap_err();
     assert!(excess.reason.contains("last intact copy"), "{excess}");
     let (file, at) = place_of(&disks, 1, &entry);
     flip(&mut disks[1], file, at);
-    assert_eq!(copies.deal_node(&durable_bytes(&disks), 2, "gone"), Ok(()));
+    assert_eq!(copies.charge_node(&durable_bytes(&disks), 2, "gone"), Ok(()));
 }
 
 #[test]
 fn a_damaged_learner_counts_against_an_intact_voter() {
     let mut disks = disks();
     let (entry, ..) = common_entry(&disks);
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     let (file, at) = place_of(&disks, 2, &entry);
     let voter = place_of(&disks, 0, &entry);
     // Node 2 is a learner of this group alone.
     let keepers = (0..1000).flat_map(|group| (0..3).map(move |node| (GroupId(group), node)));
     copies.set_keepers(keepers.filter(|keeper| *keeper != (entry.group, 2)).collect());
-    assert_eq!(copies.deal_place(&durable_bytes(&disks), 2, (file, at), Harm::Flipped), Ok(()));
+    assert_eq!(copies.charge_position(&durable_bytes(&disks), 2, (file, at), DamageKind::Flipped), Ok(()));
     flip(&mut disks[2], file, at);
-    let excess = copies.deal_place(&durable_bytes(&disks), 0, voter, Harm::Flipped).unwrap_err();
+    let excess = copies.charge_position(&durable_bytes(&disks), 0, voter, DamageKind::Flipped).unwrap_err();
     assert!(excess.groups.contains(&entry.group));
     // The learner is repaired.
     flip(&mut disks[2], file, at);
-    assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, voter, Harm::Flipped), Ok(()));
+    assert_eq!(copies.charge_position(&durable_bytes(&disks), 0, voter, DamageKind::Flipped), Ok(()));
 }
 
 #[test]
@@ -172,7 +173,7 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         is_log && disks.iter().all(|disk| disk.readable(*file, 5_000, 1).is_some_and(|byte| !byte.is_empty()))
     };
     let (file, _) = disks[0].durable_files(Place::Log).into_iter().find(is_long).expect("all have the same records");
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
     // A sector boundary within the records of one batch.
     let mut end = 0;
     let mut batches = Batches::new(disks[0].platter(file, 0, 5_000).unwrap()).map_while(Result::ok);
@@ -184,10 +185,10 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
         })
         .expect("a batch crosses one");
     for (node, at) in [(0, boundary - 2), (1, boundary - 1)] {
-        assert_eq!(copies.deal_place(&durable_bytes(&disks), node, (file, at), Harm::Flipped), Ok(()));
+        assert_eq!(copies.charge_position(&durable_bytes(&disks), node, (file, at), DamageKind::Flipped), Ok(()));
         flip(&mut disks[node], file, at);
     }
-    let excess = copies.deal_place(&durable_bytes(&disks), 2, (file, boundary), Harm::Flipped).unwrap_err();
+    let excess = copies.charge_position(&durable_bytes(&disks), 2, (file, boundary), DamageKind::Flipped).unwrap_err();
     assert!(excess.reason.contains("no other node keeps an intact copy"), "{excess}");
 }
 
@@ -204,15 +205,15 @@ fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter()
     };
     let mut disks = disks();
     disks.iter_mut().zip([9_000, 9_000, 5_000]).for_each(|(disk, bytes)| write(disk, 0, bytes));
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
-    assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, (file, 7_000), Harm::Unreadable), Ok(()));
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(copies.charge_position(&durable_bytes(&disks), 0, (file, 7_000), DamageKind::Unreadable), Ok(()));
     disks[0].make_unreadable(file, 7_000);
     write(&mut disks[0], 9_000, 1_000);
-    let excess = copies.deal_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    let excess = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
     assert!(excess.reason.contains("last intact copy"), "{excess}");
     // The third replica catches up.
     write(&mut disks[2], 5_000, 5_000);
-    assert_eq!(copies.deal_node(&durable_bytes(&disks), 1, "gone"), Ok(()));
+    assert_eq!(copies.charge_node(&durable_bytes(&disks), 1, "gone"), Ok(()));
 }
 
 #[test]
@@ -227,15 +228,15 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
             let durable_bytes = durable_bytes(&disks);
             // Skip sectors that also hold hard state: damage there counts as losing the node.
             let mut forks = (0..20).filter_map(|draw| durable_bytes.pick_fork(0, 1, &mut Rng::new(draw, "test", 0, 0)));
-            let place = forks.find(|(file, at)| matches!(durable_bytes.hit(0, *file, *at), Hit::Pieces(_)));
+            let place = forks.find(|(file, at)| matches!(durable_bytes.hit(0, *file, *at), DamageImpact::Pieces(_)));
             place.map(|place| (disks, place))
         })
         .expect("it led some group, and others do now");
     let durable_bytes = durable_bytes(&disks);
-    let Hit::Pieces(pieces) = durable_bytes.hit(0, file, at) else { panic!("it is the payload of an entry") };
+    let DamageImpact::Pieces(pieces) = durable_bytes.hit(0, file, at) else { panic!("it is the payload of an entry") };
     assert!(pieces.iter().all(|piece| !durable_bytes.has(1, piece) && !durable_bytes.has(2, piece)));
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
-    assert_eq!(copies.deal_place(&durable_bytes, 0, (file, at), Harm::Flipped), Ok(()));
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(copies.charge_position(&durable_bytes, 0, (file, at), DamageKind::Flipped), Ok(()));
 
     // The entry can still commit while no other log has a later term.
     let alone = DurableBytes::read(vec![&disks[0], &disks[0]]);
@@ -245,32 +246,35 @@ fn an_entry_that_can_never_be_committed_needs_no_copy() {
 #[test]
 fn damage_to_both_copies_of_a_directory_counts_as_losing_the_node() {
     let mut disks = disks();
-    let mut copies = Copies::new(DiskBudget { disks: 1, over: false });
-    let log = Log::read(&disks[0], &mut KnownFiles::default());
+    let mut copies = DamageBudget::new(DiskBudget { disks: 1, over: false });
+    let log = Log::read(&disks[0], &mut ParsedFiles::default());
     let mut pairs = log.writes.windows(2).rev().skip(10);
     let pair = pairs.find(|pair| pair[0].file == pair[1].file).expect("files hold many writes");
     for write in pair {
         let file = FileName::Wal(write.file);
-        assert_eq!(copies.deal_place(&durable_bytes(&disks), 0, (file, write.offset + 50), Harm::Flipped), Ok(()));
+        assert_eq!(
+            copies.charge_position(&durable_bytes(&disks), 0, (file, write.offset + 50), DamageKind::Flipped),
+            Ok(())
+        );
         flip(&mut disks[0], file, write.offset + 50);
     }
-    let excess = copies.deal_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
+    let excess = copies.charge_node(&durable_bytes(&disks), 1, "gone").unwrap_err();
     assert!(excess.reason.contains("left"), "node 0 is spent: {excess}");
 }
 
 #[test]
 fn one_of_three_disks_may_be_wiped_and_a_second_forfeits_groups() {
     let disks = disks();
-    let mut within = Copies::new(DiskBudget { disks: 1, over: false });
-    assert_eq!(within.deal_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
-    assert!(within.deal_node(&durable_bytes(&disks), 2, "its disk is empty").is_err());
-    assert_eq!(within.deal_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "it is spent already");
-    assert!(within.forfeited().is_empty() && within.is_hurt(1) && !within.is_hurt(2));
+    let mut within = DamageBudget::new(DiskBudget { disks: 1, over: false });
+    assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()));
+    assert!(within.charge_node(&durable_bytes(&disks), 2, "its disk is empty").is_err());
+    assert_eq!(within.charge_node(&durable_bytes(&disks), 1, "its disk is empty"), Ok(()), "it is spent already");
+    assert!(within.forfeited().is_empty() && within.is_node_damaged(1) && !within.is_node_damaged(2));
 
-    let mut over = Copies::new(DiskBudget { disks: 1, over: true });
-    over.deal_node(&durable_bytes(&disks), 1, "its disk is empty").unwrap();
+    let mut over = DamageBudget::new(DiskBudget { disks: 1, over: true });
+    over.charge_node(&durable_bytes(&disks), 1, "its disk is empty").unwrap();
     assert!(over.forfeited().is_empty(), "a majority is left");
-    over.deal_node(&durable_bytes(&disks), 2, "its disk is empty").unwrap();
+    over.charge_node(&durable_bytes(&disks), 2, "its disk is empty").unwrap();
     assert!(over.forfeited().contains_key(&GroupId::METADATA) && over.forfeited().len() >= 12);
 }
 
@@ -280,13 +284,13 @@ fn incremental_and_full_reads_of_a_wal_agree() {
     let plan = (0..).map(Plan::draw).find(|plan| plan.nodes.len() == 3 && plan.faults.len() > 100).unwrap();
     let clients = workload::clients(&plan);
     let mut world = World::<Shard>::new(plan, clients, Logger::root(slog::Discard, o!()), Trace::default());
-    let mut known: [KnownFiles; 3] = Default::default();
+    let mut known: [ParsedFiles; 3] = Default::default();
     let mut writes = 0;
     for second in 1..60 {
         world.run_until(Instant::default() + Span::seconds(second)).unwrap();
         for (node, known) in known.iter_mut().enumerate() {
             let log = Log::read(world.disk(node), known);
-            assert!(log == Log::read(world.disk(node), &mut KnownFiles::default()), "node {node} after {second} s");
+            assert!(log == Log::read(world.disk(node), &mut ParsedFiles::default()), "node {node} after {second} s");
             writes += log.writes.len();
         }
     }

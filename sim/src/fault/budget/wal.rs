@@ -22,7 +22,7 @@ use kauri_core::{
 use super::checkpoint;
 use crate::{
     plan::Place,
-    world::disk::{Disk, imprint::Imprint},
+    world::disk::{Disk, imprint::FileSnapshot},
 };
 
 const HEADER_BYTES: usize = 128;
@@ -87,9 +87,9 @@ pub(super) struct Write {
 
 /// A cache of a node's parsed files, so that unchanged parts are not parsed again.
 #[derive(Debug, Default)]
-pub(super) struct KnownFiles {
-    writes: BTreeMap<FileSequence, (Imprint, Vec<Rc<Write>>)>,
-    checkpoints: checkpoint::Known,
+pub(super) struct ParsedFiles {
+    writes: BTreeMap<FileSequence, (FileSnapshot, Vec<Rc<Write>>)>,
+    checkpoints: checkpoint::ParsedCheckpoints,
 }
 
 /// The log of one node.
@@ -106,7 +106,7 @@ pub(super) struct Log {
 }
 
 impl Log {
-    pub(super) fn read(disk: &Disk, known: &mut KnownFiles) -> Self {
+    pub(super) fn read(disk: &Disk, known: &mut ParsedFiles) -> Self {
         let mut writes: Vec<Rc<Write>> = Vec::new();
         let mut before = std::mem::take(&mut known.writes);
         for (file, size) in disk.durable_files(Place::Wal) {
@@ -311,7 +311,7 @@ impl Log {
     }
 
     /// Whether a checkpoint or snapshot on the disk covers `index`.
-    pub(super) fn begins_behind(&self, group: GroupId, index: LogIndex) -> bool {
+    pub(super) fn covers_index(&self, group: GroupId, index: LogIndex) -> bool {
         self.states.get(&group).is_some_and(|covered| *covered >= index)
     }
 }
@@ -375,7 +375,7 @@ fn read(disk: &Disk, file: FileSequence, range: &Range<u64>) -> Option<Bytes> {
 }
 
 /// Updates `writes` from the part of a WAL file that has changed since `imprint`.
-fn read_file(disk: &Disk, file: FileSequence, size: u64, imprint: &mut Imprint, writes: &mut Vec<Rc<Write>>) {
+fn read_file(disk: &Disk, file: FileSequence, size: u64, imprint: &mut FileSnapshot, writes: &mut Vec<Rc<Write>>) {
     let same = disk.same_until(FileName::Wal(file), imprint);
     if same == u64::MAX {
         return;

@@ -12,7 +12,7 @@ use kauri_protocol::{
 
 use super::{
     changes::{self, QUOTA_BYTES},
-    model::{Asked, Change, Fact, Model, Truth},
+    model::{Change, Fact, Model, SentRequest, Truth},
     probes::{Decision, PRODUCED, Probe},
 };
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// The request timeout. It exceeds a node's wait for its peers and the throttling of one probe.
-const PATIENCE: Span = Span::seconds(8);
+const TIMEOUT: Span = Span::seconds(8);
 /// How much of its quota a client may use in one burst.
 const BURST: Span = Span::seconds(10);
 
@@ -100,7 +100,7 @@ impl Login {
         }
     }
 
-    fn is_right(&self, model: &Model, asked: Asked) -> Truth {
+    fn is_right(&self, model: &Model, asked: SentRequest) -> Truth {
         if self.user == ADMIN {
             return if self.password == 0 { Truth::Yes } else { Truth::No };
         }
@@ -117,7 +117,7 @@ impl Connection {
         let mut connection = Self {
             node,
             login,
-            wire: Wire::new("auditor", PATIENCE).with_sockets_from(socket),
+            wire: Wire::new("auditor", TIMEOUT).with_sockets_from(socket),
             probe_at: None,
             step: None,
             sent_at: now,
@@ -158,7 +158,7 @@ impl Connection {
         version: i16,
     ) -> Result<Outcome, String> {
         let step = self.step.take().expect("a response has a request");
-        let asked = Asked { node: self.node, at: self.sent_at };
+        let asked = SentRequest { node: self.node, at: self.sent_at };
         self.judge_session(model, asked, &step)?;
         match step {
             Step::Handshake => {
@@ -225,7 +225,7 @@ impl Connection {
     }
 
     /// Checks that the session was still valid: its user exists and it has not expired.
-    fn judge_session(&self, model: &Model, asked: Asked, step: &Step) -> Result<(), String> {
+    fn judge_session(&self, model: &Model, asked: SentRequest, step: &Step) -> Result<(), String> {
         let Some(logged_in_at) = self.logged_in_at else { return Ok(()) };
         let exists = model.any(asked, |fact| matches!(fact, Fact::Password { user, .. } if *user == self.login.user));
         if self.login.user != ADMIN && exists == Truth::No {
@@ -241,7 +241,7 @@ impl Connection {
     /// Checks that a Produce request was served only once the quota covered all earlier ones.
     fn judge_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
         let (since, bytes) = self.produced.take().unwrap_or((self.sent_at, 0));
-        let asked = Asked { node: self.node, at: since };
+        let asked = SentRequest { node: self.node, at: since };
         let has_quota = model.any(asked, |fact| matches!(fact, Fact::Quota { user } if *user == self.login.user));
         if has_quota != Truth::Yes || !model.has_steady_quotas(asked) {
             return Ok(());

@@ -21,7 +21,7 @@ use self::{
     model::{Change, Fact, Model},
     probes::{Probe, TOPICS},
 };
-use super::{ClientPlan, Tuning, WorkloadKind, plain::wire::Heard};
+use super::{ClientPlan, Tuning, WorkloadKind, plain::wire::RequestResult};
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
     history::History,
@@ -266,8 +266,10 @@ impl Client for Auditor {
         let Some(connection) = self.connections.get_mut(&socket) else { return };
         let mut heard = Vec::new();
         let judged = connection.wire.handle(input, &mut heard).and_then(|()| match heard.pop() {
-            Some(Heard::Answer { version, mut body, .. }) => connection.judge(now, &self.model, &mut body, version),
-            Some(Heard::Lost { .. }) | None => Ok(Outcome::Continues),
+            Some(RequestResult::Response { version, mut body, .. }) => {
+                connection.judge(now, &self.model, &mut body, version)
+            }
+            Some(RequestResult::Lost { .. }) | None => Ok(Outcome::Continues),
         });
         match judged {
             Ok(outcome) => self.take(now, socket, outcome, history),

@@ -60,7 +60,7 @@ pub(super) enum Truth {
 
 /// The node that got a request, and when the request was sent. The node decided between then and now.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct SentRequest {
     pub(super) node: usize,
     pub(super) at: Instant,
 }
@@ -155,7 +155,7 @@ impl Model {
 
     pub(super) fn allows(
         &self,
-        asked: Asked,
+        asked: SentRequest,
         user: &str,
         operation: Operation,
         resource: Resource,
@@ -173,18 +173,18 @@ impl Model {
     }
 
     /// Whether one of the wanted facts is in force.
-    pub(super) fn any(&self, asked: Asked, is_wanted: impl Fn(&Fact) -> bool) -> Truth {
+    pub(super) fn any(&self, asked: SentRequest, is_wanted: impl Fn(&Fact) -> bool) -> Truth {
         let wanted = self.entries.iter().filter(|entry| is_wanted(&entry.fact));
         wanted.map(|entry| self.truth(asked, entry)).max().unwrap_or(Truth::No)
     }
 
     /// Whether no quota may have changed. A change refills all buckets of a node.
-    pub(super) fn has_steady_quotas(&self, asked: Asked) -> bool {
+    pub(super) fn has_steady_quotas(&self, asked: SentRequest) -> bool {
         let mut quotas = self.entries.iter().filter(|entry| matches!(entry.fact, Fact::Quota { .. }));
         quotas.all(|entry| self.truth(asked, entry) != Truth::Maybe)
     }
 
-    fn truth(&self, asked: Asked, entry: &Entry) -> Truth {
+    fn truth(&self, asked: SentRequest, entry: &Entry) -> Truth {
         let is_enforced = |change: usize| self.enforced[asked.node].get(change).is_some_and(|since| *since <= asked.at);
         match entry.removed {
             Some(change) if is_enforced(change) => Truth::No,
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn a_change_is_certain_on_the_nodes_that_acknowledged_it_before_the_request() {
         let may = |model: &Model, node, at, operation| {
-            model.allows(Asked { node, at: Instant(at) }, "bob", operation, Resource::Topic, "orders")
+            model.allows(SentRequest { node, at: Instant(at) }, "bob", operation, Resource::Topic, "orders")
         };
         let mut model = Model::new(2);
         assert_eq!(may(&model, 0, 0, Operation::Read), Truth::No);

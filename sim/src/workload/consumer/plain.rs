@@ -18,16 +18,16 @@ use kauri_protocol::{
 use super::ConsumerPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{History, Partition, READS_AGAIN, Read, Source, Value},
+    history::{FINAL_READER, History, Partition, Read, Source, Value},
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        AGAIN_BYTES_MIN, is_first,
+        FINAL_READ_BYTES_MIN, is_first,
         partitions::Partitions,
         plain::{
             kafka::{Kafka, version},
-            wire::{self, Heard},
+            wire::{self, RequestResult},
         },
         racks::{RACK_VERSION, Racks},
     },
@@ -43,7 +43,7 @@ pub(crate) const BY_NAME_MAX: i16 = 12;
 
 /// The context of a Fetch request in flight.
 #[derive(Debug)]
-struct Asked {
+struct SentRequest {
     node: usize,
     /// The leader epochs that the request named.
     epochs: BTreeMap<Partition, i32>,
@@ -53,7 +53,7 @@ struct Asked {
 }
 
 pub(crate) struct Reader {
-    kafka: Kafka<Asked>,
+    kafka: Kafka<SentRequest>,
     number: u32,
     /// Whether this consumer restarts after the chaos and re-reads all partitions.
     reads_again: bool,
@@ -157,12 +157,12 @@ impl Reader {
             self.nodes.insert(node, None);
             let epochs = epochs.remove(&node).unwrap_or_default();
             let followed = self.followers.iter().filter(|(_, at)| **at == node).map(|(partition, _)| *partition);
-            let asked = Asked { node, epochs, rack: self.rack.clone(), followed: followed.collect() };
+            let asked = SentRequest { node, epochs, rack: self.rack.clone(), followed: followed.collect() };
             self.kafka.request(now, node, &request, version, asked);
         }
     }
 
-    fn answered(&mut self, now: Instant, asked: &Asked, answer: &FetchResponse, history: &mut History) {
+    fn on_response(&mut self, now: Instant, asked: &SentRequest, answer: &FetchResponse, history: &mut History) {
         if answer.error_code != ErrorCode::None {
             history.refuse(format!("{}: a fetch without session was refused: {}", self.kafka.name, answer.error_code));
         }
@@ -192,7 +192,7 @@ impl Reader {
     }
 
     /// Goes to a preferred read replica, and back to the leader after an error.
-    fn follow(&mut self, asked: &Asked, partition: Partition, told: &FetchPartitionData, history: &mut History) {
+    fn follow(&mut self, asked: &SentRequest, partition: Partition, told: &FetchPartitionData, history: &mut History) {
         if told.error_code == ErrorCode::None && asked.followed.contains(&partition) {
             history.follower_responded(asked.node, partition);
         }
@@ -282,8 +282,8 @@ impl Client for Reader {
             self.nodes.clear();
             self.next.fill(Offset(0));
             self.high_watermarks.fill(None);
-            self.number = READS_AGAIN;
-            self.bytes_max = self.bytes_max.max(AGAIN_BYTES_MIN);
+            self.number = FINAL_READER;
+            self.bytes_max = self.bytes_max.max(FINAL_READ_BYTES_MIN);
         }
         self.kafka.handle(input, history);
     }
@@ -291,7 +291,7 @@ impl Client for Reader {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
             match told {
-                Heard::Answer { what: asked, version, mut body } => {
+                RequestResult::Response { what: asked, version, mut body } => {
                     let node = asked.node;
                     // Pause briefly, so that early empty responses do not cause a busy loop.
                     self.nodes.insert(node, Some(now + Span::milliseconds(1)));
@@ -302,12 +302,12 @@ impl Client for Reader {
                             if errors.into_iter().any(|told| told.error_code != ErrorCode::None) {
                                 self.nodes.insert(node, Some(now + RETRY));
                             }
-                            self.answered(now, &asked, &answer, history);
+                            self.on_response(now, &asked, &answer, history);
                         }
                         Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                     }
                 }
-                Heard::Lost { what: Asked { node, .. } } => {
+                RequestResult::Lost { what: SentRequest { node, .. } } => {
                     self.followers.retain(|_, follower| *follower != node);
                     // The path may be too slow to deliver this size within the timeout.
                     self.bytes.insert(node, (self.bytes_of(node) / 2).max(BYTES_MIN.min(self.bytes_max)));

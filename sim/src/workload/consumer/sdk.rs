@@ -11,12 +11,12 @@ use kauri_core::ids::Offset;
 use super::ConsumerPlan;
 use crate::{
     client::{Client, ClientEffects, ClientInput},
-    history::{History, Partition, READS_AGAIN, Read, Source, Value},
+    history::{FINAL_READER, History, Partition, Read, Source, Value},
     plan::Plan,
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        AGAIN_BYTES_MIN, is_first,
+        FINAL_READ_BYTES_MIN, is_first,
         partitions::Partitions,
         racks::Racks,
         sdk::{ClusterConfigs, Sockets, duration, instant, now},
@@ -70,7 +70,7 @@ impl Reader {
         let cluster = ClusterConfigs::of(plan).draw(&mut rng, &name);
         let partitions = Partitions::of(&plan.workload);
         let start = if rng.coin() { Start::Earliest } else { Start::Offset(0) };
-        let larger = bytes.max(AGAIN_BYTES_MIN as usize);
+        let larger = bytes.max(FINAL_READ_BYTES_MIN as usize);
         let faster = ConsumerConfig { fetch_bytes: larger * 4, partition_bytes: larger, ..config.clone() };
         let again = is_first(plan, number).then(|| reads_all(&cluster, &faster, &partitions, start));
         let consumer = reads_all(&cluster, &config, &partitions, start);
@@ -90,7 +90,7 @@ impl Reader {
         }
     }
 
-    fn rest_or_go_on(&mut self, at: Instant) {
+    fn toggle_pause(&mut self, at: Instant) {
         self.rests = !self.rests && !self.heals;
         self.turns_at = at + self.rng.exponential(if self.rests { REST } else { BETWEEN_RESTS });
         for partition in self.partitions.all() {
@@ -155,11 +155,11 @@ impl Client for Reader {
             self.sockets.restart(effects);
             self.consumer = again;
             self.next.fill(Offset(0));
-            self.number = READS_AGAIN;
+            self.number = FINAL_READER;
             self.rests = false;
         }
         if self.rests && self.heals || at >= self.turns_at && !self.heals {
-            self.rest_or_go_on(at);
+            self.toggle_pause(at);
         }
         let consumer = &mut self.consumer;
         self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));

@@ -31,7 +31,7 @@ use crate::{
     workload::plain::{
         kafka::{Kafka, version},
         requests,
-        wire::{self, Heard},
+        wire::{self, RequestResult},
     },
 };
 
@@ -115,7 +115,7 @@ impl Member {
         let mut kafka = Kafka::new(format!("member-{number}"), plan, rng);
         if versions.join < NEEDS_ID_SINCE {
             // In these versions, a retry after a timeout creates a second member that the group waits for.
-            kafka = kafka.with_patience(REBALANCE + Span::seconds(5));
+            kafka = kafka.with_timeout(REBALANCE + Span::seconds(5));
         }
         Self {
             kafka,
@@ -265,7 +265,13 @@ impl Member {
     }
 
     /// Handles a response and chooses the next step.
-    fn answered(&mut self, now: Instant, version: i16, body: &mut Reader, history: &mut History) -> Result<(), String> {
+    fn on_response(
+        &mut self,
+        now: Instant,
+        version: i16,
+        body: &mut Reader,
+        history: &mut History,
+    ) -> Result<(), String> {
         match self.step {
             Step::Find => {
                 let answer: FindCoordinatorResponse = wire::read(body, version)?;
@@ -326,7 +332,7 @@ impl Member {
                     self.refused(now, error)?;
                 } else {
                     self.commits.drain(..).for_each(|commit| history.committed(commit, now));
-                    history.know_committer(GROUP, &self.id, now);
+                    history.record_committer(GROUP, &self.id, now);
                     self.healed |= self.healing.is_some_and(|since| self.invoked >= since);
                     self.step = if self.kafka.rng.below(40) == 0 { Step::Leave } else { Step::Beat };
                     self.act_at = now + self.kafka.rng.exponential(self.pause);
@@ -348,7 +354,7 @@ impl Member {
                 let answer: LeaveGroupResponse = wire::read(body, version)?;
                 let error = answer.members.first().map_or(answer.error_code, |member| member.error_code);
                 match error {
-                    ErrorCode::None => self.end_life(now),
+                    ErrorCode::None => self.restart_as_new_member(now),
                     error => self.refused(now, error)?,
                 }
             }
@@ -404,7 +410,7 @@ impl Member {
     }
 
     /// Restarts as a new member.
-    fn end_life(&mut self, now: Instant) {
+    fn restart_as_new_member(&mut self, now: Instant) {
         self.id = Str::default();
         self.commits.clear();
         self.owned.clear();
@@ -432,22 +438,22 @@ impl Client for Member {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
             match told {
-                Heard::Answer { version, mut body, .. } => {
-                    if let Err(error) = self.answered(now, version, &mut body, history) {
+                RequestResult::Response { version, mut body, .. } => {
+                    if let Err(error) = self.on_response(now, version, &mut body, history) {
                         history.refuse(format!("{}: {error}", self.kafka.name));
-                        self.end_life(now);
+                        self.restart_as_new_member(now);
                     }
                 }
-                Heard::Lost { what: Step::Commit } => {
+                RequestResult::Lost { what: Step::Commit } => {
                     if self.kafka.rng.coin() {
-                        self.end_life(now);
+                        self.restart_as_new_member(now);
                     }
                     self.commits.clear();
                     self.metadata += 1;
                     self.step = Step::Find;
                     self.act_at = now + RETRY;
                 }
-                Heard::Lost { .. } => {
+                RequestResult::Lost { .. } => {
                     self.step = Step::Find;
                     self.act_at = now + RETRY;
                 }

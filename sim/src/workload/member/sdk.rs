@@ -142,13 +142,13 @@ impl Processor {
     }
 
     /// Records the committed offsets of this member's partitions, to check later owners against them.
-    fn know_committed(&self, at: Instant, history: &mut History) {
+    fn record_committed(&self, at: Instant, history: &mut History) {
         let Some((_, generation)) = self.consumer.membership() else { return };
         for (topic, index) in self.consumer.assignment() {
             if let Some(position) = self.consumer.committed(topic, index) {
                 let partition = self.partitions.find(topic, index).expect("the group reads these topics");
-                history.know_committed(partition, generation, position, at);
-                history.know_lasting(GROUP, at);
+                history.record_committed(partition, generation, position, at);
+                history.record_has_offsets(GROUP, at);
             }
         }
     }
@@ -217,7 +217,7 @@ impl Processor {
                 self.last_error = Some(error.to_string());
             }
         }
-        self.know_committed(at, history);
+        self.record_committed(at, history);
         if let Some(error) = self.consumer.failure() {
             history.refuse(format!("{}: {error}", self.name));
         }

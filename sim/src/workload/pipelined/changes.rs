@@ -29,14 +29,14 @@ use crate::{
         admin::keep_forever,
         plain::{
             kafka::version,
-            wire::{self, Heard, Wire},
+            wire::{self, RequestResult, Wire},
         },
     },
 };
 
 const RETRY: Span = Span::milliseconds(200);
 /// The client's timeout, longer than the one that its requests give to brokers.
-const PATIENCE: Span = Span::seconds(8);
+const TIMEOUT: Span = Span::seconds(8);
 const TIMEOUT_MS: i32 = 5_000;
 /// The number of topics that exist at a time.
 const TOPICS: u32 = 2;
@@ -113,7 +113,7 @@ struct Expected {
 pub(super) struct Changes {
     name: String,
     wire: Wire<(Step, usize)>,
-    heard: Vec<Heard<(Step, usize)>>,
+    heard: Vec<RequestResult<(Step, usize)>>,
     rng: Rng,
     nodes: usize,
     /// Whether nodes may be removed, so that retries must go to other nodes.
@@ -130,7 +130,7 @@ pub(super) struct Changes {
     steps: VecDeque<(usize, Step)>,
     asked: bool,
     /// Whether the last request was sent after the chaos.
-    asked_in_peace: bool,
+    sent_after_chaos: bool,
     act_at: Instant,
     expected: Option<Expected>,
     /// After the chaos, how many of [`LAST`] have started.
@@ -143,7 +143,7 @@ impl Changes {
     pub(super) fn new(name: &str, plan: &Plan, pause: Span, mut rng: Rng, sockets: ClientSocket) -> Self {
         let topic = |number| Owned { name: Str::from(format!("{name}-{number}")), exists: false };
         Self {
-            wire: Wire::new(name, PATIENCE).with_sockets_from(sockets),
+            wire: Wire::new(name, TIMEOUT).with_sockets_from(sockets),
             name: name.to_owned(),
             heard: Vec::new(),
             nodes: plan.nodes.len(),
@@ -158,7 +158,7 @@ impl Changes {
             alterations: 0,
             steps: VecDeque::new(),
             asked: false,
-            asked_in_peace: false,
+            sent_after_chaos: false,
             act_at: Instant::default() + Span::seconds(2),
             expected: None,
             last: None,
@@ -211,8 +211,8 @@ impl Changes {
         for heard in std::mem::take(&mut self.heard) {
             self.asked = false;
             self.act_at = now + RETRY;
-            if let Heard::Answer { what: (step, node), version, body } = heard {
-                self.answered(now, (step, node), version, body, &mut changes)?;
+            if let RequestResult::Response { what: (step, node), version, body } = heard {
+                self.on_response(now, (step, node), version, body, &mut changes)?;
             } else if self.may_lose_nodes {
                 self.steps[0].0 = self.rng.index(self.nodes);
             }
@@ -325,14 +325,14 @@ impl Changes {
                 self.wire.request(now, node, &request, MetadataRequest::API.supported.max, what);
             }
         }
-        (self.asked, self.asked_in_peace) = (true, self.last.is_some());
+        (self.asked, self.sent_after_chaos) = (true, self.last.is_some());
     }
 
     fn expect(&mut self, now: Instant, name: &Str, count: usize, former: Option<Uuid>) {
         self.expected = Some(Expected { name: name.clone(), count, former, eager_until: now + EAGER });
     }
 
-    fn answered(
+    fn on_response(
         &mut self,
         now: Instant,
         (step, node): (Step, usize),
@@ -386,7 +386,7 @@ impl Changes {
         match &step {
             Step::Create { name } => {
                 self.topics[place].exists = true;
-                if self.asked_in_peace && error == ErrorCode::None {
+                if self.sent_after_chaos && error == ErrorCode::None {
                     self.steps.push_front((node, Step::Look { name: name.clone() }));
                     return Ok(());
                 }

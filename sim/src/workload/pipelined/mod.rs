@@ -33,7 +33,7 @@ use self::{
     java::Java,
     library::{Attempt, Batch, Library, Report, Response, State},
     librdkafka::Librdkafka,
-    topics::{Leader, News, Topics},
+    topics::{Leader, TopicUpdate, Topics},
 };
 use super::{
     ClientPlan, Tuning, WorkloadKind,
@@ -41,12 +41,12 @@ use super::{
     plain::{
         kafka::{PRODUCE_BY_NAME, version},
         requests,
-        wire::{self, Heard, Wire},
+        wire::{self, RequestResult, Wire},
     },
 };
 use crate::{
     client::{Client, ClientEffects, ClientInput, ClientSocket},
-    history::{History, Partition, READS_AGAIN, Read, Source, Value},
+    history::{FINAL_READER, History, Partition, Read, Source, Value},
     plan::{
         Plan,
         limits::{BATCH_BYTES_MAX, PAUSES, REQUEST_BYTES},
@@ -76,7 +76,7 @@ const FETCH_BYTES: i32 = 1 << 20;
 /// The time limit for delivering a record in a healthy cluster.
 const BOUND: Span = Span::seconds(15);
 /// The time within which Metadata must stop naming a deposed leader.
-const GOSSIP: Span = Span::seconds(1);
+const METADATA_LAG: Span = Span::seconds(1);
 
 plan_line! {
     pub struct PipelinedPlan {
@@ -128,7 +128,7 @@ impl ClientPlan for PipelinedPlan {
     }
 }
 
-enum What {
+enum RequestKind {
     Identity,
     Metadata,
     Batch(Attempt),
@@ -164,8 +164,8 @@ struct PipelinedProducer {
     metadata_version: i16,
     identity_version: i16,
     fetch_version: i16,
-    wire: Wire<What>,
-    heard: Vec<Heard<What>>,
+    wire: Wire<RequestKind>,
+    heard: Vec<RequestResult<RequestKind>>,
     changes: Changes,
     topics: Topics,
     library: Box<dyn Library>,
@@ -220,7 +220,7 @@ impl PipelinedProducer {
         let PipelinedPlan { library: kind, pause, changes, value_bytes } = *producer;
         let nodes = plan.nodes.len();
         let number = u32::try_from(number).expect("few producers");
-        let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
+        let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5)]);
         let backoff = *rng.pick(&[Span::milliseconds(10), Span::milliseconds(100)]);
         let changing = Rng::new(plan.seed, "pipelined changes", number as usize, 0);
         Self {
@@ -239,7 +239,7 @@ impl PipelinedProducer {
             identity_version: version(&mut rng, InitProducerIdRequest::API),
             fetch_version: version(&mut rng, FetchRequest::API).min(BY_NAME_MAX),
             rng,
-            wire: Wire::new(&name, patience),
+            wire: Wire::new(&name, timeout),
             heard: Vec::new(),
             changes: Changes::new(&name, plan, changes, changing, CHANGES),
             topics: Topics::new(kind == ClientLibrary::Librdkafka, FIRST_PARTITION + number * NUMBERS),
@@ -320,33 +320,33 @@ impl PipelinedProducer {
                     format!("{name}: epoch {} sequence {first} of {index} ({partition}) to node {node}", attempt.epoch)
                 });
                 *self.in_flight.entry(node).or_default() += 1;
-                self.wire.request(now, node, &request, self.produce_version, What::Batch(attempt));
+                self.wire.request(now, node, &request, self.produce_version, RequestKind::Batch(attempt));
             }
         }
     }
 
-    fn hear(&mut self, now: Instant, heard: Heard<What>, history: &mut History) {
+    fn hear(&mut self, now: Instant, heard: RequestResult<RequestKind>, history: &mut History) {
         let result = match heard {
-            Heard::Lost { what: What::Identity } => {
+            RequestResult::Lost { what: RequestKind::Identity } => {
                 self.identity_asked = false;
                 Ok(())
             }
-            Heard::Lost { what: What::Metadata } => {
+            RequestResult::Lost { what: RequestKind::Metadata } => {
                 self.metadata_asked = false;
                 self.metadata_at = now + self.backoff;
                 Ok(())
             }
-            Heard::Lost { what: What::Read(_) } => {
+            RequestResult::Lost { what: RequestKind::Read(_) } => {
                 self.read_asked = false;
                 self.read_at = now + self.backoff;
                 self.doubt(now);
                 Ok(())
             }
-            Heard::Lost { what: What::Batch(attempt) } => {
+            RequestResult::Lost { what: RequestKind::Batch(attempt) } => {
                 self.conclude(now, &attempt, Response::Lost, history);
                 Ok(())
             }
-            Heard::Answer { what, version, mut body } => self.take(now, &what, version, &mut body, history),
+            RequestResult::Response { what, version, mut body } => self.take(now, &what, version, &mut body, history),
         };
         if let Err(error) = result {
             history.refuse(format!("{}: {error}", self.name));
@@ -356,13 +356,13 @@ impl PipelinedProducer {
     fn take(
         &mut self,
         now: Instant,
-        what: &What,
+        what: &RequestKind,
         version: i16,
         body: &mut Reader,
         history: &mut History,
     ) -> Result<(), String> {
         match what {
-            What::Identity => {
+            RequestKind::Identity => {
                 self.identity_asked = false;
                 let answer: InitProducerIdResponse = wire::read(body, version)?;
                 match answer.error_code {
@@ -374,17 +374,17 @@ impl PipelinedProducer {
                     error => return Err(format!("no producer id: {error}")),
                 }
             }
-            What::Metadata => {
+            RequestKind::Metadata => {
                 self.metadata_asked = false;
                 let answer: MetadataResponse = wire::read(body, version)?;
                 self.learn(now, &answer, history);
             }
-            What::Read(partition) => {
+            RequestKind::Read(partition) => {
                 self.read_asked = false;
                 let answer: FetchResponse = wire::read(body, version)?;
                 self.read(now, *partition, &answer, history)?;
             }
-            What::Batch(attempt) => {
+            RequestKind::Batch(attempt) => {
                 let answer: ProduceResponse = wire::read(body, version)?;
                 let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
                 let told = told.ok_or("an answer to Produce names no partition")?;
@@ -407,7 +407,7 @@ impl PipelinedProducer {
         self.metadata_at = now + REFRESH;
         for news in self.topics.learn(now, answer) {
             match news {
-                News::Recreated(partitions) => {
+                TopicUpdate::Recreated(partitions) => {
                     for partition in partitions {
                         history.delete(partition);
                         self.ended.remove(&partition);
@@ -416,7 +416,7 @@ impl PipelinedProducer {
                         }
                     }
                 }
-                News::Partition(partition) => {
+                TopicUpdate::Partition(partition) => {
                     if self.phase == Phase::Changing && has_leader(&self.topics, partition) {
                         self.announced.insert(partition);
                     }
@@ -427,7 +427,7 @@ impl PipelinedProducer {
         if !self.topics.partitions().into_iter().all(|partition| has_leader(&self.topics, partition)) {
             self.doubt(now);
         }
-        let is_over = |(since, ..): &(Instant, Leader, ErrorCode)| now >= *since + GOSSIP;
+        let is_over = |(since, ..): &(Instant, Leader, ErrorCode)| now >= *since + METADATA_LAG;
         let (over, refused) = std::mem::take(&mut self.refused).into_iter().partition(|(_, refused)| is_over(refused));
         self.refused = refused;
         let over: BTreeMap<Partition, (Instant, Leader, ErrorCode)> = over;
@@ -439,7 +439,7 @@ impl PipelinedProducer {
             }
         }
         if !self.refused.is_empty() {
-            self.metadata_at = self.metadata_at.min(now + GOSSIP);
+            self.metadata_at = self.metadata_at.min(now + METADATA_LAG);
         }
     }
 
@@ -624,7 +624,7 @@ impl PipelinedProducer {
             topics: vec![FetchTopic { topic, partitions: vec![asked], ..Default::default() }],
             ..Default::default()
         };
-        self.wire.request(now, node, &request, self.fetch_version, What::Read(partition));
+        self.wire.request(now, node, &request, self.fetch_version, RequestKind::Read(partition));
         self.read_asked = true;
     }
 
@@ -660,7 +660,7 @@ impl PipelinedProducer {
                 }
             }
         }
-        let (consumer, source) = (READS_AGAIN + 1 + self.number, Source::Followed);
+        let (consumer, source) = (FINAL_READER + 1 + self.number, Source::Followed);
         history.read(Read { consumer, partition, at: now, records, high_watermark: None, source });
         if self.read_next >= history.acknowledged_end(partition) && self.read_next.0 >= told.high_watermark {
             self.to_read.pop();
@@ -675,21 +675,21 @@ impl PipelinedProducer {
             self.metadata_at = self.metadata_at.min(now + EAGER);
         } else if self.phase != Phase::Chaos && !self.changes.is_settled(&self.topics) {
             // Refresh sooner: a few normal intervals would use up the healing phase.
-            self.metadata_at = self.metadata_at.min(now + GOSSIP);
+            self.metadata_at = self.metadata_at.min(now + METADATA_LAG);
         }
         if !self.metadata_asked && now >= self.metadata_at {
             self.metadata_asked = true;
             let request = Topics::request(self.changes.topics());
-            self.request(now, &request, self.metadata_version, What::Metadata);
+            self.request(now, &request, self.metadata_version, RequestKind::Metadata);
         }
         if self.identity.is_none() && !self.identity_asked && now >= self.identity_at {
             self.identity_asked = true;
             self.identity_at = now + Span::milliseconds(200);
-            self.request(now, &InitProducerIdRequest::default(), self.identity_version, What::Identity);
+            self.request(now, &InitProducerIdRequest::default(), self.identity_version, RequestKind::Identity);
         }
     }
 
-    fn request<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, what: What) {
+    fn request<M: RequestMessage>(&mut self, now: Instant, request: &M, version: i16, what: RequestKind) {
         let node = self.rng.index(self.nodes);
         self.wire.request(now, node, request, version, what);
     }

@@ -17,7 +17,7 @@ use kauri_protocol::{
 use crate::{client::node_of, history::Partition, time::Instant};
 
 /// The end time of a period that is still open.
-const STILL: Instant = Instant(u64::MAX);
+const OPEN_ENDED: Instant = Instant(u64::MAX);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leader {
@@ -28,7 +28,7 @@ pub(super) struct Leader {
 
 /// A change that a Metadata response reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum TopicUpdate {
     Partition(Partition),
     /// The topic was deleted and recreated. Holds the known partitions of the old topic.
     Recreated(Vec<Partition>),
@@ -122,7 +122,7 @@ impl Topics {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    pub(super) fn learn(&mut self, now: Instant, answer: &MetadataResponse) -> Vec<News> {
+    pub(super) fn learn(&mut self, now: Instant, answer: &MetadataResponse) -> Vec<TopicUpdate> {
         let mut news = Vec::new();
         for told in &answer.topics {
             let is_there = |name: &&Str| told.error_code == ErrorCode::None && !self.gone.contains(*name);
@@ -139,7 +139,7 @@ impl Topics {
         name: &Str,
         told: &MetadataResponseTopic,
         answer: &MetadataResponse,
-        news: &mut Vec<News>,
+        news: &mut Vec<TopicUpdate>,
     ) {
         let topic = self.known.entry(name.clone()).or_insert_with(|| Topic {
             id: told.topic_id,
@@ -173,8 +173,8 @@ impl Topics {
                 Leader { node: broker.and_then(|broker| node_of(&broker.host)), epoch: partition.leader_epoch };
             let newest = known.or(former).filter(|known| known.epoch > leader.epoch).unwrap_or(leader);
             if former.is_some() && newest.node != leader.node {
-                topic.misled.insert(index, STILL);
-            } else if newest.node == leader.node && topic.misled.get(&index) == Some(&STILL) {
+                topic.misled.insert(index, OPEN_ENDED);
+            } else if newest.node == leader.node && topic.misled.get(&index) == Some(&OPEN_ENDED) {
                 topic.misled.insert(index, now);
             }
             topic.leaders.insert(index, newest);
@@ -182,11 +182,11 @@ impl Topics {
         if is_recreated {
             let partitions = (self.first..).map(Partition).zip(&self.numbered);
             let of_topic = partitions.filter(|(_, (topic, _))| topic == name).map(|(partition, _)| partition);
-            news.push(News::Recreated(of_topic.collect()));
+            news.push(TopicUpdate::Recreated(of_topic.collect()));
         }
         for index in seen {
             let partition = self.number(name, index);
-            news.push(News::Partition(partition));
+            news.push(TopicUpdate::Partition(partition));
         }
     }
 }
@@ -231,8 +231,8 @@ mod tests {
     #[test]
     fn partitions_are_seen_once_and_follow_the_newest_leader() {
         let mut topics = Topics::new(false, 70);
-        assert_eq!(topics.learn(Instant(1), &answer(1, &[(1, 5)])), [News::Partition(P)]);
-        assert_eq!(topics.learn(Instant(2), &answer(1, &[(2, 4), (0, 1)])), [News::Partition(Q)]);
+        assert_eq!(topics.learn(Instant(1), &answer(1, &[(1, 5)])), [TopicUpdate::Partition(P)]);
+        assert_eq!(topics.learn(Instant(2), &answer(1, &[(2, 4), (0, 1)])), [TopicUpdate::Partition(Q)]);
         assert_eq!((leader(&topics, P), leader(&topics, Q)), (Some((1, 5)), Some((0, 1))));
     }
 
@@ -241,7 +241,7 @@ mod tests {
         let mut topics = Topics::new(false, 70);
         topics.learn(Instant(1), &answer(1, &[(1, 5), (1, 5)]));
         let news = topics.learn(Instant(2), &answer(2, &[(2, 1)]));
-        assert_eq!(news, [News::Recreated(vec![P, Q]), News::Partition(P)]);
+        assert_eq!(news, [TopicUpdate::Recreated(vec![P, Q]), TopicUpdate::Partition(P)]);
         assert_eq!((leader(&topics, P), topics.partitions(), topics.since(P)), (Some((2, 1)), vec![P], Instant(2)));
         assert_eq!(topics.learn(Instant(3), &answer(1, &[(1, 9)])), [], "a node that is behind");
     }

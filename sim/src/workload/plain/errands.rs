@@ -1,13 +1,13 @@
 //! A driver for sequential clients: send a request, wait for its result, pause, repeat.
 //!
-//! The driver times the requests, and stops once the client has finished its work after the chaos. The [`Errand`]
+//! The driver times the requests, and stops once the client has finished its work after the chaos. The [`SequentialClient`]
 //! builds the requests and checks the responses.
 
 use std::fmt;
 
 use kauri_protocol::{ErrorCode, Reader};
 
-use super::{kafka::Kafka, wire::Heard};
+use super::{kafka::Kafka, wire::RequestResult};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::History,
@@ -18,7 +18,7 @@ use crate::{
 const HEAL_PAUSE: Span = Span::milliseconds(50);
 
 /// A client that sends one request at a time.
-pub(crate) trait Errand {
+pub(crate) trait SequentialClient {
     type Step: Copy + fmt::Debug;
     /// The backoff while the target node is unknown.
     const RETRY: Span;
@@ -31,13 +31,13 @@ pub(crate) trait Errand {
     fn ask(&mut self, now: Instant) -> Self::Step;
 
     /// Handles the response to the last request. Fails if a correct cluster could not have sent it.
-    fn answered(&mut self, now: Instant, step: Self::Step, version: i16, body: &mut Reader) -> Result<(), String>;
+    fn on_response(&mut self, now: Instant, step: Self::Step, version: i16, body: &mut Reader) -> Result<(), String>;
 
     /// Handles a request whose outcome is unknown.
     fn lost(&mut self, step: Self::Step);
 
     /// Whether the leader or coordinator for the next request is known.
-    fn knows_whom(&self) -> bool;
+    fn knows_target(&self) -> bool;
 
     /// Whether the next request follows the last response without a pause.
     fn is_urgent(&self) -> bool {
@@ -53,7 +53,7 @@ pub(crate) trait Errand {
     fn last_error(&self) -> Option<ErrorCode>;
 }
 
-pub(crate) struct Errands<E: Errand> {
+pub(crate) struct SequentialDriver<E: SequentialClient> {
     errand: E,
     name: String,
     pause: Span,
@@ -63,7 +63,7 @@ pub(crate) struct Errands<E: Errand> {
     act_at: Instant,
 }
 
-impl<E: Errand> Errands<E> {
+impl<E: SequentialClient> SequentialDriver<E> {
     /// `pause` is the mean time between requests.
     pub(crate) fn new(errand: E, pause: Span) -> Self {
         let name = errand.kafka().name.clone();
@@ -71,7 +71,7 @@ impl<E: Errand> Errands<E> {
     }
 }
 
-impl<E: Errand> Client for Errands<E> {
+impl<E: SequentialClient> Client for SequentialDriver<E> {
     fn handle(&mut self, now: Instant, input: ClientInput, history: &mut History) {
         if matches!(input, ClientInput::Heal) {
             self.errand.heal();
@@ -87,14 +87,14 @@ impl<E: Errand> Client for Errands<E> {
             let pause = self.errand.kafka_mut().rng.exponential(self.pause);
             self.act_at = now + pause;
             match told {
-                Heard::Answer { what, version, mut body } => {
-                    if let Err(error) = self.errand.answered(now, what, version, &mut body) {
+                RequestResult::Response { what, version, mut body } => {
+                    if let Err(error) = self.errand.on_response(now, what, version, &mut body) {
                         history.refuse(format!("{}: {error}", self.name));
                     }
                 }
-                Heard::Lost { what } => self.errand.lost(what),
+                RequestResult::Lost { what } => self.errand.lost(what),
             }
-            if !self.errand.knows_whom() {
+            if !self.errand.knows_target() {
                 self.act_at = now + E::RETRY;
             } else if self.errand.is_urgent() {
                 self.act_at = now;

@@ -9,7 +9,7 @@ use kauri_protocol::{
 use super::{
     super::partitions::Partitions,
     routes::{Leader, Routes},
-    wire::{self, Heard, Wire},
+    wire::{self, RequestResult, Wire},
 };
 use crate::{
     client::{ClientEffects, ClientInput},
@@ -24,7 +24,7 @@ pub(crate) const PRODUCE_BY_NAME: i16 = 12;
 
 /// The purpose of a request in flight.
 #[derive(Debug)]
-enum What<T> {
+enum RequestKind<T> {
     Metadata,
     Own(T),
 }
@@ -36,21 +36,21 @@ pub(crate) struct Kafka<T> {
     pub(crate) rng: Rng,
     nodes: usize,
     routes: Routes,
-    wire: Wire<What<T>>,
+    wire: Wire<RequestKind<T>>,
     metadata_version: i16,
-    heard: Vec<Heard<What<T>>>,
+    heard: Vec<RequestResult<RequestKind<T>>>,
 }
 
 impl<T> Kafka<T> {
     pub(crate) fn new(name: String, plan: &Plan, mut rng: Rng) -> Self {
         let partitions = Partitions::of(&plan.workload);
-        let patience = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
+        let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
         // Older versions would create topics.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         Self {
             nodes: plan.nodes.len(),
             routes: Routes::new(&partitions),
-            wire: Wire::new(&name, patience),
+            wire: Wire::new(&name, timeout),
             metadata_version,
             name,
             partitions,
@@ -60,8 +60,8 @@ impl<T> Kafka<T> {
     }
 
     /// Raises the request timeout to at least `least`.
-    pub(crate) fn with_patience(mut self, least: Span) -> Self {
-        self.wire.patience = self.wire.patience.max(least);
+    pub(crate) fn with_timeout(mut self, least: Span) -> Self {
+        self.wire.timeout = self.wire.timeout.max(least);
         self
     }
 
@@ -89,7 +89,7 @@ impl<T> Kafka<T> {
     }
 
     pub(crate) fn request<M: RequestMessage>(&mut self, now: Instant, node: usize, request: &M, version: i16, what: T) {
-        self.wire.request(now, node, request, version, What::Own(what));
+        self.wire.request(now, node, request, version, RequestKind::Own(what));
     }
 
     /// See [`Wire::use_lone_connection`].
@@ -113,19 +113,19 @@ impl<T> Kafka<T> {
     }
 
     /// The next response or lost request, if any.
-    pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<Heard<T>> {
+    pub(crate) fn next(&mut self, now: Instant, history: &mut History) -> Option<RequestResult<T>> {
         self.wire.give_up(now, &mut self.heard);
         while !self.heard.is_empty() {
             match self.heard.remove(0) {
-                Heard::Answer { what: What::Own(what), version, body } => {
-                    return Some(Heard::Answer { what, version, body });
+                RequestResult::Response { what: RequestKind::Own(what), version, body } => {
+                    return Some(RequestResult::Response { what, version, body });
                 }
-                Heard::Lost { what: What::Own(what) } => {
+                RequestResult::Lost { what: RequestKind::Own(what) } => {
                     self.routes.doubt(now);
-                    return Some(Heard::Lost { what });
+                    return Some(RequestResult::Lost { what });
                 }
-                Heard::Lost { what: What::Metadata } => self.routes.lost(now),
-                Heard::Answer { what: What::Metadata, version, mut body } => {
+                RequestResult::Lost { what: RequestKind::Metadata } => self.routes.lost(now),
+                RequestResult::Response { what: RequestKind::Metadata, version, mut body } => {
                     match wire::read::<MetadataResponse>(&mut body, version) {
                         Ok(answer) => {
                             if let Err(error) = self.routes.learn(now, &self.partitions, &answer) {
@@ -148,7 +148,7 @@ impl<T> Kafka<T> {
         if self.routes.ask(now) {
             let node = self.any_node();
             let request = Routes::request(&self.partitions);
-            self.wire.request(now, node, &request, self.metadata_version, What::Metadata);
+            self.wire.request(now, node, &request, self.metadata_version, RequestKind::Metadata);
         }
         self.wire.poll(effects);
     }

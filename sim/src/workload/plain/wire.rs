@@ -16,9 +16,9 @@ const LONE: usize = 1 << 20;
 
 /// The result of a request. `what` is the context that the client attached to it.
 #[derive(Debug)]
-pub(crate) enum Heard<T> {
+pub(crate) enum RequestResult<T> {
     /// The response body.
-    Answer { what: T, version: i16, body: Reader },
+    Response { what: T, version: i16, body: Reader },
     /// The connection closed before the response arrived.
     Lost { what: T },
 }
@@ -26,7 +26,7 @@ pub(crate) enum Heard<T> {
 #[derive(Debug)]
 pub(crate) struct Wire<T> {
     name: Str,
-    pub(crate) patience: Span,
+    pub(crate) timeout: Span,
     next_socket: u64,
     next_correlation: i32,
     /// The connections by node. Single-request connections have keys above all nodes.
@@ -56,10 +56,10 @@ struct Pending<T> {
 }
 
 impl<T> Wire<T> {
-    pub(crate) fn new(name: &str, patience: Span) -> Self {
+    pub(crate) fn new(name: &str, timeout: Span) -> Self {
         Self {
             name: Str::from(name.to_owned()),
-            patience,
+            timeout,
             next_socket: 0,
             next_correlation: 0,
             connections: BTreeMap::new(),
@@ -103,12 +103,12 @@ impl<T> Wire<T> {
         } else {
             connection.unsent.extend(frame);
         }
-        let deadline = now + self.patience;
+        let deadline = now + self.timeout;
         connection.pending.push_back(Pending { correlation, api: M::API.key, version, deadline, what });
     }
 
     /// Handles an input and collects the requests that it completes. Fails on a protocol violation.
-    pub(crate) fn handle(&mut self, input: ClientInput, heard: &mut Vec<Heard<T>>) -> Result<(), String> {
+    pub(crate) fn handle(&mut self, input: ClientInput, heard: &mut Vec<RequestResult<T>>) -> Result<(), String> {
         match input {
             ClientInput::Connected { socket } => {
                 if let Some((_, connection)) = self.find(socket) {
@@ -127,7 +127,7 @@ impl<T> Wire<T> {
                 if header.correlation_id != pending.correlation {
                     return Err(format!("request {} was answered as {}", pending.correlation, header.correlation_id));
                 }
-                heard.push(Heard::Answer { what: pending.what, version: pending.version, body });
+                heard.push(RequestResult::Response { what: pending.what, version: pending.version, body });
                 if key >= LONE {
                     self.closes.push(socket);
                     self.lose(key, heard);
@@ -145,7 +145,7 @@ impl<T> Wire<T> {
     }
 
     /// Closes connections whose oldest request has timed out.
-    pub(crate) fn give_up(&mut self, now: Instant, heard: &mut Vec<Heard<T>>) {
+    pub(crate) fn give_up(&mut self, now: Instant, heard: &mut Vec<RequestResult<T>>) {
         let overdue: Vec<usize> = self
             .connections
             .iter()
@@ -159,7 +159,7 @@ impl<T> Wire<T> {
     }
 
     /// Closes every connection, as a process that ends does.
-    pub(crate) fn close_all(&mut self, heard: &mut Vec<Heard<T>>) {
+    pub(crate) fn close_all(&mut self, heard: &mut Vec<RequestResult<T>>) {
         let nodes: Vec<usize> = self.connections.keys().copied().collect();
         for node in nodes {
             self.closes.push(self.connections[&node].socket);
@@ -177,9 +177,9 @@ impl<T> Wire<T> {
         effects.closes.append(&mut self.closes);
     }
 
-    fn lose(&mut self, node: usize, heard: &mut Vec<Heard<T>>) {
+    fn lose(&mut self, node: usize, heard: &mut Vec<RequestResult<T>>) {
         let connection = self.connections.remove(&node).expect("found");
-        heard.extend(connection.pending.into_iter().map(|pending| Heard::Lost { what: pending.what }));
+        heard.extend(connection.pending.into_iter().map(|pending| RequestResult::Lost { what: pending.what }));
     }
 
     fn find(&mut self, socket: ClientSocket) -> Option<(usize, &mut Connection<T>)> {

@@ -31,7 +31,7 @@ use crate::{
         partitions::Partitions,
         plain::{
             kafka::{Kafka, PRODUCE_BY_NAME, version},
-            wire::{self, Heard},
+            wire::{self, RequestResult},
         },
     },
 };
@@ -46,7 +46,7 @@ const PROCESSES_MAX: u32 = 1_000;
 const FIRST_SEQUENCES: [i32; 3] = [0, 0, i32::MAX - 40];
 
 /// The purpose of a request in flight.
-enum What {
+enum RequestKind {
     Identity,
     /// A deliberately delayed batch of the previous epoch.
     Stale,
@@ -83,7 +83,7 @@ impl Queue {
 }
 
 pub(crate) struct Writer {
-    kafka: Kafka<What>,
+    kafka: Kafka<RequestKind>,
     number: u32,
     process: u32,
     next_number: u32,
@@ -199,7 +199,7 @@ impl Writer {
         let queue = self.queues.get_mut(&partition).expect("every partition has one");
         let Some(leader) = self.kafka.leader(partition) else { return };
         if let Some(stale) = queue.stale.take_if(|_| queue.is_known) {
-            self.produce(now, leader.node, partition, stale, What::Stale);
+            self.produce(now, leader.node, partition, stale, RequestKind::Stale);
             return self.send(now, partition, history);
         }
         if queue.batches.front().is_none_or(|batch| batch.in_flight || now < batch.send_at) {
@@ -215,10 +215,10 @@ impl Writer {
             format!("{name}: sequence {sequence} of {partition} to node {}", leader.node)
         });
         let (bytes, base_sequence) = (batch.bytes.clone(), batch.base_sequence);
-        self.produce(now, leader.node, partition, bytes, What::Batch { partition, base_sequence });
+        self.produce(now, leader.node, partition, bytes, RequestKind::Batch { partition, base_sequence });
     }
 
-    fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: What) {
+    fn produce(&mut self, now: Instant, node: usize, partition: Partition, batch: Bytes, what: RequestKind) {
         let (topic, index) = self.kafka.partitions.name(partition);
         let data = PartitionProduceData { index, records: Some(batch) };
         // Old Metadata versions return no topic ids.
@@ -237,7 +237,7 @@ impl Writer {
         self.kafka.request(now, node, &request, version, what);
     }
 
-    fn batch_answered(
+    fn on_batch_response(
         &mut self,
         now: Instant,
         (partition, base_sequence): (Partition, i32),
@@ -281,18 +281,19 @@ impl Writer {
         self.kafka.doubt(now);
     }
 
-    fn told(&mut self, now: Instant, told: Heard<What>, history: &mut History) {
+    fn told(&mut self, now: Instant, told: RequestResult<RequestKind>, history: &mut History) {
         match told {
             // If the stale batch was stored, the `order` check reports it.
-            Heard::Lost { what: What::Stale } | Heard::Answer { what: What::Stale, .. } => {}
-            Heard::Lost { what: What::Identity } => self.identity_asked = false,
-            Heard::Lost { what: What::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
+            RequestResult::Lost { what: RequestKind::Stale }
+            | RequestResult::Response { what: RequestKind::Stale, .. } => {}
+            RequestResult::Lost { what: RequestKind::Identity } => self.identity_asked = false,
+            RequestResult::Lost { what: RequestKind::Batch { .. } } if self.kafka.rng.chance(self.gives_up) => {
                 self.give_up(now, history);
             }
-            Heard::Lost { what: What::Batch { partition, base_sequence } } => {
-                self.batch_answered(now, (partition, base_sequence), None, history);
+            RequestResult::Lost { what: RequestKind::Batch { partition, base_sequence } } => {
+                self.on_batch_response(now, (partition, base_sequence), None, history);
             }
-            Heard::Answer { what: What::Identity, version, mut body } => {
+            RequestResult::Response { what: RequestKind::Identity, version, mut body } => {
                 self.identity_asked = false;
                 match wire::read::<InitProducerIdResponse>(&mut body, version) {
                     Ok(answer) if answer.error_code == ErrorCode::None => {
@@ -307,7 +308,7 @@ impl Writer {
                     Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                 }
             }
-            Heard::Answer { what: What::Batch { partition, base_sequence }, version, mut body } => {
+            RequestResult::Response { what: RequestKind::Batch { partition, base_sequence }, version, mut body } => {
                 let answer = wire::read::<ProduceResponse>(&mut body, version).and_then(|answer| {
                     let (asked, _) = self.kafka.partitions.name(partition);
                     // The id is not known any more if the topic was created again.
@@ -322,7 +323,7 @@ impl Writer {
                 if let Err(error) = &answer {
                     history.refuse(format!("{}: {error}", self.kafka.name));
                 }
-                self.batch_answered(now, (partition, base_sequence), answer.ok(), history);
+                self.on_batch_response(now, (partition, base_sequence), answer.ok(), history);
             }
         }
     }
@@ -390,7 +391,7 @@ impl Client for Writer {
             let node = self.kafka.any_node();
             let request =
                 InitProducerIdRequest { transactional_id: None, transaction_timeout_ms: 0, ..Default::default() };
-            self.kafka.request(now, node, &request, self.identity_version, What::Identity);
+            self.kafka.request(now, node, &request, self.identity_version, RequestKind::Identity);
         }
         if self.identity.is_some() && now >= self.next_record_at {
             if self.healing {

@@ -5,7 +5,7 @@ mod plain;
 mod sdk;
 mod sdk_ledger;
 
-use super::{ClientPlan, Tuning, WorkloadKind, plain::errands::Errands};
+use super::{ClientPlan, Tuning, WorkloadKind, plain::errands::SequentialDriver};
 use crate::{
     client::Client,
     plan::{
@@ -73,7 +73,9 @@ impl ClientPlan for TransactorPlan {
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
         match self.client {
             ClientKind::Sdk => Box::new(sdk::Services::new(plan, number, self.pause, suffix)),
-            ClientKind::Plain => Box::new(Errands::new(plain::Transactor::new(plan, number, suffix), self.pause)),
+            ClientKind::Plain => {
+                Box::new(SequentialDriver::new(plain::Transactor::new(plan, number, suffix), self.pause))
+            }
         }
     }
 }

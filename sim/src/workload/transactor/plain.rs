@@ -32,7 +32,7 @@ use crate::{
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        plain::{errands::Errand, kafka::Kafka, requests, wire},
+        plain::{errands::SequentialClient, kafka::Kafka, requests, wire},
         racks::{RACK_VERSION, Racks},
     },
 };
@@ -615,7 +615,7 @@ impl Transactor {
     }
 }
 
-impl Errand for Transactor {
+impl SequentialClient for Transactor {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(50);
 
@@ -677,7 +677,7 @@ impl Errand for Transactor {
         step
     }
 
-    fn answered(&mut self, now: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, now: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
                 let told: CreateTopicsResponse = wire::read(body, version)?;
@@ -718,7 +718,7 @@ impl Errand for Transactor {
         }
     }
 
-    fn knows_whom(&self) -> bool {
+    fn knows_target(&self) -> bool {
         !self.has_failed
     }
 

@@ -155,19 +155,19 @@ impl Program {
             if self.happens(2) {
                 sending.enqueue().await?;
                 enqueued.push(number);
-            } else if let Some(result) = self.runtime.within(self.patience(), sending).await {
+            } else if let Some(result) = self.runtime.within(self.cancel_after(), sending).await {
                 self.ledger().sent(number, &result);
                 result.err().inspect(|error| self.judge(error));
             }
             if self.happens(20)
-                && let Some(flushed) = self.runtime.within(self.patience(), kauri.flush()).await
+                && let Some(flushed) = self.runtime.within(self.cancel_after(), kauri.flush()).await
             {
                 flushed?;
                 self.ledger().flushed(enqueued.drain(..));
             }
         }
         if self.happens(2) {
-            self.runtime.within(self.patience(), kauri.close()).await.transpose()?;
+            self.runtime.within(self.cancel_after(), kauri.close()).await.transpose()?;
         }
         kauri.close().await?;
         let mut ledger = self.ledger();
@@ -198,9 +198,9 @@ impl Program {
                 self.ledger().process(&record);
             }
             if self.happens(20) {
-                self.runtime.within(self.patience(), records.commit()).await.transpose()?;
+                self.runtime.within(self.cancel_after(), records.commit()).await.transpose()?;
             } else if self.happens(200) {
-                return self.runtime.within(self.patience(), records.close()).await.unwrap_or(Ok(()));
+                return self.runtime.within(self.cancel_after(), records.close()).await.unwrap_or(Ok(()));
             }
         }
     }
@@ -227,7 +227,7 @@ impl Program {
     async fn copy_some(&self, transactions: &mut Transactions, records: &mut Subscription) -> Result<()> {
         let batch = self.next_batch(records).await?;
         let mut transaction = loop {
-            if let Some(begun) = self.runtime.within(self.patience(), transactions.begin_with(records)).await {
+            if let Some(begun) = self.runtime.within(self.cancel_after(), transactions.begin_with(records)).await {
                 break begun?;
             }
         };
@@ -241,13 +241,13 @@ impl Program {
         if self.happens(10) {
             return Ok(());
         } else if self.happens(10) {
-            return self.runtime.within(self.patience(), transaction.abort()).await.unwrap_or(Ok(()));
+            return self.runtime.within(self.cancel_after(), transaction.abort()).await.unwrap_or(Ok(()));
         }
         let commit = transaction.commit();
         if self.happens(40) {
             self.runtime.pause(Span::seconds(if self.below(2) == 0 { 7 } else { 12 })).await;
         }
-        let result = self.runtime.within(self.patience(), commit).await;
+        let result = self.runtime.within(self.cancel_after(), commit).await;
         if self.happens(40) {
             return self.runtime.crash().await;
         }
@@ -283,10 +283,10 @@ impl Program {
     /// Receives one or more records, cancelling and retrying the future at random.
     async fn next_batch(&self, records: &mut Subscription) -> Result<Vec<Record>> {
         loop {
-            let patience = self.patience();
+            let cancel_after = self.cancel_after();
             let next = match self.below(2) {
-                0 => self.runtime.within(patience, records.next_batch(100)).await,
-                _ => self.runtime.within(patience, async { Some(records.next().await?.map(|it| vec![it])) }).await,
+                0 => self.runtime.within(cancel_after, records.next_batch(100)).await,
+                _ => self.runtime.within(cancel_after, async { Some(records.next().await?.map(|it| vec![it])) }).await,
             };
             if let Some(next) = next {
                 return next.ok_or(Error::Closed)?;
@@ -325,7 +325,7 @@ impl Program {
     }
 
     /// How long a future is polled before it is dropped.
-    fn patience(&self) -> Span {
+    fn cancel_after(&self) -> Span {
         match self.below(8) {
             0 => Span::ZERO,
             1 | 2 => self.about(Span::milliseconds(10)),

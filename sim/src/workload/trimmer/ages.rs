@@ -62,7 +62,7 @@ impl Ages {
     }
 
     /// Whether records may expire.
-    pub(super) fn may_go(&self) -> bool {
+    pub(super) fn may_expire_records(&self) -> bool {
         match self.dated {
             Dated::Never => false,
             Dated::Now => self.may_be_late,
@@ -71,7 +71,7 @@ impl Ages {
     }
 
     /// Whether all records must expire after the chaos.
-    pub(super) fn must_go(&self) -> bool {
+    pub(super) fn must_expire_records(&self) -> bool {
         self.dated == Dated::Formerly && self.is_agreed
     }
 }
@@ -97,18 +97,21 @@ mod tests {
     #[test]
     fn one_wrong_clock_expires_no_records() {
         let (own, most) = ([7 * YEAR, 0, -YEAR], [7 * YEAR, 0, 7 * YEAR]);
-        assert!(!ages(own, &[], Dated::Now).may_go());
-        assert!(ages(most, &[], Dated::Now).may_go());
-        assert!(ages([0; 3], &[(1, YEAR), (2, YEAR), (1, -YEAR)], Dated::Now).may_go(), "for a while two were ahead");
-        assert!(!ages(most, &[], Dated::Never).may_go());
+        assert!(!ages(own, &[], Dated::Now).may_expire_records());
+        assert!(ages(most, &[], Dated::Now).may_expire_records());
+        assert!(
+            ages([0; 3], &[(1, YEAR), (2, YEAR), (1, -YEAR)], Dated::Now).may_expire_records(),
+            "for a while two were ahead"
+        );
+        assert!(!ages(most, &[], Dated::Never).may_expire_records());
     }
 
     #[test]
     fn old_records_must_expire_if_most_clocks_are_correct() {
-        assert!(ages([90_000, -40 * YEAR, 0], &[], Dated::Formerly).must_go());
-        assert!(!ages([90_000, -40 * YEAR, 0], &[(0, 70_000)], Dated::Formerly).must_go());
-        assert!(!ages([0, 0, 0], &[(0, YEAR), (1, -YEAR)], Dated::Formerly).must_go());
-        assert!(!ages([0, 0, 0], &[], Dated::Now).must_go());
+        assert!(ages([90_000, -40 * YEAR, 0], &[], Dated::Formerly).must_expire_records());
+        assert!(!ages([90_000, -40 * YEAR, 0], &[(0, 70_000)], Dated::Formerly).must_expire_records());
+        assert!(!ages([0, 0, 0], &[(0, YEAR), (1, -YEAR)], Dated::Formerly).must_expire_records());
+        assert!(!ages([0, 0, 0], &[], Dated::Now).must_expire_records());
     }
 
     #[test]

@@ -29,7 +29,7 @@ use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     plain::{
-        errands::{Errand, Errands},
+        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
         requests, wire,
     },
@@ -103,7 +103,7 @@ impl ClientPlan for TrimmerPlan {
     }
 
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client> {
-        Box::new(Errands::new(Trimmer::new(plan, number, self, suffix), self.pause))
+        Box::new(SequentialDriver::new(Trimmer::new(plan, number, self, suffix), self.pause))
     }
 }
 
@@ -131,7 +131,7 @@ enum Step {
 
 /// A read of the log in progress.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct Scan {
     next: i64,
     /// The offset after the last record that was acknowledged when the read began.
     until: i64,
@@ -166,7 +166,7 @@ struct Trimmer {
     asked_to: i64,
     /// Whether `start` is known to be stale.
     start_is_old: bool,
-    reading: Option<Reading>,
+    reading: Option<Scan>,
     /// After the chaos, how many of the steps write, delete, query the start and read have succeeded, in that order.
     done_since_heal: Option<usize>,
     last_error: Option<ErrorCode>,
@@ -246,7 +246,7 @@ impl Trimmer {
         });
         match chosen {
             // Wait for retention to delete the records instead.
-            1 if self.done_since_heal.is_some() && self.ages.must_go() => Step::Start,
+            1 if self.done_since_heal.is_some() && self.ages.must_expire_records() => Step::Start,
             1 => {
                 // Delete all records half of the time, but never beyond the last acknowledged one.
                 let end = self.end();
@@ -257,7 +257,7 @@ impl Trimmer {
             }
             2 => Step::Start,
             3 => {
-                self.reading = Some(Reading { next: self.start, until: self.end() });
+                self.reading = Some(Scan { next: self.start, until: self.end() });
                 Step::Read
             }
             _ => Step::Write { first: self.number, records: self.kafka.rng.range(1, 3) },
@@ -277,7 +277,7 @@ impl Trimmer {
         // Unacknowledged records may count towards `retention.bytes` too.
         let left = self.acknowledged.range(start..).count() as u64 + self.number - self.acknowledgements;
         let is_enough = left * (self.value_bytes as u64 + 100) >= KEPT_BYTES;
-        let is_too_late = start > self.asked_to && !(self.keeps_little && is_enough) && !self.ages.may_go();
+        let is_too_late = start > self.asked_to && !(self.keeps_little && is_enough) && !self.ages.may_expire_records();
         if is_too_late {
             let asked_to = self.asked_to;
             return Err(format!("the log starts at {start}, and only records before {asked_to} were to be deleted"));
@@ -289,10 +289,12 @@ impl Trimmer {
     }
 
     fn read(&mut self, told: &FetchPartitionData) -> Result<(), String> {
-        let Reading { mut next, until } = self.reading.expect("something is read");
+        let Scan { mut next, until } = self.reading.expect("something is read");
         match told.error_code {
             ErrorCode::None => {}
-            ErrorCode::OffsetOutOfRange if self.keeps_little || self.ages.may_go() || next < self.asked_to => {
+            ErrorCode::OffsetOutOfRange
+                if self.keeps_little || self.ages.may_expire_records() || next < self.asked_to =>
+            {
                 // The records were deleted meanwhile, so query the new log start offset.
                 self.start_is_old = true;
                 self.reading = None;
@@ -323,7 +325,7 @@ impl Trimmer {
                 next += 1;
             }
         }
-        self.reading = (next < until).then_some(Reading { next, until });
+        self.reading = (next < until).then_some(Scan { next, until });
         if self.reading.is_none() {
             self.done(3);
         }
@@ -346,7 +348,7 @@ impl Trimmer {
     }
 }
 
-impl Errand for Trimmer {
+impl SequentialClient for Trimmer {
     type Step = Step;
     const RETRY: Span = Span::milliseconds(200);
 
@@ -422,7 +424,7 @@ impl Errand for Trimmer {
         step
     }
 
-    fn answered(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
+    fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
                 let answer: CreateTopicsResponse = wire::read(body, version)?;
@@ -480,7 +482,7 @@ impl Errand for Trimmer {
                     return self.failed(told.error_code);
                 }
                 self.starts(told.offset)?;
-                if self.ages.must_go() && self.acknowledged.is_empty() {
+                if self.ages.must_expire_records() && self.acknowledged.is_empty() {
                     self.done(1);
                 }
                 self.done(2);
@@ -503,7 +505,7 @@ impl Errand for Trimmer {
         self.leader = None;
     }
 
-    fn knows_whom(&self) -> bool {
+    fn knows_target(&self) -> bool {
         self.leader.is_some()
     }
 

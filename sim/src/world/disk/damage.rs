@@ -21,12 +21,12 @@ pub(crate) const UNREADABLE_BYTES: u64 = 4096;
 
 impl File {
     /// Rebuilds the cache from the durable bytes and the pending changes.
-    fn read_platter_again(&mut self) {
+    fn reload_cache(&mut self) {
         self.cache = self.durable.clone();
         for Pending { change, .. } in &self.pending {
             change.apply(&mut self.cache);
         }
-        self.is_false = false;
+        self.has_dropped_writes = false;
     }
 
     fn is_unreadable(&self, range: &Range<u64>) -> bool {
@@ -140,7 +140,7 @@ impl Disk {
                 change.apply(&mut file.durable);
             }
         }
-        file.is_false |= dropped > 0;
+        file.has_dropped_writes |= dropped > 0;
     }
 
     /// Syncs a file, but persists one of its writes at a random position on the disk. Returns false if there is no such
@@ -159,7 +159,7 @@ impl Disk {
                 change => change.apply(&mut own.durable),
             }
         }
-        own.is_false = true;
+        own.has_dropped_writes = true;
         let (victim, size) = *rng.pick(&victims);
         let page = PAGE_BYTES as u64;
         let at = rng.below(size.div_ceil(page)) * page;
@@ -187,7 +187,7 @@ impl Disk {
         let Some(inode) = self.entries.find_durable(file) else { return };
         let Some(file) = self.files.get_mut(&inode) else { return };
         file.durable.write(offset, bytes);
-        file.read_platter_again();
+        file.reload_cache();
     }
 
     /// Makes the sector at `offset` unreadable.
@@ -199,8 +199,8 @@ impl Disk {
     }
 
     /// Evicts all clean pages from the page cache.
-    pub(crate) fn forget_false_pages(&mut self) {
-        self.files.values_mut().filter(|file| file.is_false).for_each(File::read_platter_again);
+    pub(crate) fn evict_clean_pages(&mut self) {
+        self.files.values_mut().filter(|file| file.has_dropped_writes).for_each(File::reload_cache);
     }
 
     /// A copy of the disk without any unsynced changes.

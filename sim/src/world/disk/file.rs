@@ -19,7 +19,7 @@ pub(super) struct File {
     pub(super) durable: Pages,
     pub(super) pending: Vec<Pending>,
     /// Whether the cache holds data that a sync dropped, which is neither durable nor pending.
-    pub(super) is_false: bool,
+    pub(super) has_dropped_writes: bool,
     /// Sectors that cannot be read, see [`super::damage`].
     pub(super) unreadable: BTreeSet<u64>,
 }
@@ -139,7 +139,7 @@ impl File {
     /// Makes every change up to `through` durable.
     pub(super) fn sync(&mut self, through: Sequence) {
         let synced = self.pending.partition_point(|pending| pending.sequence <= through);
-        if synced == self.pending.len() && !self.is_false {
+        if synced == self.pending.len() && !self.has_dropped_writes {
             // The durable content now equals the cache, so share the pages instead of copying them.
             let shrunk = self.pending.iter().any(|pending| matches!(pending.change, Change::Resize { .. }));
             if shrunk {
@@ -169,6 +169,6 @@ impl File {
             outage(&mut self.durable, std::mem::take(&mut self.pending));
         }
         self.cache = self.durable.clone();
-        self.is_false = false;
+        self.has_dropped_writes = false;
     }
 }

@@ -11,22 +11,22 @@ use super::{Disk, damage::UNREADABLE_BYTES, pages::Pages};
 
 /// A file's durable pages and unreadable sectors. Empty if it had no durable name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Imprint {
+pub(crate) struct FileSnapshot {
     pages: Pages,
     unreadable: BTreeSet<u64>,
 }
 
 impl Disk {
-    pub(crate) fn imprint(&self, file: FileName) -> Imprint {
+    pub(crate) fn imprint(&self, file: FileName) -> FileSnapshot {
         let found = self.entries.find_durable(file).and_then(|inode| self.files.get(&inode));
-        found.map_or_else(Imprint::default, |file| Imprint {
+        found.map_or_else(FileSnapshot::default, |file| FileSnapshot {
             pages: file.platter().clone(),
             unreadable: file.unreadable.clone(),
         })
     }
 
     /// The length of the file's prefix that is unchanged since `before`; [`u64::MAX`] if nothing has changed.
-    pub(crate) fn same_until(&self, file: FileName, before: &Imprint) -> u64 {
+    pub(crate) fn same_until(&self, file: FileName, before: &FileSnapshot) -> u64 {
         let Some(file) = self.entries.find_durable(file).and_then(|inode| self.files.get(&inode)) else { return 0 };
         let sector = file.unreadable.symmetric_difference(&before.unreadable).next();
         let unreadable = sector.map_or(u64::MAX, |sector| sector * UNREADABLE_BYTES);
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn same_until_finds_the_first_changed_page() {
         let mut disk = Disk::default();
-        assert_eq!(disk.same_until(FILE, &Imprint::default()), 0, "there is no file");
+        assert_eq!(disk.same_until(FILE, &FileSnapshot::default()), 0, "there is no file");
         write(&mut disk, 0, 20_000);
         sync(&mut disk);
         let before = disk.imprint(FILE);

@@ -33,7 +33,7 @@ use self::{
     file::{Change, File, Sequence},
     pages::Pages,
 };
-pub use self::{power::PowerMode, trouble::Trap};
+pub use self::{power::PowerMode, trouble::OneShotFault};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
     rng::Rng,

@@ -43,7 +43,7 @@ named_enum! {
 
 /// The outcome of an unsynced change in a power loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum ChangeOutcome {
     Lost,
     Survives,
     /// An arbitrary subset of its sectors survives.
@@ -113,7 +113,7 @@ impl Outage<'_> {
                 for Pending { sequence, change } in pending {
                     let fate = self.fate(sequence, &change);
                     self.apply(durable, &change, fate);
-                    if fate != Fate::Survives {
+                    if fate != ChangeOutcome::Survives {
                         hurt.push(change);
                     }
                 }
@@ -130,11 +130,11 @@ impl Outage<'_> {
         }
     }
 
-    fn fate(&mut self, sequence: Sequence, change: &Change) -> Fate {
+    fn fate(&mut self, sequence: Sequence, change: &Change) -> ChangeOutcome {
         let fate = match self.mode {
-            PowerMode::None => Fate::Lost,
-            PowerMode::Prefix if sequence <= self.cut => Fate::Survives,
-            PowerMode::Prefix => Fate::Lost,
+            PowerMode::None => ChangeOutcome::Lost,
+            PowerMode::Prefix if sequence <= self.cut => ChangeOutcome::Survives,
+            PowerMode::Prefix => ChangeOutcome::Lost,
             PowerMode::Subset
             | PowerMode::Torn
             | PowerMode::Garbage
@@ -142,30 +142,30 @@ impl Outage<'_> {
             | PowerMode::DataWithoutSize
             | PowerMode::NamesReordered => {
                 if self.rng.below(100) >= self.survive_percent {
-                    Fate::Lost
+                    ChangeOutcome::Lost
                 } else if self.mode != PowerMode::Subset && change.length() > self.sector_bytes {
-                    Fate::Torn
+                    ChangeOutcome::Torn
                 } else {
-                    Fate::Survives
+                    ChangeOutcome::Survives
                 }
             }
         };
         match fate {
-            Fate::Lost => {
+            ChangeOutcome::Lost => {
                 self.lost_before = true;
                 self.fault_effects.add(FaultEffect::UnsyncedLost);
             }
-            Fate::Torn => self.fault_effects.add(FaultEffect::TornWrite),
-            Fate::Survives => self.fault_effects.add_if(self.lost_before, FaultEffect::Reordered),
+            ChangeOutcome::Torn => self.fault_effects.add(FaultEffect::TornWrite),
+            ChangeOutcome::Survives => self.fault_effects.add_if(self.lost_before, FaultEffect::Reordered),
         }
         fate
     }
 
-    fn apply(&mut self, durable: &mut Pages, change: &Change, fate: Fate) {
+    fn apply(&mut self, durable: &mut Pages, change: &Change, fate: ChangeOutcome) {
         match fate {
-            Fate::Lost => {}
-            Fate::Survives => change.apply(durable),
-            Fate::Torn => tear(self.rng, self.sector_bytes, change, durable),
+            ChangeOutcome::Lost => {}
+            ChangeOutcome::Survives => change.apply(durable),
+            ChangeOutcome::Torn => tear(self.rng, self.sector_bytes, change, durable),
         }
     }
 
@@ -252,7 +252,7 @@ impl Outage<'_> {
                 }
             }
             1 => self.fault_effects.add(FaultEffect::SizeWithoutData),
-            _ => self.apply(durable, change, Fate::Survives),
+            _ => self.apply(durable, change, ChangeOutcome::Survives),
         }
         assert!(durable.size() >= end, "in this mode files have grown");
     }

@@ -10,7 +10,7 @@ use kauri_core::{
     io::{DiskAction, DiskError, DiskOperation, DiskOutput},
 };
 
-use super::{Disk, PowerMode, Trap, file::Sequence, trouble::Troubles};
+use super::{Disk, OneShotFault, PowerMode, file::Sequence, trouble::OperationFaults};
 use crate::{
     fault::effect::{FaultEffect, FaultEffects},
     plan::{
@@ -68,7 +68,7 @@ pub struct Queue {
     next_slot: u32,
     slow_factor: u64,
     stalled_until: Instant,
-    troubles: Troubles,
+    troubles: OperationFaults,
 }
 
 /// The maximum latency of an operation; an OS would declare a much slower device dead. Without this cap, a sync from
@@ -109,7 +109,7 @@ impl Queue {
             next_slot: 0,
             slow_factor: 1,
             stalled_until: Instant::default(),
-            troubles: Troubles::default(),
+            troubles: OperationFaults::default(),
         }
     }
 
@@ -246,7 +246,7 @@ impl Queue {
     }
 
     /// Arms a fault for the next matching operation. It expires at `until`.
-    pub fn arm(&mut self, trap: Trap, until: Instant, rng: Rng) {
+    pub fn arm(&mut self, trap: OneShotFault, until: Instant, rng: Rng) {
         self.troubles.arm(trap, until, rng);
     }
 

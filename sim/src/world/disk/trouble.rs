@@ -20,7 +20,7 @@ const READ_ONLY: DiskError = DiskError::Io { errno: 30 };
 
 /// A one-shot fault that hits the next matching operation.
 #[derive(Debug)]
-pub enum Trap {
+pub enum OneShotFault {
     /// A sync fails and drops the unsynced data.
     SyncError,
     /// A sync drops the unsynced data but succeeds; the next sync reports the error.
@@ -35,16 +35,16 @@ pub enum Trap {
 }
 
 #[derive(Debug)]
-struct Armed {
-    trap: Trap,
+struct ArmedFault {
+    trap: OneShotFault,
     until: Instant,
     rng: Rng,
 }
 
 /// The active operation faults of one disk.
 #[derive(Debug, Default)]
-pub(super) struct Troubles {
-    armed: Vec<Armed>,
+pub(super) struct OperationFaults {
+    armed: Vec<ArmedFault>,
     /// The error with which all modifying operations fail.
     broken: Option<DiskError>,
     /// The limit on the total size of all files.
@@ -53,9 +53,9 @@ pub(super) struct Troubles {
     unreported: bool,
 }
 
-impl Troubles {
-    pub(super) fn arm(&mut self, trap: Trap, until: Instant, rng: Rng) {
-        self.armed.push(Armed { trap, until, rng });
+impl OperationFaults {
+    pub(super) fn arm(&mut self, trap: OneShotFault, until: Instant, rng: Rng) {
+        self.armed.push(ArmedFault { trap, until, rng });
     }
 
     pub(super) fn set_broken(&mut self, read_only: Option<bool>) {
@@ -156,34 +156,34 @@ impl Troubles {
             return None;
         }
         let place = self.armed.iter().position(|armed| match armed.trap {
-            Trap::SyncError | Trap::LateSyncError => true,
-            Trap::PhantomWrite(place) | Trap::MisdirectedWrite(place) => place.holds(file),
-            Trap::MisdirectedRead(_) | Trap::StaleRead(..) => false,
+            OneShotFault::SyncError | OneShotFault::LateSyncError => true,
+            OneShotFault::PhantomWrite(place) | OneShotFault::MisdirectedWrite(place) => place.holds(file),
+            OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => false,
         })?;
-        let Armed { trap, mut rng, .. } = self.armed.remove(place);
+        let ArmedFault { trap, mut rng, .. } = self.armed.remove(place);
         match trap {
-            Trap::SyncError => {
+            OneShotFault::SyncError => {
                 fault_effects.add(FaultEffect::SyncError);
                 // Each change may or may not have reached the disk before the error.
                 disk.drop_unsynced(file, through, |_| rng.coin());
                 Some(Err(DEVICE_ERROR))
             }
-            Trap::LateSyncError => {
+            OneShotFault::LateSyncError => {
                 self.unreported = true;
                 disk.drop_unsynced(file, through, |_| rng.coin());
                 Some(Ok(DiskOutput::Done))
             }
-            Trap::PhantomWrite(_) => {
+            OneShotFault::PhantomWrite(_) => {
                 fault_effects.add(FaultEffect::PhantomWrite);
                 disk.drop_unsynced(file, through, |_| false);
                 Some(Ok(DiskOutput::Done))
             }
-            Trap::MisdirectedWrite(_) => {
+            OneShotFault::MisdirectedWrite(_) => {
                 let hit = disk.misdirect(&mut rng, file, through);
                 fault_effects.add_if(hit, FaultEffect::MisdirectedWrite);
                 hit.then_some(Ok(DiskOutput::Done))
             }
-            Trap::MisdirectedRead(_) | Trap::StaleRead(..) => unreachable!("these wait for a read"),
+            OneShotFault::MisdirectedRead(_) | OneShotFault::StaleRead(..) => unreachable!("these wait for a read"),
         }
     }
 
@@ -196,21 +196,29 @@ impl Troubles {
         fault_effects: &mut FaultEffects,
     ) -> bytes::Bytes {
         let place = self.armed.iter().position(|armed| match &armed.trap {
-            Trap::MisdirectedRead(place) => place.holds(file),
+            OneShotFault::MisdirectedRead(place) => place.holds(file),
             // A read can be stale only if the range has changed since the fault was armed.
-            Trap::StaleRead(place, before) => {
+            OneShotFault::StaleRead(place, before) => {
                 place.holds(file) && before.peek(file, offset, bytes.len()).is_some_and(|then| then != bytes)
             }
-            Trap::SyncError | Trap::LateSyncError | Trap::PhantomWrite(_) | Trap::MisdirectedWrite(_) => false,
+            OneShotFault::SyncError
+            | OneShotFault::LateSyncError
+            | OneShotFault::PhantomWrite(_)
+            | OneShotFault::MisdirectedWrite(_) => false,
         });
         let Some(place) = place else { return bytes };
-        let Armed { trap, mut rng, .. } = self.armed.remove(place);
+        let ArmedFault { trap, mut rng, .. } = self.armed.remove(place);
         let (effect, instead) = match trap {
-            Trap::MisdirectedRead(_) => (FaultEffect::MisdirectedRead, disk.elsewhere(&mut rng, file, bytes.len())),
-            Trap::StaleRead(_, before) => {
+            OneShotFault::MisdirectedRead(_) => {
+                (FaultEffect::MisdirectedRead, disk.elsewhere(&mut rng, file, bytes.len()))
+            }
+            OneShotFault::StaleRead(_, before) => {
                 (FaultEffect::StaleRead, before.peek(file, offset, bytes.len()).expect("seen above"))
             }
-            Trap::SyncError | Trap::LateSyncError | Trap::PhantomWrite(_) | Trap::MisdirectedWrite(_) => {
+            OneShotFault::SyncError
+            | OneShotFault::LateSyncError
+            | OneShotFault::PhantomWrite(_)
+            | OneShotFault::MisdirectedWrite(_) => {
                 unreachable!("these wait for a sync")
             }
         };

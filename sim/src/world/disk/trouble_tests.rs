@@ -69,7 +69,7 @@ impl Fixture {
         self
     }
 
-    fn arm(&mut self, trap: Trap, seed: u64) {
+    fn arm(&mut self, trap: OneShotFault, seed: u64) {
         self.queue.arm(trap, Instant(1), Rng::new(seed, "trap", 0, 0));
     }
 
@@ -87,12 +87,12 @@ fn a_failed_sync_drops_unsynced_data_and_the_next_one_succeeds() {
     for seed in 0..20 {
         let mut disk = Fixture::new().synced(FILE, b"old");
         disk.write(FILE, 0, b"new").unwrap();
-        disk.arm(Trap::SyncError, seed);
+        disk.arm(OneShotFault::SyncError, seed);
         assert_eq!(disk.sync(FILE).unwrap_err(), DEVICE_ERROR);
         assert_eq!(disk.fault_effects.of(FaultEffect::SyncError), 1);
         assert_eq!(disk.read(FILE).unwrap(), &b"new"[..], "the cache shows it");
         disk.sync(FILE).expect("the kernel has told its error");
-        disk.queue.disk_mut().forget_false_pages();
+        disk.queue.disk_mut().evict_clean_pages();
         let read = disk.read(FILE).unwrap();
         old += usize::from(read == b"old"[..]);
         disk.lose_power();
@@ -104,7 +104,7 @@ fn a_failed_sync_drops_unsynced_data_and_the_next_one_succeeds() {
 #[test]
 fn a_sync_error_waits_for_a_sync_with_unsynced_data() {
     let mut disk = Fixture::new().synced(FILE, b"old");
-    disk.arm(Trap::SyncError, 1);
+    disk.arm(OneShotFault::SyncError, 1);
     disk.sync(FILE).expect("nothing to lose");
     disk.write(FILE, 0, b"new").unwrap();
     disk.sync(FILE).unwrap_err();
@@ -114,7 +114,7 @@ fn a_sync_error_waits_for_a_sync_with_unsynced_data() {
 fn a_late_sync_error_is_reported_by_the_next_sync_of_any_file() {
     let mut disk = Fixture::new().synced(FILE, b"old").synced(OTHER, b"other");
     disk.write(FILE, 0, b"new").unwrap();
-    disk.arm(Trap::LateSyncError, 3);
+    disk.arm(OneShotFault::LateSyncError, 3);
     disk.sync(FILE).expect("it is reported later");
     assert_eq!(disk.sync(OTHER).unwrap_err(), DEVICE_ERROR);
     disk.sync(OTHER).expect("reported once");
@@ -141,7 +141,7 @@ fn a_broken_disk_fails_all_changes_until_it_is_repaired() {
 fn a_phantom_write_is_seen_until_the_cache_is_gone() {
     let mut disk = Fixture::new().synced(FILE, b"old");
     disk.write(FILE, 0, b"new").unwrap();
-    disk.arm(Trap::PhantomWrite(Place::Wal), 1);
+    disk.arm(OneShotFault::PhantomWrite(Place::Wal), 1);
     disk.sync(FILE).expect("the drive lies");
     assert_eq!(disk.read(FILE).unwrap(), &b"new"[..]);
     disk.lose_power();
@@ -153,7 +153,7 @@ fn a_phantom_write_is_seen_until_the_cache_is_gone() {
 fn a_misdirected_write_lands_at_another_position() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
     disk.write(FILE, 4_096, &[3; 4_096]).unwrap();
-    disk.arm(Trap::MisdirectedWrite(Place::Wal), 5);
+    disk.arm(OneShotFault::MisdirectedWrite(Place::Wal), 5);
     disk.sync(FILE).expect("nobody noticed");
     disk.lose_power();
     let (own, other) = (disk.read(FILE).unwrap(), disk.read(OTHER).unwrap());
@@ -166,14 +166,14 @@ fn a_misdirected_write_lands_at_another_position() {
 #[test]
 fn a_misdirected_or_stale_read_is_wrong_once() {
     let mut disk = Fixture::new().synced(FILE, &[1; 8_192]).synced(OTHER, &[2; 8_192]);
-    disk.arm(Trap::MisdirectedRead(Place::Wal), 1);
+    disk.arm(OneShotFault::MisdirectedRead(Place::Wal), 1);
     let read = disk.read(FILE).unwrap();
     assert!(read.len() == 8_192 && read.iter().any(|byte| *byte != 1));
     assert_eq!(disk.read(FILE).unwrap(), &[1; 8_192][..]);
     assert_eq!(disk.fault_effects.of(FaultEffect::MisdirectedRead), 1);
 
     let before = Box::new(disk.queue.disk().durable_state());
-    disk.arm(Trap::StaleRead(Place::Wal, before), 1);
+    disk.arm(OneShotFault::StaleRead(Place::Wal, before), 1);
     assert_eq!(disk.read(FILE).unwrap(), &[1; 8_192][..], "nothing is stale yet");
     disk.write(FILE, 0, &[4; 8_192]).unwrap();
     let read = disk.read(FILE).unwrap();

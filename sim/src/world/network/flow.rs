@@ -273,8 +273,8 @@ impl Network {
         let stream = &mut connection.streams[socket.index()];
         if connection.ends[socket.index()] == End::Open && !stream.give_up_armed {
             stream.give_up_armed = true;
-            let patience = self.endings[site.0].span(low, high);
-            schedule.after(patience, Wake::GiveUp(socket).into());
+            let timeout = self.endings[site.0].span(low, high);
+            schedule.after(timeout, Wake::GiveUp(socket).into());
         }
     }
 

@@ -47,7 +47,7 @@ impl Network {
     }
 
     /// Drops all bytes in flight from a machine that lost power.
-    pub fn forget_flight(&mut self, site: Site) {
+    pub fn drop_in_flight(&mut self, site: Site) {
         for socket in self.sockets_of(site) {
             if let Some(connection) = self.connections[socket.connection as usize].as_deref_mut() {
                 connection.streams[socket.index()].cut_after(0);

@@ -26,7 +26,7 @@ use kauri_protocol::{
 };
 use kauri_sim::{rng::Rng, time::Span};
 
-use super::senders::Orders;
+use super::senders::SenderInputs;
 use crate::kafka::{Connection, metadata};
 
 /// The initial topic that the consumer groups read.
@@ -39,26 +39,26 @@ const NEW_PARTITIONS_MAX: i32 = 4;
 const CREATED_AGAIN: [&str; 2] = ["again-0", "again-1"];
 const PAUSE: Span = Span::milliseconds(300);
 /// Short, because a paused node accepts connections and never responds.
-const RESPONSE_PATIENCE: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than any loss of the majority that a fault causes.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Changes the topics of one round.
 pub(super) struct Changes {
     rng: Rng,
     nodes: Vec<SocketAddr>,
     next: usize,
-    orders: Orders,
+    orders: SenderInputs,
     /// How many partitions each topic has.
     partitions: BTreeMap<String, i32>,
     /// Topics that were created by changes and are written to, the oldest first.
     new: Vec<String>,
-    done: Done,
+    done: ChangeCounts,
 }
 
 /// How many changes there were.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Done {
+pub(super) struct ChangeCounts {
     configurations: u32,
     topics: u32,
     partitions: u32,
@@ -71,7 +71,7 @@ pub(super) struct Done {
 pub(super) struct Topics {
     pub(super) partitions: BTreeMap<String, i32>,
     pub(super) created_again: BTreeSet<String>,
-    pub(super) done: Done,
+    pub(super) done: ChangeCounts,
 }
 
 /// No node responded in time, so the outcome is unknown.
@@ -79,7 +79,7 @@ struct Unanswered;
 
 impl Changes {
     /// Creates the initial topics.
-    pub(super) fn start(seed: u64, nodes: &[SocketAddr], orders: Orders) -> Self {
+    pub(super) fn start(seed: u64, nodes: &[SocketAddr], orders: SenderInputs) -> Self {
         let mut changes = Self {
             rng: Rng::new(seed, "delivery changes", 0, 0),
             nodes: nodes.to_owned(),
@@ -87,10 +87,10 @@ impl Changes {
             orders,
             partitions: BTreeMap::new(),
             new: Vec::new(),
-            done: Done::default(),
+            done: ChangeCounts::default(),
         };
         for (topic, partitions) in [(SHARED, SHARED_PARTITIONS), (CREATED_AGAIN[0], 2), (CREATED_AGAIN[1], 2)] {
-            assert!(changes.create(topic, partitions).is_ok(), "{topic} is not created within {PATIENCE:?}");
+            assert!(changes.create(topic, partitions).is_ok(), "{topic} is not created within {TIMEOUT:?}");
         }
         changes
     }
@@ -219,10 +219,10 @@ impl Changes {
     /// Tries the nodes round-robin until one responds.
     fn ask<T>(&mut self, mut ask: impl FnMut(&mut Connection) -> Option<T>) -> Result<T, Unanswered> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < TIMEOUT {
             self.next = (self.next + 1) % self.nodes.len();
             let answer = Connection::open(&self.nodes[self.next].to_string()).ok().and_then(|mut connection| {
-                connection.stream.set_read_timeout(Some(RESPONSE_PATIENCE)).ok()?;
+                connection.stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
                 ask(&mut connection)
             });
             match answer {
@@ -234,7 +234,7 @@ impl Changes {
     }
 }
 
-impl Done {
+impl ChangeCounts {
     pub(super) fn add(&mut self, other: Self) {
         self.configurations += other.configurations;
         self.topics += other.topics;
@@ -245,7 +245,7 @@ impl Done {
     }
 }
 
-impl fmt::Display for Done {
+impl fmt::Display for ChangeCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { configurations, topics, partitions, created_again, elections, unanswered } = self;
         write!(

@@ -43,11 +43,11 @@ use kauri_sim::{
 use tempfile::TempDir;
 
 use self::{
-    changes::{Changes, Done, SHARED, Topics},
-    verdict::{Account, Stored, Verdict, judge},
+    changes::{ChangeCounts, Changes, SHARED, Topics},
+    verdict::{SenderReports, Stored, Verdict, judge},
 };
 use super::{
-    members::{Member, Work},
+    members::{Member, ProcessedRecords},
     writer::values,
 };
 use crate::{
@@ -60,9 +60,9 @@ const MEMBERS: usize = 2;
 /// Client requests time out after 10 s, which may happen at two nodes before the third is tried.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Clients report a record after 60 s at the latest.
-const REPORT_PATIENCE: Duration = Duration::from_secs(90);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout of all other waits after the faults have ended.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// The polling interval for processes.
 const STEP: Duration = Duration::from_millis(20);
 
@@ -99,13 +99,13 @@ struct Round {
     /// The number of unread records of each client's group.
     unread: Vec<(String, usize)>,
     faults: Vec<(String, u32)>,
-    done: Done,
+    done: ChangeCounts,
 }
 
 pub(super) fn run(options: &Options) {
     let (began, whole) = (Instant::now(), Duration::from_secs(60) * options.minutes);
     let mut totals = vec![Verdict::default(); options.senders.len()];
-    let (mut done, mut findings, mut rounds) = (Done::default(), 0, 0);
+    let (mut done, mut findings, mut rounds) = (ChangeCounts::default(), 0, 0);
     while rounds == 0 || began.elapsed() + began.elapsed() / rounds <= whole {
         let seed = options.seed + u64::from(rounds);
         rounds += 1;
@@ -200,20 +200,20 @@ fn play(options: &Options, seed: u64, directory: &Path) -> Result<Round, Failure
     let told = Arc::clone(&stops);
     let changing = thread::spawn(move || changes.run(&told));
     let chaos = Duration::from_nanos(plan.chaos.0);
-    watch.until(chaos + PATIENCE, |cluster| cluster.elapsed() >= chaos)?;
+    watch.until(chaos + TIMEOUT, |cluster| cluster.elapsed() >= chaos)?;
     stops.store(true, Ordering::Release);
-    let is_over = watch.until(PATIENCE, |cluster| cluster.is_healed() && changing.is_finished())?;
+    let is_over = watch.until(TIMEOUT, |cluster| cluster.is_healed() && changing.is_finished())?;
     assert!(is_over, "the faults of seed {seed} do not end");
     let topics = changing.join().expect("changes are made or not answered");
     orders.finish();
-    watch.until(REPORT_PATIENCE, |_| senders.iter_mut().all(senders::Sender::has_ended))?;
-    let accounts: Vec<Account> = senders.into_iter().map(senders::Sender::account).collect();
+    watch.until(REPORT_TIMEOUT, |_| senders.iter_mut().all(senders::Sender::has_ended))?;
+    let accounts: Vec<SenderReports> = senders.into_iter().map(senders::Sender::account).collect();
 
     let stored = read(&bootstrap, options, &topics, directory);
     let judged = accounts.iter().enumerate().map(|(place, account)| judge(place, account, &stored, &watch.majorities));
     let verdicts = judged.collect();
     let shared = stored.logs.iter().filter(|((topic, _), _)| topic == SHARED).map(|(_, log)| log.len()).sum();
-    watch.until(PATIENCE, |_| groups.iter().all(|group| group.unread(shared) == 0))?;
+    watch.until(TIMEOUT, |_| groups.iter().all(|group| group.unread(shared) == 0))?;
     let unread = groups.iter().map(|group| (group.name.clone(), group.unread(shared))).collect();
     groups.into_iter().flat_map(|group| group.members).for_each(Member::end);
     let faults = watch.cluster.faults();
@@ -283,12 +283,12 @@ impl Watch {
 struct Group {
     name: String,
     members: Vec<Member>,
-    work: Work,
+    work: ProcessedRecords,
 }
 
 impl Group {
     fn start(program: &Program, bootstrap: &str) -> Self {
-        let work = Work::default();
+        let work = ProcessedRecords::default();
         let member = |_| Member::start(&program.command, bootstrap, SHARED, &program.name, &work);
         Self { name: program.name.clone(), members: (0..MEMBERS).map(member).collect(), work }
     }
@@ -303,7 +303,7 @@ impl Group {
 fn read(bootstrap: &str, options: &Options, topics: &Topics, directory: &Path) -> Stored {
     let copy = File::create(directory.join("stored")).expect("a temporary directory takes files");
     let mut copy = BufWriter::new(copy);
-    let mut client = Client::new(bootstrap, PATIENCE);
+    let mut client = Client::new(bootstrap, TIMEOUT);
     let mut stored = Stored { created_again: topics.created_again.clone(), ..Stored::default() };
     let partitions = topics.partitions.iter().flat_map(|(topic, count)| (0..*count).map(move |index| (topic, index)));
     for (topic, partition) in partitions {

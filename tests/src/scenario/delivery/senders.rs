@@ -12,21 +12,21 @@ use std::{
 
 use super::{
     Program,
-    verdict::{Account, Report, Sent},
+    verdict::{Report, SenderReports, Sent},
 };
 use crate::process::Process;
 
 pub(super) struct Sender {
     process: Process,
-    reader: JoinHandle<Account>,
+    reader: JoinHandle<SenderReports>,
 }
 
 /// The standard inputs of all senders.
 #[derive(Clone)]
-pub(super) struct Orders(Arc<Mutex<Vec<ChildStdin>>>);
+pub(super) struct SenderInputs(Arc<Mutex<Vec<ChildStdin>>>);
 
 /// Starts the senders, and saves their output in `directory` for debugging.
-pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> (Vec<Sender>, Orders) {
+pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> (Vec<Sender>, SenderInputs) {
     let mut inputs = Vec::new();
     let senders = programs.iter().map(|Program { name, command }| {
         let mut process = Process::spawn(
@@ -43,7 +43,7 @@ pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> 
         let copy = File::create(directory.join(format!("{name}.sent"))).expect("a temporary directory takes files");
         let mut copy = BufWriter::new(copy);
         let reader = thread::spawn(move || {
-            let mut account = Account::default();
+            let mut account = SenderReports::default();
             for line in lines.map_while(Result::ok) {
                 writeln!(copy, "{line}").expect("a temporary directory takes files");
                 account.take(&line, Instant::now()).unwrap_or_else(|| panic!("{name} said what is no report: {line}"));
@@ -53,10 +53,10 @@ pub(super) fn start(programs: &[Program], bootstrap: &str, directory: &Path) -> 
         Sender { process, reader }
     });
     let senders = senders.collect();
-    (senders, Orders(Arc::new(Mutex::new(inputs))))
+    (senders, SenderInputs(Arc::new(Mutex::new(inputs))))
 }
 
-impl Orders {
+impl SenderInputs {
     /// Tells all senders to write to the first `partitions` partitions of a topic.
     pub(super) fn write_to(&self, topic: &str, partitions: i32) {
         for input in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
@@ -80,13 +80,13 @@ impl Sender {
     }
 
     /// Kills the sender if it still runs, and returns its reports.
-    pub(super) fn account(mut self) -> Account {
+    pub(super) fn account(mut self) -> SenderReports {
         self.process.kill();
         self.reader.join().expect("a sender says nothing but reports")
     }
 }
 
-impl Account {
+impl SenderReports {
     /// Records one line of output. Returns `None` if the line is invalid.
     fn take(&mut self, line: &str, now: Instant) -> Option<()> {
         let mut words = line.split(' ');
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     fn reports_are_read() {
-        let mut account = Account::default();
+        let mut account = SenderReports::default();
         let mut take = |line| account.take(line, Instant::now());
         for line in
             ["told orders 3", "sent 1 orders 2", "sent 2 orders 0", "failed 1 it took too long", "delivered 2 7"]

@@ -11,7 +11,7 @@ pub(super) type Partition = (String, i32);
 
 /// The records and delivery reports of one sender.
 #[derive(Debug, Default)]
-pub(super) struct Account {
+pub(super) struct SenderReports {
     /// Record number N is at index N - 1.
     pub(super) records: Vec<Sent>,
     /// For each topic how many records had been sent when the sender was told to write to it, and when that was.
@@ -87,7 +87,12 @@ impl Verdict {
 }
 
 /// Judges the sender at this position. `majorities` are the times in which a majority was up.
-pub(super) fn judge(position: usize, account: &Account, stored: &Stored, majorities: &[(Instant, Instant)]) -> Verdict {
+pub(super) fn judge(
+    position: usize,
+    account: &SenderReports,
+    stored: &Stored,
+    majorities: &[(Instant, Instant)],
+) -> Verdict {
     let mut verdict = Verdict { sent: account.records.len(), ..Verdict::default() };
     let mut places: BTreeMap<usize, Vec<(&Partition, usize)>> = BTreeMap::new();
     for (partition, log) in &stored.logs {
@@ -139,7 +144,7 @@ pub(super) fn judge(position: usize, account: &Account, stored: &Stored, majorit
     verdict
 }
 
-impl Account {
+impl SenderReports {
     /// Whether a record was sent to the current incarnation of its topic.
     fn is_promised(&self, number: usize, stored: &Stored) -> bool {
         let Some(sent) = self.records.get(number - 1) else { return false };
@@ -198,7 +203,7 @@ mod tests {
 
     struct Story {
         start: Instant,
-        account: Account,
+        account: SenderReports,
         stored: Stored,
     }
 
@@ -213,7 +218,7 @@ mod tests {
             report: report.map(|report| (at(2 * index + 1), report)),
         });
         let account =
-            Account { records: records.collect(), told: BTreeMap::from([(TOPIC.to_owned(), vec![(0, start)])]) };
+            SenderReports { records: records.collect(), told: BTreeMap::from([(TOPIC.to_owned(), vec![(0, start)])]) };
         let log = log.iter().map(|number| (0, *number)).collect();
         Story { start, account, stored: Stored { logs: BTreeMap::from([(partition, log)]), ..Stored::default() } }
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use kauri_client::{Client, ErrorCode, ErrorKind, Result, Subscription, group::Assignor};
 use tokio::time::timeout;
 
-use super::{STEP_PATIENCE, next, shows, texts, with_topic};
+use super::{STEP_TIMEOUT, next, shows, texts, with_topic};
 
 const PARTITIONS: i32 = 4;
 
@@ -80,7 +80,7 @@ async fn share(client: &Client, topic: &str, members: &mut [Subscription], value
             }
         }
     };
-    timeout(STEP_PATIENCE, balanced).await.expect("the group gives all members equal shares");
+    timeout(STEP_TIMEOUT, balanced).await.expect("the group gives all members equal shares");
     for partition in 0..PARTITIONS {
         client.send(topic, value).partition(partition).enqueue().await?;
     }
@@ -117,7 +117,7 @@ pub(super) async fn static_members(bootstrap: &str) -> Result<()> {
                 assert!(timeout(Duration::from_millis(10), new.next()).await.is_err(), "all is committed");
             }
         };
-        timeout(STEP_PATIENCE, joined).await.expect("the new process gets the partition");
+        timeout(STEP_TIMEOUT, joined).await.expect("the new process gets the partition");
     });
     assert_eq!(fenced.expect_err("another process has its id").kind(), ErrorKind::Fenced);
     client.send(NAME, "second").await?;

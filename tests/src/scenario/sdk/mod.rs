@@ -24,9 +24,9 @@ use tokio::{
 use crate::cluster::{ApacheKafka, Cluster};
 
 /// Timeout of one check, on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// Timeout for one record, or for a description to show a change.
-const STEP_PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// With three partitions of each internal topic, every broker is a coordinator. The other lines shorten waits.
 const KAFKA_PROPERTIES: &str = "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3\n\
                                 group.initial.rebalance.delay.ms=0\nbroker.heartbeat.interval.ms=500\n\
@@ -77,10 +77,10 @@ fn run<B: Brokers>(start: impl Fn(usize, bool) -> B) {
 fn check(name: &str, steps: impl Future<Output = Result<()>>) {
     let began = Instant::now();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime can be made");
-    match runtime.block_on(async { timeout(PATIENCE, steps).await }) {
+    match runtime.block_on(async { timeout(TIMEOUT, steps).await }) {
         Ok(Ok(())) => println!("{:5.1} s  {name}", began.elapsed().as_secs_f64()),
         Ok(Err(error)) => panic!("{name}: {error:?}"),
-        Err(_) => panic!("{name}: no end within {PATIENCE:?}"),
+        Err(_) => panic!("{name}: no end within {TIMEOUT:?}"),
     }
 }
 
@@ -92,7 +92,7 @@ async fn with_topic(bootstrap: &str, topic: &str, partitions: i32) -> Result<Cli
 }
 
 async fn next(records: &mut Subscription) -> Result<Record> {
-    let Ok(next) = timeout(STEP_PATIENCE, records.next()).await else {
+    let Ok(next) = timeout(STEP_TIMEOUT, records.next()).await else {
         let assignment = records.assignment();
         let stalls: Vec<_> = assignment.iter().map(|(topic, partition)| records.stalled(topic, *partition)).collect();
         panic!("no record came from {assignment:?}: {stalls:?}");
@@ -117,7 +117,7 @@ async fn shows<T: Debug + PartialEq>(expected: T, describe: impl AsyncFn() -> Re
         if found.as_ref() == Ok(&expected) {
             return;
         }
-        assert!(began.elapsed() < STEP_PATIENCE, "expected {expected:?}, and found {found:?}");
+        assert!(began.elapsed() < STEP_TIMEOUT, "expected {expected:?}, and found {found:?}");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -23,7 +23,7 @@ pub struct Offer {
 
 /// The received bytes do not match the offered file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotTheFile;
+pub struct CopyMismatch;
 
 #[derive(Debug)]
 pub(super) struct Copy {
@@ -52,9 +52,9 @@ impl Copy {
         self.chunks.data_bytes + self.tail.len() as u64
     }
 
-    pub(super) fn take(&mut self, bytes: Bytes, writer: &mut Writer) -> Result<(), NotTheFile> {
+    pub(super) fn take(&mut self, bytes: Bytes, writer: &mut Writer) -> Result<(), CopyMismatch> {
         if bytes.len() as u64 > self.offer.file_bytes() - self.taken() {
-            return Err(NotTheFile);
+            return Err(CopyMismatch);
         }
         let data_left = usize::try_from(self.offer.data_bytes - self.chunks.data_bytes).unwrap_or(usize::MAX);
         let mut data = bytes;
@@ -67,11 +67,11 @@ impl Copy {
             return Ok(());
         }
         self.chunks.finish();
-        let head = decode_head(self.group, &self.tail, self.taken()).ok_or(NotTheFile)?;
-        let chunks = decode_index(head, &self.tail).ok_or(NotTheFile)?;
+        let head = decode_head(self.group, &self.tail, self.taken()).ok_or(CopyMismatch)?;
+        let chunks = decode_index(head, &self.tail).ok_or(CopyMismatch)?;
         let is_whole = chunks.iter().map(|chunk| chunk.crc).eq(self.chunks.finished.iter().map(|chunk| chunk.crc));
         if !is_whole || head.compaction.until != self.offer.until {
-            return Err(NotTheFile);
+            return Err(CopyMismatch);
         }
         self.found = Some((head, chunks));
         writer.close(std::mem::take(&mut self.tail).into());

@@ -9,7 +9,7 @@ use crate::segment::store::{Segment, Segments};
 
 /// A topic's compaction settings, evaluated at the current time.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Dirt {
+pub struct CompactionPolicy {
     /// `min.cleanable.dirty.ratio`: compaction is due when the uncompacted share exceeds this.
     pub ratio: f64,
     /// Only segments whose records are all older are compacted. Milliseconds since 1970.
@@ -22,7 +22,12 @@ pub struct Dirt {
 }
 
 impl Compacted {
-    pub(crate) fn compaction_due(&self, segments: &Segments, log_start: Offset, dirt: Dirt) -> Option<Offset> {
+    pub(crate) fn compaction_due(
+        &self,
+        segments: &Segments,
+        log_start: Offset,
+        dirt: CompactionPolicy,
+    ) -> Option<Offset> {
         let compacted = self.until();
         let (_, closed) = segments.split_last()?;
         let is_settled = |segment: &&Segment| {

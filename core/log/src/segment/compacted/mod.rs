@@ -33,8 +33,8 @@ use kauri_base::{
 
 pub use self::{
     check::CompactedCheck,
-    copy::{NotTheFile, Offer},
-    due::Dirt,
+    copy::{CopyMismatch, Offer},
+    due::CompactionPolicy,
     pass::PassSettings,
     reading::PartPlan,
     steps::{PassResult, PassStep, PassWork},
@@ -309,7 +309,7 @@ impl Compacted {
         }
     }
 
-    pub(crate) fn copy(&mut self, bytes: Bytes) -> Result<(), NotTheFile> {
+    pub(crate) fn copy(&mut self, bytes: Bytes) -> Result<(), CopyMismatch> {
         let Some(PendingFile { writer, source: Source::Copy(copy), .. }) = &mut self.making else { return Ok(()) };
         let taken = if writer.has_room() { copy.take(bytes, writer) } else { Ok(()) };
         taken.inspect_err(|_| writer.abandon())

@@ -60,19 +60,19 @@ pub enum ServePlan {
         plan: ReadPlan,
         position: u64,
         length: usize,
-        care: Care,
+        care: ServeMode,
     },
     Chunks {
         plan: ChunkPlan,
         position: u64,
         length: usize,
-        care: Care,
+        care: ServeMode,
     },
 }
 
 /// Whether bytes for another replica must pass their checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Care {
+pub enum ServeMode {
     Verified,
     /// Sends all readable bytes. The requester verifies them.
     AsItIs,
@@ -246,7 +246,13 @@ fn chunks_of(offset: u64, bytes: u64) -> Range<usize> {
     chunks_in(offset)..chunks_in(offset + bytes + CHUNK - 1)
 }
 
-pub(crate) fn serve(segments: &mut Segments, tail: &mut Tail, position: u64, length: usize, care: Care) -> Serving {
+pub(crate) fn serve(
+    segments: &mut Segments,
+    tail: &mut Tail,
+    position: u64,
+    length: usize,
+    care: ServeMode,
+) -> Serving {
     let at = Position(position);
     let Some(number) = segments.segment_at(position).filter(|_| length > 0) else { return Serving::Unavailable };
     let segment = &segments[number];
@@ -264,13 +270,13 @@ pub(crate) fn serve(segments: &mut Segments, tail: &mut Tail, position: u64, len
     let first = chunks_in(place);
     let end = (place + length as u64).min(segment.disk_bytes);
     let chunks = first..chunks_in(end + CHUNK - 1);
-    let marked = segment.marks.next_marked(first).filter(|_| care == Care::Verified);
+    let marked = segment.marks.next_marked(first).filter(|_| care == ServeMode::Verified);
     let sound = marked.unwrap_or(usize::MAX).min(chunks.end);
     if sound <= first {
         return Serving::Unavailable;
     }
     let mut plan = ChunkPlan::new(segments, number, first..sound);
-    plan.salvage = (care == Care::AsItIs).then(Salvage::default);
+    plan.salvage = (care == ServeMode::AsItIs).then(Salvage::default);
     Serving::NeedsDisk(ServePlan::Chunks { plan, position, length, care })
 }
 
@@ -318,12 +324,12 @@ impl ChunkRead {
         tail: &mut Tail,
         position: u64,
         length: usize,
-        care: Care,
+        care: ServeMode,
     ) -> Serving {
         let segment = &segments[segments.segment_of(self.base)];
         let start = segment.start + self.chunks.start as u64 * CHUNK;
         let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
-        let is_refused = self.damage.is_some() && care == Care::Verified && !planted!(RepairUnverified);
+        let is_refused = self.damage.is_some() && care == ServeMode::Verified && !planted!(RepairUnverified);
         let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
         if is_refused || is_discarded || self.bytes.len() <= skip {
             return Serving::Unavailable;

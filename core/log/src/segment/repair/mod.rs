@@ -10,10 +10,10 @@ mod want;
 mod writes;
 
 pub use self::{
-    chunks::{Care, ChunkPlan, ChunkRead, ServePlan, Serving},
-    planner::Look,
+    chunks::{ChunkPlan, ChunkRead, ServeMode, ServePlan, Serving},
+    planner::RepairStep,
     scrub::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
-    want::{Mended, Want},
+    want::{DamagedRange, RepairOutcome},
 };
 pub(super) use self::{
     chunks::{mark_unread, serve},

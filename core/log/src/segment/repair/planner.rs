@@ -25,7 +25,7 @@ pub(crate) struct RepairPlanner {
 /// The next step of a repair.
 #[derive(Debug)]
 #[must_use]
-pub enum Look {
+pub enum RepairStep {
     /// Load a checksum file, then call `PartitionLog::complete_read`.
     Learn(ReadPlan),
     /// Read batches to rebuild lost checksums, then call `PartitionLog::complete_rebuild`.
@@ -56,23 +56,23 @@ impl RepairPlanner {
         self.rebuild.is_none()
     }
 
-    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut RepairWriter, from: u64) -> Look {
+    pub(crate) fn look_again(&mut self, segments: &mut Segments, mending: &mut RepairWriter, from: u64) -> RepairStep {
         if !mending.is_idle() {
-            return Look::Nothing;
+            return RepairStep::Nothing;
         }
         mending.try_again();
         if let Some(number) = segments.iter().position(|segment| segment.marks.is_suspect()) {
             segments.pin(number);
-            return Look::Learn(ReadPlan::to_learn(&segments[number]));
+            return RepairStep::Learn(ReadPlan::to_learn(&segments[number]));
         }
         if let Some(look) = look_at_damage(segments, from, true) {
             return look;
         }
-        self.rebuild_plan(segments).or_else(|| look_at_damage(segments, from, false)).unwrap_or(Look::Nothing)
+        self.rebuild_plan(segments).or_else(|| look_at_damage(segments, from, false)).unwrap_or(RepairStep::Nothing)
     }
 
     /// Plans the next read of a checksum rebuild.
-    fn rebuild_plan(&mut self, segments: &mut Segments) -> Option<Look> {
+    fn rebuild_plan(&mut self, segments: &mut Segments) -> Option<RepairStep> {
         if self.rebuild.is_none() {
             let mut segments = segments.iter().enumerate();
             self.rebuild = segments.find_map(|(number, segment)| {
@@ -87,7 +87,7 @@ impl RepairPlanner {
             self.rebuild = None;
             return None;
         }
-        Some(Look::Rebuild(ChunkPlan::new(segments, number, chunk..end)))
+        Some(RepairStep::Rebuild(ChunkPlan::new(segments, number, chunk..end)))
     }
 
     pub(crate) fn complete_rebuild(
@@ -133,7 +133,7 @@ impl RepairPlanner {
     }
 }
 
-fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<Look> {
+fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<RepairStep> {
     // One chunk at a time: a bad sector fails a whole read, so two replicas with different bad chunks could not serve
     // each other a larger range.
     let run = |from: u64| {
@@ -147,9 +147,9 @@ fn look_at_damage(segments: &mut Segments, from: u64, is_known: bool) -> Option<
     if !segment.known {
         let plan = ReadPlan::to_learn(segment);
         segments.pin(number);
-        return Some(Look::Learn(plan));
+        return Some(RepairStep::Learn(plan));
     }
     let position = (segment.start + chunks.end as u64 * CHUNK).0;
     let is_last = run(position).is_none();
-    Some(Look::Chunks { plan: ChunkPlan::new(segments, number, chunks), position, is_last })
+    Some(RepairStep::Chunks { plan: ChunkPlan::new(segments, number, chunks), position, is_last })
 }

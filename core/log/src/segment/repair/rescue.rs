@@ -15,7 +15,7 @@ use kauri_protocol::records::HEADER_BYTES;
 use super::{
     chunks::{ChunkPlan, ChunkRead},
     merge::{distinct, intact_batch},
-    want::Want,
+    want::DamagedRange,
 };
 use crate::segment::{
     compacted::Compacted,
@@ -26,7 +26,7 @@ use crate::segment::{
 /// Limit on the batches around one chunk. A rescue holds this much memory per copy.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
 
-fn copied_bytes(want: &Want) -> usize {
+fn copied_bytes(want: &DamagedRange) -> usize {
     want.copies.iter().map(Bytes::len).sum()
 }
 
@@ -65,7 +65,7 @@ fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offse
     found
 }
 
-pub(crate) fn plan_rescue(segments: &mut Segments, want: &Want) -> Option<ChunkPlan> {
+pub(crate) fn plan_rescue(segments: &mut Segments, want: &DamagedRange) -> Option<ChunkPlan> {
     let segment = &segments[segments.segment_at(want.position)?];
     let (first, end) = segment.span(&want.chunks);
     let is_new = segment.marks.rescued.attempts.get(&want.chunks.start).is_none_or(|had| *had < copied_bytes(want));
@@ -73,14 +73,14 @@ pub(crate) fn plan_rescue(segments: &mut Segments, want: &Want) -> Option<ChunkP
         return None;
     }
     let chunks = chunks_in(first.place)..chunks_in(end.place + CHUNK - 1).min(segment.disk_chunks());
-    Want { chunks, ..want.clone() }.plan_salvage(segments)
+    DamagedRange { chunks, ..want.clone() }.plan_salvage(segments)
 }
 
 pub(crate) fn rescue_batches(
     segments: &mut Segments,
     tail: &mut Tail,
     log_start: Offset,
-    want: &Want,
+    want: &DamagedRange,
     read: &ChunkRead,
     epoch_at: impl Fn(Offset) -> Option<LeaderEpoch>,
     budget: &mut usize,

@@ -21,7 +21,7 @@ use crate::segment::{
 
 /// A contiguous range of damaged bytes in one segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct DamagedRange {
     pub chunks: Range<usize>,
     /// A byte position in the partition.
     pub position: u64,
@@ -36,7 +36,7 @@ pub struct Want {
     pub(crate) discard: Option<Discarded>,
 }
 
-impl Want {
+impl DamagedRange {
     /// Whether `PartitionLog::skip_deleted` succeeded.
     pub fn discards(&self) -> bool {
         self.discard.is_some()
@@ -107,8 +107,8 @@ impl Want {
         mending: &mut RepairWriter,
         bytes: &Bytes,
         only: bool,
-    ) -> Mended {
-        let Some(number) = segments.segment_at(self.position) else { return Mended::Moot };
+    ) -> RepairOutcome {
+        let Some(number) = segments.segment_at(self.position) else { return RepairOutcome::Moot };
         let segment = &mut segments[number];
         let is_one = self.chunks.end <= segment.disk_chunks() && segment.known;
         let sizes = self.chunks.clone().filter(|_| is_one).map(|chunk| segment.chunk_bytes(chunk));
@@ -116,7 +116,7 @@ impl Want {
         // An unfinished chunk may have grown since.
         let fits = sizes.iter().sum::<u64>() == bytes.len() as u64;
         if !mending.is_idle() || !fits {
-            return Mended::Moot;
+            return RepairOutcome::Moot;
         }
         let agrees = |witness: &Bytes| witness.get(self.skipped..) == bytes.get(self.skipped..);
         let mut rest = bytes.clone();
@@ -127,10 +127,10 @@ impl Want {
             }
             // Without the discarded bytes, the recorded checksum cannot verify the rest.
             match segment.checksum_of(chunk).filter(|_| !self.discards()) {
-                Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return Mended::Mismatch,
+                Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return RepairOutcome::Mismatch,
                 Some(_) => {}
                 None if only || self.skipped == bytes.len() || self.witnesses.iter().any(agrees) => {}
-                None => return Mended::NeedsWitness,
+                None => return RepairOutcome::NeedsWitness,
             }
         }
         if let Some(discarded) = self.discard {
@@ -140,7 +140,7 @@ impl Want {
             segment.marks.lose_header();
         }
         mending.mend_chunks(number, segment, self.chunks.clone(), vec![bytes.clone()]);
-        Mended::Accepted
+        RepairOutcome::Accepted
     }
 
     pub(crate) fn merge(&self, segments: &Segments) -> Option<Bytes> {
@@ -166,7 +166,7 @@ impl Want {
 
 /// The result of offering a fetched copy to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mended {
+pub enum RepairOutcome {
     /// The copy is being written.
     Accepted,
     /// The copy fails the checksum.
@@ -177,7 +177,7 @@ pub enum Mended {
     Moot,
 }
 
-pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Want> {
+pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<DamagedRange> {
     let segment = &segments[segments.segment_of(read.base)];
     let run = |is_known| segment.marks.damaged_run(read.chunks.start, read.chunks.len(), is_known);
     let chunks = run(true).filter(|run| run.start < read.chunks.end).or_else(|| run(false))?;
@@ -194,5 +194,5 @@ pub(crate) fn still_damaged(segments: &Segments, read: &ChunkRead) -> Option<Wan
     let own: Vec<Bytes> = if own.len() < bytes { Vec::new() } else { vec![own.slice(..bytes)] };
     let (copies, witnesses) = if is_known { (own, Vec::new()) } else { (Vec::new(), own) };
     let skipped = segment.discarded.skipped(chunks.start, bytes);
-    Some(Want { chunks, position, bytes, witnesses, copies, skipped, discard: None })
+    Some(DamagedRange { chunks, position, bytes, witnesses, copies, skipped, discard: None })
 }

@@ -130,7 +130,7 @@ fn the_entry_of_a_partly_written_batch_is_rebuilt() {
 fn a_rebuild_that_is_too_early_succeeds_later() {
     let (mut world, batches) = lost_entry_of_a_batch_in_two_writes();
     let mut looks = 0;
-    while let Look::Rebuild(plan) = world.log.look_again(0) {
+    while let RepairStep::Rebuild(plan) = world.log.look_again(0) {
         let result = world.disk.read(plan.action());
         looks += 1;
         if world.log.complete_rebuild(plan, result).is_some() {
@@ -290,19 +290,19 @@ impl Scenario {
     fn repair_a_little(&mut self) {
         let World { log, disk, .. } = &mut self.world;
         match log.look_again(0) {
-            Look::Learn(plan) => {
+            RepairStep::Learn(plan) => {
                 let result = disk.read(plan.action());
                 let _ = log.complete_read(plan, result).expect("what it says is marked");
             }
-            Look::Rebuild(plan) => {
+            RepairStep::Rebuild(plan) => {
                 let result = disk.read(plan.action());
                 log.complete_rebuild(plan, result);
             }
-            Look::Chunks { plan, .. } => {
+            RepairStep::Chunks { plan, .. } => {
                 let result = disk.read(plan.action());
                 log.complete_chunks(plan, result);
             }
-            Look::Nothing => {}
+            RepairStep::Nothing => {}
         }
     }
 

@@ -77,7 +77,7 @@ impl Node {
 
     /// Chooses the compaction target as a leader would.
     fn decide(&mut self, forget: bool) -> Option<Compaction> {
-        let dirt = Dirt { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
+        let dirt = CompactionPolicy { ratio: 0.0, settled_before: None, due_before: 0, stable: Offset(i64::MAX) };
         let until = self.world.log.compaction_due(dirt)?;
         let tombstones = if forget { self.decided.until } else { self.decided.tombstones };
         self.decided = Compaction { until, tombstones };
@@ -423,7 +423,9 @@ fn damage_anywhere_in_a_file_is_found_by_scrubbing_and_never_copied() {
 fn the_batch_before_the_last_stable_offset_is_not_compacted() {
     let mut node = Node::new(1);
     node.write(600, 20);
-    let due = |stable| node.world.log.compaction_due(Dirt { ratio: 0.0, settled_before: None, due_before: 0, stable });
+    let due = |stable| {
+        node.world.log.compaction_due(CompactionPolicy { ratio: 0.0, settled_before: None, due_before: 0, stable })
+    };
     let stable = due(Offset(i64::MAX)).expect("some segments are closed");
     assert!(due(stable) < Some(stable));
     assert_eq!(due(stable.plus(1)), Some(stable));

@@ -50,14 +50,14 @@ impl World {
             self.poll(0);
             while self.step().expect("the disk works") {}
             let plan = match self.log.look_again(0) {
-                Look::Chunks { plan, .. } => plan,
-                Look::Rebuild(plan) => {
+                RepairStep::Chunks { plan, .. } => plan,
+                RepairStep::Rebuild(plan) => {
                     let result = self.disk.read(plan.action());
                     self.log.complete_rebuild(plan, result);
                     continue;
                 }
-                Look::Learn(_) => panic!("the start has read the checksum file"),
-                Look::Nothing => break,
+                RepairStep::Learn(_) => panic!("the start has read the checksum file"),
+                RepairStep::Nothing => break,
             };
             let result = self.disk.read(plan.action());
             let read = self.log.complete_chunks(plan, result);
@@ -67,7 +67,7 @@ impl World {
                 assert!(self.log.skip_deleted(&mut want, Some(begin)));
             }
             bytes[..want.skipped].fill(0);
-            assert_eq!(self.log.mend(&want, &bytes.into(), false), Mended::Accepted);
+            assert_eq!(self.log.mend(&want, &bytes.into(), false), RepairOutcome::Accepted);
         }
         assert!(!self.log.is_damaged());
     }
@@ -102,7 +102,9 @@ fn records_after_a_discarded_prefix_are_readable() {
         world.repair_from(&reference, (batches[begin].base_offset, position(begin) as u64));
         assert_eq!(world.log.content(), content, "all checksums are what they were");
         assert_eq!(world.read_all().expect("no damage"), reference[position(start)..position(written.len())]);
-        let Serving::NeedsDisk(plan) = world.log.serve(hit as u64, 1, Care::Verified) else { panic!("it is on disk") };
+        let Serving::NeedsDisk(plan) = world.log.serve(hit as u64, 1, ServeMode::Verified) else {
+            panic!("it is on disk")
+        };
         let result = world.disk.read(plan.action());
         assert!(
             matches!(world.log.complete_serve(plan, result), Serving::Unavailable),
@@ -157,7 +159,7 @@ fn live_records_are_never_discarded() {
     // A copy that differs from the local one needs a second copy to confirm it.
     let mut bytes = part(&concatenated(&batches), &want);
     bytes[40_000] ^= 1;
-    assert_eq!(world.log.mend(&want, &bytes.into(), false), Mended::NeedsWitness);
+    assert_eq!(world.log.mend(&want, &bytes.into(), false), RepairOutcome::NeedsWitness);
 }
 
 #[test]

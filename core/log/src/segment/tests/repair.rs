@@ -40,7 +40,7 @@ fn contents(world: &World) -> Vec<(FileName, Vec<u8>)> {
 
 impl World {
     /// Repairs all damage with bytes from `other`. Returns the number of bytes fetched.
-    pub(super) fn repair(&mut self, mut other: impl FnMut(&Want) -> Vec<u8>) -> usize {
+    pub(super) fn repair(&mut self, mut other: impl FnMut(&DamagedRange) -> Vec<u8>) -> usize {
         let mut fetched = 0;
         for _ in 0..1_000 {
             self.poll(0);
@@ -49,15 +49,15 @@ impl World {
                 return fetched;
             }
             match self.log.look_again(0) {
-                Look::Learn(plan) => {
+                RepairStep::Learn(plan) => {
                     let result = self.disk.read(plan.action());
                     let _ = self.log.complete_read(plan, result).expect("what it says is marked");
                 }
-                Look::Rebuild(plan) => {
+                RepairStep::Rebuild(plan) => {
                     let result = self.disk.read(plan.action());
                     self.log.complete_rebuild(plan, result);
                 }
-                Look::Chunks { plan, .. } => {
+                RepairStep::Chunks { plan, .. } => {
                     let result = self.disk.read(plan.action());
                     let read = self.log.complete_chunks(plan, result);
                     let Some(mut want) = self.log.want(&read) else { continue };
@@ -65,13 +65,13 @@ impl World {
                         let bytes = Bytes::from(other(&want));
                         fetched += bytes.len();
                         match self.log.mend(&want, &bytes, false) {
-                            Mended::NeedsWitness => want.witnesses.push(bytes),
-                            Mended::Accepted => break,
-                            Mended::Mismatch | Mended::Moot => {}
+                            RepairOutcome::NeedsWitness => want.witnesses.push(bytes),
+                            RepairOutcome::Accepted => break,
+                            RepairOutcome::Mismatch | RepairOutcome::Moot => {}
                         }
                     }
                 }
-                Look::Nothing => {}
+                RepairStep::Nothing => {}
             }
         }
         let marks: Vec<_> = self.log.segments().iter().map(|segment| &segment.marks).collect();
@@ -97,7 +97,7 @@ impl World {
     }
 }
 
-pub(super) fn part(reference: &[u8], want: &Want) -> Vec<u8> {
+pub(super) fn part(reference: &[u8], want: &DamagedRange) -> Vec<u8> {
     let at = usize::try_from(want.position).unwrap();
     reference[at..at + want.bytes].to_vec()
 }
@@ -283,7 +283,7 @@ fn other_replicas_get_only_verified_bytes() {
     let reference = [concatenated(&batches), concatenated(&more)].concat();
     world.disk.corrupt(log_file(0), |bytes| bytes[3 * CHUNK_BYTES] ^= 1);
     let mut get = |position: usize, length: usize| {
-        let mut serving = world.log.serve(position as u64, length, Care::Verified);
+        let mut serving = world.log.serve(position as u64, length, ServeMode::Verified);
         loop {
             match serving {
                 Serving::Ready(slices) => return Some(slices.concat()),

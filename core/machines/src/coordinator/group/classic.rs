@@ -13,7 +13,7 @@ use kauri_base::{
 };
 
 use super::{
-    member::{Member, Place, Profile},
+    member::{Member, Profile, RebalanceStep},
     names::{InstanceId, MemberId},
     offsets::{Committed, Offsets},
     reply::{Assigned, GroupReply, Joined, JoinedMember, Refusal, Replies, Waiter},
@@ -226,12 +226,14 @@ impl ClassicGroup {
         self.phase = Phase::PreparingRebalance;
         for member in self.members.values_mut() {
             match member.place {
-                Place::Joined(_) => {}
-                Place::Asked(waiter) => {
+                RebalanceStep::Joined(_) => {}
+                RebalanceStep::Syncing(waiter) => {
                     waiter.answer(Err(Refusal::RebalanceInProgress), out);
-                    member.place = Place::Away;
+                    member.place = RebalanceStep::Away;
                 }
-                Place::Away | Place::Told | Place::Assigned => member.place = Place::Away,
+                RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => {
+                    member.place = RebalanceStep::Away
+                }
             }
         }
     }
@@ -286,8 +288,8 @@ impl ClassicGroup {
         for id in ids {
             let member = self.members.get_mut(&id).expect("its id was just read");
             member.assignment = Default::default();
-            if let Place::Joined(waiter) = member.place {
-                member.place = Place::Told;
+            if let RebalanceStep::Joined(waiter) = member.place {
+                member.place = RebalanceStep::AwaitingSync;
                 waiter.answer(Ok(GroupReply::Joined(self.joined(&id))), out);
             }
         }
@@ -324,10 +326,10 @@ impl ClassicGroup {
     }
 
     /// Responds to a SyncGroup request in a stable group.
-    pub(super) fn tell_assignment(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
+    pub(super) fn respond_to_sync(&mut self, id: &MemberId, waiter: Waiter, out: &mut Replies) {
         let assigned = self.assigned(&self.members[id]);
         waiter.answer(Ok(GroupReply::Assigned(assigned)), out);
-        self.members.get_mut(id).expect("it was just read").place = Place::Assigned;
+        self.members.get_mut(id).expect("it was just read").place = RebalanceStep::Assigned;
     }
 
     /// Checks that phase, leader, protocol and members are consistent.
@@ -350,11 +352,11 @@ impl ClassicGroup {
         }
         for member in self.members.values() {
             let right = match member.place {
-                Place::Away => true,
-                Place::Joined(_) => !formed,
-                Place::Told => formed,
-                Place::Asked(_) => self.phase == Phase::CompletingRebalance,
-                Place::Assigned => self.phase == Phase::Stable,
+                RebalanceStep::Away => true,
+                RebalanceStep::Joined(_) => !formed,
+                RebalanceStep::AwaitingSync => formed,
+                RebalanceStep::Syncing(_) => self.phase == Phase::CompletingRebalance,
+                RebalanceStep::Assigned => self.phase == Phase::Stable,
             };
             if !right {
                 return Err("a member is where its group is");

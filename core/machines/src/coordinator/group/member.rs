@@ -9,7 +9,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Member {
         pub profile: Profile,
-        pub place: Place,
+        pub place: RebalanceStep,
         /// Empty until the group leader has sent the assignments.
         pub assignment: Bytes,
         /// The index of the member's last command. An expiry based on an older index is ignored.
@@ -42,15 +42,15 @@ record! {
 
     /// A member's progress through a rebalance.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Place {
+    pub enum RebalanceStep {
         /// The member has not rejoined. Only a static member stays in this state after the join phase.
         Away = 0,
         /// The member waits for its JoinGroup response.
         Joined(Waiter) = 1,
         /// The member has its JoinGroup response and must send SyncGroup.
-        Told = 2,
+        AwaitingSync = 2,
         /// The member waits for its SyncGroup response.
-        Asked(Waiter) = 3,
+        Syncing(Waiter) = 3,
         /// The member has its assignment.
         Assigned = 4,
     }
@@ -59,12 +59,16 @@ record! {
 impl Member {
     /// Whether the member has joined the generation that is forming.
     pub(super) fn has_joined(&self) -> bool {
-        matches!(self.place, Place::Joined(_))
+        matches!(self.place, RebalanceStep::Joined(_))
     }
 
     /// The member's pending JoinGroup or SyncGroup request.
     pub(super) fn waiter(&self) -> Option<Waiter> {
-        if let Place::Joined(waiter) | Place::Asked(waiter) = self.place { Some(waiter) } else { None }
+        if let RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) = self.place {
+            Some(waiter)
+        } else {
+            None
+        }
     }
 }
 

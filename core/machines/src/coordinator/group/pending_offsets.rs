@@ -23,7 +23,7 @@ const TRANSACTION_WEIGHT: usize = BYTES_MAX / OPEN_TRANSACTIONS_MAX;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PendingOffsets {
-    transactions: Transactions<Sent>,
+    transactions: Transactions<TransactionOffsets>,
     /// The encoded size of the offsets.
     bytes: usize,
     /// Each user's bytes, plus [`TRANSACTION_WEIGHT`] per transaction.
@@ -33,14 +33,14 @@ pub struct PendingOffsets {
 record! {
     /// The offsets of one transaction.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    pub(super) struct Sent {
+    pub(super) struct TransactionOffsets {
         pub(super) groups: BTreeMap<GroupName, Offsets>,
         /// The user who sent the transaction's first offsets.
         pub(super) owner: Option<UserId>,
     }
 }
 
-impl Sent {
+impl TransactionOffsets {
     fn bytes(&self) -> usize {
         self.groups.iter().map(|(name, offsets)| 6 + name.as_str().len() + offsets.bytes()).sum()
     }
@@ -89,7 +89,7 @@ impl PendingOffsets {
     ) {
         let OpenTransaction { producer, tag, since, .. } = *transaction;
         let weight = self.transactions.get(producer.id).map_or(0, |open| open.written.weight());
-        let written = Sent { owner: user, ..Sent::default() };
+        let written = TransactionOffsets { owner: user, ..TransactionOffsets::default() };
         let sent = self.transactions.write(OpenTransaction { producer, tag, since, written });
         self.bytes -= sent.bytes();
         write(sent.groups.entry(group.clone()).or_default());
@@ -98,12 +98,12 @@ impl PendingOffsets {
     }
 
     /// Returns the offsets that the marker commits.
-    pub(super) fn end(&mut self, marker: Marker, now: Wall) -> Sent {
+    pub(super) fn end(&mut self, marker: Marker, now: Wall) -> TransactionOffsets {
         self.transactions.forget_markers(Wall(now.0.saturating_sub(PRODUCER_ID_EXPIRATION.as_millis() as i64)));
-        let Some(sent) = self.transactions.end(marker, now) else { return Sent::default() };
+        let Some(sent) = self.transactions.end(marker, now) else { return TransactionOffsets::default() };
         self.bytes -= sent.bytes();
         self.weights.resize(sent.owner, sent.weight(), 0);
-        if marker.is_commit || planted!(AbortCommitsOffsets) { sent } else { Sent::default() }
+        if marker.is_commit || planted!(AbortCommitsOffsets) { sent } else { TransactionOffsets::default() }
     }
 
     pub(super) fn forget_group(&mut self, group: &GroupName) {
@@ -120,7 +120,7 @@ impl PendingOffsets {
     }
 
     pub(super) fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
-        let transactions = Transactions::<Sent>::decode(from)?;
+        let transactions = Transactions::<TransactionOffsets>::decode(from)?;
         Ok(Self {
             bytes: transactions.iter().map(|open| open.written.bytes()).sum(),
             weights: transactions.iter().map(|open| (open.written.owner, open.written.weight())).collect(),

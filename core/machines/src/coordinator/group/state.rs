@@ -16,7 +16,7 @@ use kauri_replication::command::{Entry, StateMachine};
 
 use super::{
     classic::ClassicGroup,
-    commands::{Action, ApplyContext, ExpireOffsets, GroupCommand, Seen, Unchanged},
+    commands::{Action, ApplyContext, ExpectedState, ExpireOffsets, ExpiredOffset, GroupCommand},
     names::GroupName,
     offsets::Committed,
     pending_offsets::PendingOffsets,
@@ -102,7 +102,7 @@ impl GroupsState {
 
     /// Commands that expire unused groups, offsets of deleted partitions, and offsets idle for `retention_ms`. Without
     /// `now`, the time that the nodes agree on, nothing expires by age.
-    pub fn unneeded(
+    pub fn expiry_commands(
         &self,
         is_deleted: impl Fn(GroupId) -> bool,
         now: Option<Wall>,
@@ -110,25 +110,25 @@ impl GroupsState {
     ) -> Vec<GroupCommand> {
         let mut commands = Vec::new();
         for (name, group) in &self.groups {
-            let mut expire = |seen: &[Seen], unless_changed: Option<Unchanged>| {
+            let mut expire = |seen: &[ExpiredOffset], unless_changed: Option<ExpectedState>| {
                 let action = Action::ExpireOffsets(ExpireOffsets { seen: seen.to_vec(), unless_changed });
                 commands.push(GroupCommand { group: name.clone(), user: None, action });
             };
-            let seen = |(topic, partition, committed): (&str, PartitionIndex, &Committed)| Seen {
+            let seen = |(topic, partition, committed): (&str, PartitionIndex, &Committed)| ExpiredOffset {
                 topic: topic.into(),
                 partition,
                 committed: committed.committed,
             };
             let deleted = group.offsets.iter().filter(|(_, _, committed)| is_deleted(committed.position.log));
-            let deleted: Vec<Seen> = deleted.map(seen).collect();
+            let deleted: Vec<ExpiredOffset> = deleted.map(seen).collect();
             if group.is_unused() {
                 expire(&[], None);
             }
             deleted.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, None));
             let idle = now
-                .map(|now| group.idle_offsets(now, retention_ms).map(seen).collect::<Vec<Seen>>())
+                .map(|now| group.idle_offsets(now, retention_ms).map(seen).collect::<Vec<ExpiredOffset>>())
                 .unwrap_or_default();
-            let unchanged = Unchanged { phase: group.phase, generation: group.generation };
+            let unchanged = ExpectedState { phase: group.phase, generation: group.generation };
             idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(unchanged)));
         }
         commands

@@ -20,7 +20,7 @@ use kauri_base::{
 use super::{
     classic::{ClassicGroup, Phase},
     commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence},
-    member::{Member, Place},
+    member::{Member, RebalanceStep},
     names::{GroupName, MemberId},
     state::GroupsState,
 };
@@ -50,7 +50,7 @@ struct Timer {
     members: usize,
     /// When the number of members last grew.
     grew: Monotonic,
-    heard: BTreeMap<MemberId, Heard>,
+    heard: BTreeMap<MemberId, LastHeartbeat>,
     /// When the next [`RecordSilence`] is due.
     record_at: Monotonic,
     /// Members that had a pending request at the last check.
@@ -62,14 +62,14 @@ struct Timer {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LastHeartbeat {
     /// The member's last heartbeat, or the start of this leadership.
     at: Monotonic,
     /// The time without a heartbeat under earlier leaders.
     silent_before: Duration,
 }
 
-impl Heard {
+impl LastHeartbeat {
     fn at(at: Monotonic) -> Self {
         Self { at, silent_before: Duration::ZERO }
     }
@@ -96,12 +96,12 @@ impl Timers {
     /// Restarts a member's session timer.
     pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
         if let Some(heard) = self.groups.get_mut(group).and_then(|timer| timer.heard.get_mut(member)) {
-            *heard = Heard::at(now);
+            *heard = LastHeartbeat::at(now);
         }
     }
 
     /// Registers a pending member id that is valid for `time`. Returns false if there are too many.
-    pub fn give_id(
+    pub fn add_pending_id(
         &mut self,
         now: Monotonic,
         user: Option<UserId>,
@@ -110,7 +110,7 @@ impl Timers {
         time: Duration,
     ) -> bool {
         while self.given().map(|(.., weight)| weight).sum::<usize>() >= GROUP_IDS_GIVEN_MAX {
-            let Some(loser) = self.holds_most(user, group) else { return false };
+            let Some(loser) = self.eviction_candidate(user, group) else { return false };
             // The client of the evicted id requests a new one.
             let mut timer = self.take(&loser).expect("it holds ids");
             timer.given.pop_first();
@@ -133,7 +133,7 @@ impl Timers {
 
     /// The group to evict a pending id from: the largest holder of the user with the most ids. `None` if that is
     /// `group`. This way no user or group starves the others.
-    fn holds_most(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
+    fn eviction_candidate(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
         let mut by_user = BTreeMap::new();
         self.given().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);
         let (most, _) = by_user.into_iter().max_by_key(|(other, weight)| (*weight, *other == user))?;
@@ -219,7 +219,7 @@ impl Timer {
                 Some((ready, Action::CompleteJoin(CompleteJoin { generation })))
             }
             Phase::CompletingRebalance | Phase::Stable => {
-                let is_silent = |member: &Member| member.place == Place::Told;
+                let is_silent = |member: &Member| member.place == RebalanceStep::AwaitingSync;
                 let is_missed = group.members().values().any(is_silent);
                 is_missed.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
             }
@@ -279,12 +279,12 @@ impl Timer {
         for (id, member) in members {
             let silent_before = Duration::from_millis(member.silent_ms.into());
             // A member with a pending request sends no heartbeats, so its session restarts at the response.
-            let heard = self.heard.entry(id.clone()).or_insert(Heard { at: now, silent_before });
+            let heard = self.heard.entry(id.clone()).or_insert(LastHeartbeat { at: now, silent_before });
             if member.waiter().is_some()
                 || self.waited.contains(id)
-                || has_moved && !is_first_look && member.place != Place::Away
+                || has_moved && !is_first_look && member.place != RebalanceStep::Away
             {
-                *heard = Heard::at(now);
+                *heard = LastHeartbeat::at(now);
             }
         }
         self.waited =

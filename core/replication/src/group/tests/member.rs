@@ -315,7 +315,7 @@ impl Member {
         let leader = group.leader();
         let history = History::decode(&offer.data[16..], offer.position.index).unwrap();
         let mut start = group.switch(offer.position, history.clone(), offer.membership.clone(), &BTreeSet::new());
-        start.keep_behind(group.log(), group.commit_index());
+        start.keep_suffix(group.log(), group.commit_index());
         let state = Image::state_from_bytes(&offer.data);
         self.disk.switch(Image {
             applied: offer.position.index,

@@ -182,7 +182,7 @@ fn a_commit_index_beyond_the_log_is_refused() {
         cluster
             .refused
             .iter()
-            .any(|refused| matches!(refused, Refused::Invalid(super::super::Invalid::CommitBehindLog { .. }))),
+            .any(|refused| matches!(refused, Refused::Invalid(super::super::Invalid::CommitBeyondLog { .. }))),
         "{:?}",
         cluster.refused
     );
@@ -223,7 +223,7 @@ fn a_start_that_would_panic_raft_is_an_error() {
     let hard_state = |term, commit| HardState { term: Term(term), vote: None, commit: LogIndex(commit) };
     let last = LogIndex(3);
     let entries = [(2, 2), (3, 2)];
-    assert_eq!(start(hard_state(2, 4), 1, &entries), Err(StartError::CommitBehindLog { commit: LogIndex(4), last }));
+    assert_eq!(start(hard_state(2, 4), 1, &entries), Err(StartError::CommitBeyondLog { commit: LogIndex(4), last }));
     assert_eq!(
         start(hard_state(2, 2), 4, &entries),
         Err(StartError::AppliedOutsideLog { applied: LogIndex(4), truncated: LogIndex(1), last })

@@ -13,14 +13,14 @@ struct Node {
     next_ping: Monotonic,
     asleep_until: Monotonic,
     /// Frames that wait until the node runs.
-    inbox: Vec<(NodeId, Heard)>,
+    inbox: Vec<(NodeId, ReceivedPing)>,
     verdicts: Vec<(Monotonic, Verdict)>,
 }
 
 struct World {
     now: Monotonic,
     nodes: BTreeMap<NodeId, Node>,
-    wire: VecDeque<(Monotonic, NodeId, NodeId, Heard)>,
+    wire: VecDeque<(Monotonic, NodeId, NodeId, ReceivedPing)>,
     latency: Duration,
     /// Directions that lose everything.
     cut: BTreeSet<(NodeId, NodeId)>,
@@ -98,7 +98,7 @@ impl World {
                 for &to in all.iter().filter(|&&to| to != id) {
                     let Stamp { ping, echo } = node.detector.stamp(now, to);
                     if !self.cut.contains(&(id, to)) {
-                        self.wire.push_back((now + self.latency, id, to, Heard { boot: node.boot, ping, echo }));
+                        self.wire.push_back((now + self.latency, id, to, ReceivedPing { boot: node.boot, ping, echo }));
                     }
                 }
             }
@@ -288,7 +288,7 @@ fn a_connection_that_comes_back_at_once_is_no_alarm() {
 fn an_echo_from_before_the_loss_does_not_save_the_pair() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
-    let echo = |ping: Ping| Heard {
+    let echo = |ping: Ping| ReceivedPing {
         boot: BootNumber(7),
         ping,
         echo: Some(Echo { boot: BootNumber(1), ping, hold: Duration::ZERO }),
@@ -329,8 +329,8 @@ fn frames_of_an_earlier_process_change_nothing() {
     detector.set_peers(at(0), [B]);
     let ping = detector.stamp(at(1), B).ping;
     let echo = Some(Echo { boot: BootNumber(1), ping, hold: Duration::ZERO });
-    detector.handle_frame(at(2), B, &Heard { boot: BootNumber(5), ping: Ping(1), echo: None });
-    detector.handle_frame(at(3), B, &Heard { boot: BootNumber(4), ping: Ping(99), echo });
+    detector.handle_frame(at(2), B, &ReceivedPing { boot: BootNumber(5), ping: Ping(1), echo: None });
+    detector.handle_frame(at(3), B, &ReceivedPing { boot: BootNumber(4), ping: Ping(99), echo });
     assert_eq!(detector.poll(at(3)).collect::<Vec<_>>(), []);
     assert!(!detector.is_up(B));
     assert_eq!(detector.stamp(at(4), B).echo.map(|echo| echo.ping), Some(Ping(1)));
@@ -343,7 +343,7 @@ fn an_echo_for_our_previous_process_or_of_a_ping_never_sent_proves_nothing() {
     detector.stamp(at(10), B);
     for (boot, ping) in [(BootNumber(1), Ping(at(10).0)), (BootNumber(2), Ping(at(11).0))] {
         let echo = Some(Echo { boot, ping, hold: Duration::ZERO });
-        detector.handle_frame(at(12), B, &Heard { boot: BootNumber(1), ping: Ping(1), echo });
+        detector.handle_frame(at(12), B, &ReceivedPing { boot: BootNumber(1), ping: Ping(1), echo });
     }
     assert!(!detector.is_up(B));
 }
@@ -406,7 +406,7 @@ fn frames_that_waited_in_a_cut_do_not_revive_a_dead_node() {
         let now = at(turn * 10);
         let ping = detector.stamp(now, B).ping;
         let echo = Some(Echo { boot: BootNumber(1), ping, hold: Duration::ZERO });
-        let heard = Heard { boot: BootNumber(1), ping: Ping(turn), echo };
+        let heard = ReceivedPing { boot: BootNumber(1), ping: Ping(turn), echo };
         if turn < 30 {
             detector.handle_frame(now, B, &heard);
         } else if turn < 40 {
@@ -425,7 +425,7 @@ fn frames_that_waited_in_a_cut_do_not_revive_a_dead_node() {
 fn a_long_hold_time_does_not_extend_liveness() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
-    let heard = |turn: u64, ping, hold| Heard {
+    let heard = |turn: u64, ping, hold| ReceivedPing {
         boot: BootNumber(1),
         ping: Ping(turn),
         echo: Some(Echo { boot: BootNumber(1), ping, hold }),

@@ -21,7 +21,7 @@ use crate::peer::{
 };
 
 /// A single node, to which a test sends arbitrary frames.
-struct Door {
+struct Listener {
     peers: Peers,
     now: Now,
     events: Vec<PeerEvent>,
@@ -30,7 +30,7 @@ struct Door {
 
 const LINK: LinkId = LinkId(1);
 
-impl Door {
+impl Listener {
     fn new() -> Self {
         Self::of(identity(A, 1))
     }
@@ -118,7 +118,7 @@ fn with_raft(mut frame: FrameBuilder) -> FrameBuilder {
 
 #[test]
 fn a_valid_hello_opens_the_link() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     door.frame(LINK, with_raft(greeting(&hello(1))), &header(1));
     door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
     assert_eq!(door.raft_messages(), 2);
@@ -134,7 +134,7 @@ fn a_valid_hello_opens_the_link() {
 #[test]
 fn a_wrong_receiver_sender_or_cluster_is_refused() {
     let greet = || greeting(&hello(1));
-    let one = |header| Door::new().refused(vec![(greet(), header)]);
+    let one = |header| Listener::new().refused(vec![(greet(), header)]);
     assert_eq!(one(Header { to: C, ..header(1) }), Rejection::WrongReceiver(C));
     assert_eq!(one(Header { from: NodeId(9), ..header(1) }), Rejection::UnknownNode(NodeId(9)));
     assert_eq!(one(Header { from: A, ..header(1) }), Rejection::UnknownNode(A));
@@ -145,16 +145,16 @@ fn a_wrong_receiver_sender_or_cluster_is_refused() {
 #[test]
 fn a_link_starts_with_exactly_one_hello() {
     let without = vec![(with_raft(FrameBuilder::new()), header(1))];
-    assert_eq!(Door::new().refused(without), Rejection::NoHello);
-    assert_eq!(Door::new().refused(vec![(FrameBuilder::new(), header(1))]), Rejection::NoHello);
+    assert_eq!(Listener::new().refused(without), Rejection::NoHello);
+    assert_eq!(Listener::new().refused(vec![(FrameBuilder::new(), header(1))]), Rejection::NoHello);
     let twice = vec![(greeting(&hello(1)), header(1)), (greeting(&hello(1)), header(2))];
-    assert_eq!(Door::new().refused(twice), Rejection::SecondHello);
+    assert_eq!(Listener::new().refused(twice), Rejection::SecondHello);
 }
 
 #[test]
 fn a_link_cannot_change_its_sender_boot_or_lane() {
     let then =
-        |header| Door::new().refused(vec![(greeting(&hello(1)), self::header(1)), (FrameBuilder::new(), header)]);
+        |header| Listener::new().refused(vec![(greeting(&hello(1)), self::header(1)), (FrameBuilder::new(), header)]);
     assert_eq!(then(Header { from: C, ..header(2) }), Rejection::Changed);
     assert_eq!(then(Header { boot: BootNumber(6), ..header(2) }), Rejection::Changed);
     assert_eq!(then(Header { lane: Lane::Bulk, ..header(2) }), Rejection::Changed);
@@ -164,7 +164,7 @@ fn a_link_cannot_change_its_sender_boot_or_lane() {
 
 #[test]
 fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let (second, third, fourth) = (LinkId(2), LinkId(3), LinkId(4));
     for link in [second, third, fourth] {
         door.input(Input::LinkAccepted { link });
@@ -189,7 +189,7 @@ fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
 
 #[test]
 fn a_process_that_echoes_no_ping_has_no_effect() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let mut frame = with_raft(greeting(&Hello { process: 2, ..hello(9) }));
     section::encode_control(ControlKind(3), [Bytes::from_static(b"members")], &mut frame);
     door.frame(LINK, frame, &Header { echo: None, boot: BootNumber(9), durable: WriteNumber(900), ..header(1) });
@@ -203,7 +203,7 @@ fn a_process_that_echoes_no_ping_has_no_effect() {
 
 #[test]
 fn garbage_closes_the_link_and_says_why() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     door.input(Input::LinkFrame { link: LINK, frame: Bytes::from_static(b"GET / HTTP/1.1\r\n") });
     assert_eq!(door.closes, [LINK]);
     let Some(PeerEvent::Rejected { from: None, reason, .. }) = door.events.pop() else { panic!("it is refused") };
@@ -214,7 +214,7 @@ fn garbage_closes_the_link_and_says_why() {
 
 #[test]
 fn a_link_without_a_hello_times_out() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let deadline = door.now.monotonic + limits::PEER_HELLO_TIMEOUT;
     while door.closes.is_empty() {
         let next = door.peers.next_deadline().expect("somebody still owes a hello");
@@ -230,7 +230,7 @@ fn a_link_without_a_hello_times_out() {
 
 #[test]
 fn accepted_links_are_bounded() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     for link in 2..=1000 {
         door.input(Input::LinkAccepted { link: LinkId(link) });
     }
@@ -243,13 +243,13 @@ fn accepted_links_are_bounded() {
 fn a_rolled_back_disk_is_detected_before_any_message() {
     let seen = Some(Seen { directory: identity(A, 1).directory, durable: WriteNumber(11) });
     let frames = vec![(with_raft(greeting(&Hello { seen, ..hello(1) })), header(1))];
-    let reason = Door::new().refused(frames);
+    let reason = Listener::new().refused(frames);
     let expected = Rejection::PositionLost { witness: B, seen: WriteNumber(11), durable: WriteNumber(10) };
     assert_eq!(reason, expected);
 
     for (directory, durable) in [(identity(A, 1).directory, 10), (DirectoryId(Uuid([9; 16])), 11)] {
         let seen = Some(Seen { directory, durable: WriteNumber(durable) });
-        let mut door = Door::new();
+        let mut door = Listener::new();
         door.frame(LINK, with_raft(greeting(&Hello { seen, ..hello(1) })), &header(1));
         assert_eq!(door.raft_messages(), 1, "an equal position and another directory are no proof of anything");
     }
@@ -346,7 +346,7 @@ fn a_second_directory_for_a_running_node_is_refused_until_registered() {
 #[test]
 fn before_a_cluster_is_formed_only_control_messages_pass() {
     for cluster in [None, Some(CLUSTER)] {
-        let mut door = Door::of(Identity { cluster, ..identity(A, 1) });
+        let mut door = Listener::of(Identity { cluster, ..identity(A, 1) });
         let theirs = if cluster.is_none() { Some(CLUSTER) } else { None };
         let mut frame = with_raft(greeting(&hello(1)));
         section::encode_control(ControlKind(3), [Bytes::from_static(b"empty?")], &mut frame);
@@ -371,7 +371,7 @@ fn nodes_of_different_clusters_back_off() {
 
 #[test]
 fn the_first_frame_holds_only_the_hello() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let mut effects = Effects::default();
     let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
     peers.set_peers(door.now, &addresses(&[A, B]));
@@ -394,7 +394,7 @@ fn the_first_frame_holds_only_the_hello() {
 
 #[test]
 fn frames_on_a_link_that_we_dialled_close_it() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let mut effects = Effects::default();
     let mut peers = Peers::new(identity(A, 1), WriteNumber(1), Stream::new(1, A, "dial", 0));
     peers.set_peers(door.now, &addresses(&[A, B]));
@@ -413,7 +413,7 @@ fn frames_on_a_link_that_we_dialled_close_it() {
 
 #[test]
 fn inputs_for_links_that_are_gone_change_nothing() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     door.input(Input::LinkDown { link: LINK });
     for link in [LINK, LinkId(77), LinkId(1 << 63 | 999)] {
         door.input(Input::LinkUp { link });
@@ -427,7 +427,7 @@ fn inputs_for_links_that_are_gone_change_nothing() {
 
 #[test]
 fn extreme_header_values_do_not_panic() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     let echo = Some(Echo { boot: BootNumber(1), ping: Ping(u64::MAX), hold: Duration::MAX });
     let absurd = Header {
         boot: BootNumber(u64::MAX),
@@ -448,11 +448,11 @@ fn extreme_header_values_do_not_panic() {
 
 #[test]
 fn guests_are_dialled_at_the_address_that_they_tell_and_are_bounded_and_forgotten() {
-    let mut door = Door::new();
+    let mut door = Listener::new();
     door.peers.admit_guests(addresses(&[A, B, C]));
     let guests = 100..100 + limits::PEER_GUESTS_MAX as i32;
     let mut dialled = BTreeSet::new();
-    let mut introduce = |door: &mut Door, node: i32| {
+    let mut introduce = |door: &mut Listener, node: i32| {
         let link = LinkId(node as u64);
         door.input(Input::LinkAccepted { link });
         let header = Header { from: NodeId(node), to: NodeId(-1), cluster: None, ..header(1) };

@@ -64,11 +64,11 @@ struct Connection {
 }
 
 #[derive(Debug)]
-enum Happening {
+enum NetworkEvent {
     /// A dial arrives.
-    Knock,
+    Dial,
     /// The dialler learns that it was accepted.
-    Welcome,
+    Accepted,
     /// A frame arrives.
     Frame(Bytes),
     /// The dialler's socket took bytes.
@@ -83,7 +83,7 @@ pub(super) struct World {
     dead: BTreeMap<NodeId, (Node, Death)>,
     connections: BTreeMap<u64, Connection>,
     heap: BinaryHeap<Reverse<(Monotonic, u64)>>,
-    happenings: BTreeMap<u64, (u64, Happening)>,
+    happenings: BTreeMap<u64, (u64, NetworkEvent)>,
     counter: u64,
     /// Blocked directions. Frames in flight are delivered after healing.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
@@ -202,9 +202,9 @@ impl World {
     /// Resets one connection in both directions: frames in flight are lost.
     fn reset_connection(&mut self, id: u64) {
         self.connections.get_mut(&id).expect("it exists").open = false;
-        self.happenings.retain(|_, (of, happening)| *of != id || matches!(happening, Happening::Gone { .. }));
-        self.schedule(id, Happening::Gone { at_dialler: true });
-        self.schedule(id, Happening::Gone { at_dialler: false });
+        self.happenings.retain(|_, (of, happening)| *of != id || matches!(happening, NetworkEvent::Gone { .. }));
+        self.schedule(id, NetworkEvent::Gone { at_dialler: true });
+        self.schedule(id, NetworkEvent::Gone { at_dialler: false });
     }
 
     /// Resets the connections that one node dialled to another.
@@ -322,7 +322,7 @@ impl World {
             let connection = Connection { from: id, from_boot: boot, to, link: dial.link, accepted: None, open: true };
             self.connections.insert(self.counter, connection);
             self.node(id).dials += 1;
-            self.schedule(self.counter, Happening::Knock);
+            self.schedule(self.counter, NetworkEvent::Dial);
         }
         for send in effects.peer_sends {
             let connection = self.connection_of(id, send.link).expect("frames go to links that are there");
@@ -334,13 +334,13 @@ impl World {
                 self.node(id).frames += 1;
                 self.launch(connection, frame);
             }
-            self.schedule(connection, Happening::Written(total));
+            self.schedule(connection, NetworkEvent::Written(total));
         }
         for link in effects.peer_closes {
             let Some(connection) = self.connection_of(id, link) else { continue };
             let at_dialler = self.connections[&connection].from != id;
             self.connections.get_mut(&connection).expect("just found").open = false;
-            self.schedule(connection, Happening::Gone { at_dialler });
+            self.schedule(connection, NetworkEvent::Gone { at_dialler });
         }
     }
 
@@ -353,9 +353,9 @@ impl World {
             return;
         }
         if fate < self.lost + self.repeated {
-            self.schedule(connection, Happening::Frame(frame.clone()));
+            self.schedule(connection, NetworkEvent::Frame(frame.clone()));
         }
-        self.schedule(connection, Happening::Frame(frame));
+        self.schedule(connection, NetworkEvent::Frame(frame));
         if (100 - self.reset..100).contains(&fate) {
             self.reset_connection(connection);
         }
@@ -371,7 +371,7 @@ impl World {
         self.connections.iter().rev().find(|(_, connection)| named(connection)).map(|(&id, _)| id)
     }
 
-    fn schedule(&mut self, connection: u64, happening: Happening) {
+    fn schedule(&mut self, connection: u64, happening: NetworkEvent) {
         self.counter += 1;
         self.happenings.insert(self.counter, (connection, happening));
         self.heap.push(Reverse((self.now + self.latency, self.counter)));
@@ -407,16 +407,18 @@ impl World {
         self.turn(node);
     }
 
-    fn happen(&mut self, id: u64, happening: Happening) {
+    fn happen(&mut self, id: u64, happening: NetworkEvent) {
         let connection = self.connections[&id];
         let Connection { from, to, link, accepted, open, .. } = connection;
         let dialler_lives = self.nodes.get(&from).is_some_and(|node| node.identity.boot == connection.from_boot);
-        let towards_dialler =
-            matches!(happening, Happening::Welcome | Happening::Written(_) | Happening::Gone { at_dialler: true });
+        let towards_dialler = matches!(
+            happening,
+            NetworkEvent::Accepted | NetworkEvent::Written(_) | NetworkEvent::Gone { at_dialler: true }
+        );
         let path = if towards_dialler { (to, from) } else { (from, to) };
         let held =
-            self.cut.contains(&path) || (matches!(happening, Happening::Knock) && self.cut.contains(&(to, from)));
-        if held && !matches!(happening, Happening::Written(_)) {
+            self.cut.contains(&path) || (matches!(happening, NetworkEvent::Dial) && self.cut.contains(&(to, from)));
+        if held && !matches!(happening, NetworkEvent::Written(_)) {
             // The transport retransmits until the path heals.
             self.counter += 1;
             self.happenings.insert(self.counter, (id, happening));
@@ -424,33 +426,35 @@ impl World {
             return;
         }
         match happening {
-            Happening::Knock if !open => {}
-            Happening::Knock if self.nodes.contains_key(&to) => {
+            NetworkEvent::Dial if !open => {}
+            NetworkEvent::Dial if self.nodes.contains_key(&to) => {
                 self.counter += 1;
                 let accepted = LinkId(self.counter);
                 self.connections.get_mut(&id).expect("it exists").accepted = Some(accepted);
                 self.give(to, Input::LinkAccepted { link: accepted });
-                self.schedule(id, Happening::Welcome);
+                self.schedule(id, NetworkEvent::Accepted);
             }
-            Happening::Welcome if open && dialler_lives => self.give(from, Input::LinkUp { link }),
-            Happening::Welcome => {}
-            Happening::Knock => {
+            NetworkEvent::Accepted if open && dialler_lives => self.give(from, Input::LinkUp { link }),
+            NetworkEvent::Accepted => {}
+            NetworkEvent::Dial => {
                 let refused = self.dead.get(&to).is_none_or(|(_, death)| *death == Death::Refused);
                 if refused && dialler_lives {
                     self.connections.get_mut(&id).expect("it exists").open = false;
                     self.give(from, Input::LinkDown { link });
                 }
             }
-            Happening::Frame(frame) => {
+            NetworkEvent::Frame(frame) => {
                 if let Some(link) = accepted.filter(|_| self.nodes.contains_key(&to)) {
                     self.give(to, Input::LinkFrame { link, frame });
                 }
             }
-            Happening::Written(bytes) if open && dialler_lives => self.give(from, Input::LinkWritten { link, bytes }),
-            Happening::Written(_) => {}
-            Happening::Gone { at_dialler: true } if dialler_lives => self.give(from, Input::LinkDown { link }),
-            Happening::Gone { at_dialler: true } => {}
-            Happening::Gone { at_dialler: false } => {
+            NetworkEvent::Written(bytes) if open && dialler_lives => {
+                self.give(from, Input::LinkWritten { link, bytes })
+            }
+            NetworkEvent::Written(_) => {}
+            NetworkEvent::Gone { at_dialler: true } if dialler_lives => self.give(from, Input::LinkDown { link }),
+            NetworkEvent::Gone { at_dialler: true } => {}
+            NetworkEvent::Gone { at_dialler: false } => {
                 if let Some(link) = accepted.filter(|_| self.nodes.contains_key(&to)) {
                     self.give(to, Input::LinkDown { link });
                 }

@@ -14,20 +14,20 @@ record! {
     /// Names each commit by its log index, so that a newer commit survives.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ExpireOffsets {
-        pub seen: Vec<Seen>,
+        pub seen: Vec<ExpiredOffset>,
         /// Set for expiry by age: a member that has joined since may need the offsets.
-        pub unless_changed: Option<Unchanged>,
+        pub unless_changed: Option<ExpectedState>,
     }
 
     /// The group's phase and generation when the command was proposed.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub struct Unchanged {
+    pub struct ExpectedState {
         pub phase: Phase,
         pub generation: i32,
     }
 
     #[derive(Clone, Debug, PartialEq, Eq)]
-    pub struct Seen {
+    pub struct ExpiredOffset {
         pub topic: Box<str>,
         pub partition: PartitionIndex,
         pub committed: LogIndex,
@@ -40,7 +40,7 @@ impl ExpireOffsets {
         let pending = if planted!(OffsetExpiresWhilePending) { Vec::new() } else { state.pending.of(group) };
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
         let as_seen = |group: &&mut ClassicGroup| {
-            let now = Unchanged { phase: group.phase, generation: group.generation };
+            let now = ExpectedState { phase: group.phase, generation: group.generation };
             self.unless_changed.is_none_or(|then| then == now)
         };
         if let Some(group) = state.group_mut(group).filter(as_seen) {

@@ -5,7 +5,7 @@ use kauri_base::codec::Codec;
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
-    member::{Member, Place, Profile},
+    member::{Member, Profile, RebalanceStep},
     names::MemberId,
     reply::{GroupReply, Refusal, Replies},
 };
@@ -66,7 +66,7 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             group.prepare_rebalance(out);
         }
-        let place = Place::Joined(at.waiter);
+        let place = RebalanceStep::Joined(at.waiter);
         let member =
             Member { profile: self.profile, place, assignment: Default::default(), active: at.index, silent_ms: 0 };
         group.members.insert(self.member, member);
@@ -83,7 +83,8 @@ impl Join {
         if group.leader.as_ref() == Some(before) {
             group.leader = Some(id.clone());
         }
-        let place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Joined(at.waiter) };
+        let place =
+            if group.phase == Phase::Stable { RebalanceStep::Assigned } else { RebalanceStep::Joined(at.waiter) };
         let member =
             Member { profile: self.profile, place, assignment: old.assignment, active: at.index, silent_ms: 0 };
         group.members.insert(id.clone(), member);
@@ -95,7 +96,7 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             // The leader may be assigning work to the old id at this moment.
             group.prepare_rebalance(out);
-            group.members.get_mut(&id).expect("it was just inserted").place = Place::Joined(at.waiter);
+            group.members.get_mut(&id).expect("it was just inserted").place = RebalanceStep::Joined(at.waiter);
         }
         Ok(None)
     }
@@ -113,14 +114,15 @@ impl Join {
             Phase::Stable => is_same && !leads,
         };
         if is_told {
-            if let Place::Asked(waiter) = member.place {
+            if let RebalanceStep::Syncing(waiter) = member.place {
                 waiter.answer(Err(Refusal::RebalanceInProgress), out);
             }
             // A stable group does not wait for this member's SyncGroup request.
-            member.place = if group.phase == Phase::Stable { Place::Assigned } else { Place::Told };
+            member.place =
+                if group.phase == Phase::Stable { RebalanceStep::Assigned } else { RebalanceStep::AwaitingSync };
             return Ok(Some(GroupReply::Joined(group.joined(&self.member))));
         }
-        if let Place::Joined(waiter) = member.place {
+        if let RebalanceStep::Joined(waiter) = member.place {
             // The new request supersedes the pending one.
             waiter.answer(Err(Refusal::RebalanceInProgress), out);
         }
@@ -128,7 +130,7 @@ impl Join {
         if group.phase != Phase::PreparingRebalance {
             group.prepare_rebalance(out);
         }
-        group.members.get_mut(&self.member).expect("it is still a member").place = Place::Joined(at.waiter);
+        group.members.get_mut(&self.member).expect("it is still a member").place = RebalanceStep::Joined(at.waiter);
         Ok(None)
     }
 }

@@ -21,7 +21,7 @@ pub use complete_join::CompleteJoin;
 pub use delete_group::DeleteGroup;
 pub use delete_offsets::DeleteOffsets;
 pub use expire_member::ExpireMember;
-pub use expire_offsets::{ExpireOffsets, Seen, Unchanged};
+pub use expire_offsets::{ExpectedState, ExpireOffsets, ExpiredOffset};
 pub use expire_sync::ExpireSync;
 pub use join::Join;
 use kauri_base::{

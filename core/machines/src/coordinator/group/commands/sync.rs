@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     classic::{ClassicGroup, Phase},
-    member::Place,
+    member::RebalanceStep,
     names::{InstanceId, MemberId},
     reply::{Refusal, Replies},
 };
@@ -38,13 +38,13 @@ impl Sync {
         member.active = at.index;
         match group.phase {
             Phase::Empty | Phase::PreparingRebalance => return Err(Refusal::RebalanceInProgress),
-            Phase::Stable => group.tell_assignment(&self.member, at.waiter, out),
+            Phase::Stable => group.respond_to_sync(&self.member, at.waiter, out),
             Phase::CompletingRebalance => {
-                if let Place::Asked(waiter) = member.place {
+                if let RebalanceStep::Syncing(waiter) = member.place {
                     // The new request supersedes the pending one.
                     waiter.answer(Err(Refusal::RebalanceInProgress), out);
                 }
-                member.place = Place::Asked(at.waiter);
+                member.place = RebalanceStep::Syncing(at.waiter);
                 if leads {
                     self.assign(group, out);
                 }
@@ -61,12 +61,14 @@ impl Sync {
         }
         group.phase = Phase::Stable;
         let asked = |(id, member): (&MemberId, &crate::coordinator::group::member::Member)| match member.place {
-            Place::Asked(waiter) => Some((id.clone(), waiter)),
-            Place::Away | Place::Joined(_) | Place::Told | Place::Assigned => None,
+            RebalanceStep::Syncing(waiter) => Some((id.clone(), waiter)),
+            RebalanceStep::Away | RebalanceStep::Joined(_) | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => {
+                None
+            }
         };
         let waiting: Vec<_> = group.members.iter().filter_map(asked).collect();
         for (id, waiter) in waiting {
-            group.tell_assignment(&id, waiter, out);
+            group.respond_to_sync(&id, waiter, out);
         }
     }
 }

@@ -8,7 +8,7 @@ use crate::{
     coordinator::group::{
         names::GroupName,
         offsets::Offsets,
-        pending_offsets::Sent,
+        pending_offsets::TransactionOffsets,
         reply::{GroupReply, Refusal},
         state::GroupsState,
     },
@@ -43,7 +43,7 @@ impl CommitInTransaction {
 }
 
 pub(super) fn end(state: &mut GroupsState, marker: Marker, now: Wall) {
-    let Sent { owner, groups } = state.pending.end(marker, now);
+    let TransactionOffsets { owner, groups } = state.pending.end(marker, now);
     for (name, pending) in groups {
         let before = state.size_of(&name, false);
         let offsets = &mut state.group_or_new(&name, owner).offsets;

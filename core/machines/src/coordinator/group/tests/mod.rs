@@ -16,7 +16,7 @@ use proptest::prelude::*;
 use super::{
     classic::{ClassicGroup, Phase},
     commands::*,
-    member::{Place, Profile, Protocol},
+    member::{Profile, Protocol, RebalanceStep},
     names::{GroupName, InstanceId, MemberId},
     offsets::Position,
     reply::{Assigned, GroupReply, GroupResponse, Joined, Refusal},
@@ -409,7 +409,7 @@ fn a_newer_commit_survives_an_expiry() {
     let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
     group.answer(commit(None, -1, 6)).unwrap();
     let expire = |committed| {
-        let seen = vec![Seen { topic: "orders".into(), partition: PartitionIndex(0), committed }];
+        let seen = vec![ExpiredOffset { topic: "orders".into(), partition: PartitionIndex(0), committed }];
         Action::ExpireOffsets(ExpireOffsets { seen, unless_changed: None })
     };
     group.answer(expire(seen)).unwrap();
@@ -423,10 +423,10 @@ fn a_newer_commit_survives_an_expiry() {
 fn idle_offsets_expire_unless_a_member_joins() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
-    let idle = |group: &Coordinator| group.state.unneeded(|_| false, Some(Wall(i64::MAX)), 0);
+    let idle = |group: &Coordinator| group.state.expiry_commands(|_| false, Some(Wall(i64::MAX)), 0);
     assert!(idle(&group).is_empty(), "a member reads the topic");
     group.answer(leave("a")).unwrap();
-    assert!(group.state.unneeded(|_| false, Some(group.group().empty_since), 0).is_empty(), "it has just left");
+    assert!(group.state.expiry_commands(|_| false, Some(group.group().empty_since), 0).is_empty(), "it has just left");
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
     // A member joins before the expiry is applied, and will need the offsets.
@@ -442,9 +442,9 @@ fn idle_offsets_expire_unless_a_member_joins() {
 fn offsets_of_deleted_partitions_and_unused_groups_expire() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
-    assert!(group.state.unneeded(|_| false, None, 0).is_empty());
+    assert!(group.state.expiry_commands(|_| false, None, 0).is_empty());
     let tidy = |group: &mut Coordinator| {
-        for GroupCommand { action, .. } in group.state.unneeded(|log| log == GroupId(7), None, 0) {
+        for GroupCommand { action, .. } in group.state.expiry_commands(|log| log == GroupId(7), None, 0) {
             group.answer(action).unwrap();
         }
     };
@@ -514,8 +514,8 @@ proptest! {
             asked.insert(group.ask(action));
             let waiting = group.state.iter().flat_map(|(_, group)| group.members().values());
             let waiting = waiting.filter_map(|member| match member.place {
-                Place::Joined(waiter) | Place::Asked(waiter) => Some(waiter.token.0),
-                Place::Away | Place::Told | Place::Assigned => None,
+                RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) => Some(waiter.token.0),
+                RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => None,
             });
             let accounted: BTreeSet<u64> = waiting.chain(group.answers.keys().copied()).collect();
             prop_assert_eq!(&accounted, &asked);

@@ -91,7 +91,7 @@ fn the_next_generation_forms_as_soon_as_everybody_has_joined() {
 fn a_generation_waits_for_a_client_that_was_given_an_id() {
     let mut group = Timed::new(Coordinator::stable(&["a"]));
     let name = Coordinator::name();
-    assert!(group.timers.give_id(group.now, None, &name, id("b"), Duration::from_secs(10)));
+    assert!(group.timers.add_pending_id(group.now, None, &name, id("b"), Duration::from_secs(10)));
     group.ask(join("a", false));
     assert_eq!(group.phase(), Phase::PreparingRebalance);
     assert!(group.timers.is_given(&name, &id("b")));
@@ -99,7 +99,7 @@ fn a_generation_waits_for_a_client_that_was_given_an_id() {
     assert_eq!((group.phase(), group.coordinator.group().members().len()), (Phase::CompletingRebalance, 2));
     assert!(!group.timers.is_given(&name, &id("b")), "it is a member now");
 
-    group.timers.give_id(group.now, None, &name, id("c"), Duration::from_secs(10));
+    group.timers.add_pending_id(group.now, None, &name, id("c"), Duration::from_secs(10));
     group.coordinator.settle(&["a", "b"]);
     group.ask(join("a", false));
     group.ask(join("b", false));
@@ -113,10 +113,10 @@ fn a_generation_waits_for_a_client_that_was_given_an_id() {
 fn an_id_that_is_given_to_a_group_without_members_is_forgotten() {
     let mut group = Timed::new(Coordinator::default());
     let name = Coordinator::name();
-    group.timers.give_id(group.now, None, &name, id("a"), Duration::from_secs(10));
+    group.timers.add_pending_id(group.now, None, &name, id("a"), Duration::from_secs(10));
     assert!(group.timers.take_back(group.now, &name, &id("a")));
     assert!(!group.timers.take_back(group.now, &name, &id("a")));
-    group.timers.give_id(group.now, None, &name, id("a"), Duration::from_secs(10));
+    group.timers.add_pending_id(group.now, None, &name, id("a"), Duration::from_secs(10));
     group.pass(10);
     assert!(!group.timers.is_given(&name, &id("a")));
     assert_eq!(group.timers.next_deadline(), None);
