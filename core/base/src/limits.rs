@@ -11,11 +11,6 @@ pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
 /// Largest request frame of any other API. It holds the assignments of a large Streams application, or a fetch of
 /// 100,000 partitions.
 pub const SMALL_FRAME_BYTES_MAX: usize = 4 << 20;
-/// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
-pub const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
-/// Bounds a request's longest string times its number of array elements, because handlers look up a name for each
-/// partition. The longest topic name passes with any number of partitions.
-pub const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// Largest frame of a peer. Holds one maximal append message.
 pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;
 /// Largest first frame of a link. It holds only the hello, and its sender is not verified yet.
@@ -25,8 +20,6 @@ pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
 pub const CLIENT_ALLOWANCE_BYTES: usize = 16 << 10;
 /// Response bytes of one connection that may wait for its socket before further requests are left waiting.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
-/// How many distinct unsupported APIs and versions get a warning in the log, once each.
-pub const UNSUPPORTED_REQUESTS_WARNED_MAX: usize = 100;
 /// At the connection limit, a connection that was idle for this long is closed to admit a new one.
 pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
 /// Bytes that a client may send before it has logged in. Enough for a large token.
@@ -42,23 +35,14 @@ pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
 /// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their
 /// turn.
 pub const USER_TURN: Duration = Duration::from_millis(5);
-/// The estimated work allowed for the last requests of a user's closed connections, which cannot wait for another turn.
-pub const USER_LAST_TURN: Duration = Duration::from_millis(100);
-/// Requests of one connection in flight.
-pub const CLIENT_REQUESTS_MAX: usize = 1024;
 
 /// Largest record batch, whatever max.message.bytes allows. It exceeds most budgets, so each of them admits one batch
 /// of any size.
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
-/// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
-/// compresses a hundredfold, and clients fill batches by their compressed size.
-pub const UNPACKED_BYTES_FREE: usize = 16 << 20;
 pub const UNPACKED_RATIO_MAX: usize = 64;
 /// The absolute limit of decompressed bytes per request. A request is validated within one turn, and peers consider a
 /// node down after half a second of silence.
 pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
-/// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
-pub const UNPACKED_TURN_BYTES: usize = 16 << 20;
 /// Record errors reported for one batch, and approximately for a whole response.
 pub const RECORD_ERRORS_MAX: usize = 1000;
 /// Batches of at least this size are shared with the frame they came in; smaller ones are copied at most twice.
@@ -81,23 +65,14 @@ pub const WAL_SLOW_FROM: u32 = 700;
 /// From this WAL usage until the WAL is full, producers get 1/[`WAL_SLOW_REST_PART`] of the proposal budgets.
 pub const WAL_SLOWEST_FROM: u32 = 950;
 pub const WAL_SLOW_REST_PART: usize = 64;
-/// Recovery rewrites the previous start's records instead of keeping their file, unless they exceed the file size
-/// divided by this.
-pub const WAL_CARRIED_FILE_PART: u64 = 8;
 /// A mark follows the last WAL write within this time.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
-/// How long the WAL waits before it retries on a full disk.
-pub const WAL_FULL_RETRY: Duration = Duration::from_secs(1);
 /// The read size of recovery and replay, unless a single payload is larger.
 pub const WAL_READ_BYTES: usize = 1 << 20;
 /// The smallest unit in which a device loses bytes.
 pub const SECTOR_BYTES: usize = 512;
-/// Unreadable WAL sectors after which recovery considers the device broken. Each failed read may take seconds.
-pub const WAL_UNREADABLE_SECTORS_MAX: usize = 2048;
 /// The size of one checkpoint write, and roughly the bytes that one turn encodes, unless a single group is larger.
 pub const CHECKPOINT_SLICE_BYTES: usize = 256 << 10;
-/// Applied entries per group whose locations a checkpoint keeps, for followers that are slightly behind.
-pub const CHECKPOINT_LOCATED_ENTRIES_MAX: u64 = 4096;
 /// How long a preferred replica must be eligible before leadership returns to it. Clients that could not reach its node
 /// back off for up to 10 s (librdkafka's reconnect.backoff.max.ms), and could otherwise lose their coordinator for
 /// longer than their session timeout.
@@ -106,31 +81,16 @@ pub const PREFERRED_LEADER_AFTER: Duration = Duration::from_secs(15);
 pub const PREFERRED_LEADER_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Time between two checkpoints if little changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// WAL growth after which a checkpoint is due once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at
-/// start-up.
-pub const CHECKPOINT_GROWTH_BYTES: u64 = 64 << 20;
 pub const CHECKPOINT_GROWTH_INTERVAL: Duration = Duration::from_secs(5);
 /// Checkpoints that recovery can start from once a newer one is done.
 pub const CHECKPOINTS_KEPT: usize = 2;
 /// The read size for checkpoints, unless a single group is larger.
 pub const CHECKPOINT_READ_BYTES: usize = 1 << 20;
-/// The image of a state machine above this size gets a file of its own.
-pub const IMAGE_INLINE_BYTES_MAX: usize = 1 << 20;
 /// A starting node serves no requests until it is registered. After this time it uses its stored metadata.
 pub const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
 /// A starting node disconnects a waiting client after this time, so that the client tries another node. A whole cluster
 /// starts faster.
 pub const START_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Largest identity file.
-pub const IDENTITY_BYTES_MAX: usize = 128 << 10;
-/// Space preallocated for the next version of the identity file: two blocks, enough for a large cluster.
-pub const IDENTITY_AHEAD_BYTES: usize = 8 << 10;
-
-/// Partitions whose files a start opens at the same time: enough to keep the disk's threads busy, and few descriptors.
-pub const STARTUP_LOGS_MAX: usize = 64;
-
-/// Groups whose files are removed at the same time.
-pub const REMOVALS_MAX: usize = 16;
 
 /// The side file of a segment has a checksum and a batch position for each chunk of this size. A cold read verifies
 /// whole chunks anyway, so a finer index would cost memory and save no read.
@@ -139,21 +99,12 @@ pub const SEGMENT_CHUNK_BYTES: usize = 64 << 10;
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
 /// Kafka's default of producer.id.expiration.ms.
 pub const PRODUCER_ID_EXPIRATION: Duration = Duration::from_secs(24 * 3600);
-/// Partitions checked for idle producers in one turn. Thousands of partitions may have to expire the same producer.
-pub const PRODUCER_EXPIRY_PARTITIONS: usize = 200;
-pub const PRODUCER_EXPIRY_PAUSE: Duration = Duration::from_millis(10);
 /// Kafka's default of offsets.retention.minutes.
 pub const OFFSETS_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A node whose clock differs by more than this from the median of a majority uses that median instead.
 pub const CLOCK_ERROR_MAX: Duration = Duration::from_secs(300);
-/// Assignment protocols that a member may list. Clients list one to four.
-pub const GROUP_PROTOCOLS_MAX: usize = 32;
 /// Member ids that one coordinator partition has issued and that have not joined yet.
 pub const GROUP_IDS_GIVEN_MAX: usize = 10_000;
-/// Bytes of group descriptions in one response.
-pub const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
-/// Consumer group commands are batched into one entry until it reaches this size.
-pub const GROUP_BATCH_BYTES: usize = 1 << 20;
 /// The image size at which a coordinator partition refuses new members and offsets. Existing members may add more, and
 /// the whole image must fit into a snapshot.
 pub const GROUPS_BYTES_MAX: usize = 12 << 20;
@@ -161,10 +112,6 @@ pub const GROUPS_BYTES_MAX: usize = 12 << 20;
 pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
 /// Bytes of all members of one consumer group, so that one group cannot fill its partition.
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
-/// A fetch with more unreadable partitions than this waits only briefly, because each one holds memory.
-pub const FETCH_UNREADABLE_MAX: usize = 1000;
-/// Metric samples about individual consumer groups that a node reports.
-pub const GROUP_SAMPLES_MAX: usize = 20_000;
 /// A consumer group with a longer name has no samples: each one would repeat the name.
 pub const GROUP_LABEL_BYTES_MAX: usize = 512;
 /// Kafka's offset.metadata.max.bytes: the largest metadata string of a committed offset.
@@ -183,17 +130,10 @@ pub const GROUP_PROPOSED_BYTES_MAX: usize = 16 << 20;
 pub const SHARD_PROPOSED_BYTES_MAX: usize = 64 << 20;
 /// Largest Raft append message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Append messages in flight per follower of a group.
-pub const RAFT_INFLIGHT_MESSAGES_MAX: usize = 32;
 /// Payload of one entry: the largest batch and what a command adds to it.
 pub const RAFT_ENTRY_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 16);
 /// Bytes of entries a follower holds that are not applied yet; beyond it appends are dropped until apply has caught up.
 pub const GROUP_UNAPPLIED_BYTES_MAX: usize = 48 << 20;
-/// Reads of log entries from disk under way per group, and how many deliveries may wait for one of them.
-pub const RAFT_FETCHES_MAX: usize = 8;
-pub const RAFT_FETCH_WAITERS_MAX: usize = 16;
-/// Linearizable reads of one group that wait for their confirmation.
-pub const RAFT_READS_WAITING_MAX: usize = 4096;
 /// Unacknowledged append bytes per peer.
 pub const PEER_WINDOW_BYTES: usize = 32 << 20;
 
@@ -218,15 +158,8 @@ pub const PEER_ACCEPTED_LINKS_MAX: usize = 256;
 pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks between heartbeats of an idle group.
 pub const HEARTBEAT_TICKS: usize = 10;
-/// Ticks between heartbeats while a follower has unacknowledged entries, because a message may have been lost.
-pub const UNACKNOWLEDGED_HEARTBEAT_TICKS: u64 = 3;
-/// This many groups with neighbouring ids send heartbeats in the same tick, to share frames. More would make a turn too
-/// long.
-pub const HEARTBEAT_GROUPS: u64 = 64;
 /// Ticks without a leader before a follower campaigns when the failure detector saw nothing.
 pub const ELECTION_TICKS: usize = 50;
-/// A hibernating leader renews the hibernation with one round of heartbeats after this time.
-pub const LEADER_HIBERNATION: Duration = Duration::from_secs(20);
 /// A hibernating follower wakes up if its leader has not renewed the hibernation within this time.
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
@@ -235,15 +168,6 @@ pub const PING_INTERVAL: Duration = Duration::from_millis(100);
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
 /// A pair of nodes that lost a connection proves within this time that it works in both directions, or counts as down.
 pub const PEER_RELINK_AFTER: Duration = Duration::from_millis(200);
-/// A failure timeout that a false alarm doubled is halved each time the peer stays up for this long.
-pub const PEER_ALARM_DECAY: Duration = Duration::from_secs(30);
-/// A longer gap between two turns is a pause of this node, and does not count as silence of its peers.
-pub const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
-/// A dial that takes longer counts as failed.
-pub const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause after the first failed dial; doubles up to the longest.
-pub const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
-pub const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// An accepted link without a valid hello for this long is closed.
 pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a peer that is down is redialled. A connection from before a network partition may stay silent long after
@@ -251,32 +175,17 @@ pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PEER_REDIAL_WHILE_DOWN: Duration = Duration::from_secs(2);
 /// A bulk link on which nothing was acknowledged for this long, with bytes unacknowledged, is dialled anew.
 pub const PEER_BULK_STALL: Duration = Duration::from_secs(10);
-/// Replicas that have lost their leader campaign in rank order, at this interval.
-pub const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
 /// Concurrent campaigns of one node. A turn with votes for thousands of groups takes so long that peers consider the
 /// node down and campaign too.
 pub const CAMPAIGNS_MAX: usize = 500;
-/// How often a group without a live majority rechecks whether to campaign. It is a fallback: events normally trigger
-/// the check.
-pub const CAMPAIGN_NO_QUORUM_PAUSE: Duration = Duration::from_secs(2);
-
-/// A leader steps down this long after the failure detector reports that it lacks a majority, because the other voters
-/// may have elected a new leader by then. Raft's CheckQuorum would take an election timeout.
-pub const LEADER_WITHOUT_MAJORITY_MAX: Duration = Duration::from_millis(500);
 
 /// Replicas that a node creates in one turn, so that heartbeats are not delayed.
 pub const CREATIONS_MAX: usize = 200;
 
-/// Vote requests kept for replicas that are about to be created.
-pub const EARLY_VOTES_MAX: usize = 10_000;
 /// Pending calls of one node to the metadata group.
 pub const CALLS_MAX: usize = 10_000;
-/// Topics that one Metadata request creates.
-pub const AUTO_CREATED_TOPICS_MAX: usize = 100;
 /// Most partitions of one topic and of one CreateTopics request.
 pub const TOPIC_PARTITIONS_MAX: i32 = 10_000;
-/// Kafka's limit of a topic name.
-pub const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// The highest replication factor.
 pub const REPLICAS_MAX: usize = 5;
 /// How many replaced data directories are remembered per node.
@@ -295,18 +204,12 @@ pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
 /// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a
 /// snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
-/// Bytes of topic metadata (names, configurations and partitions) that authenticated users share.
-pub const TOPICS_BYTES_MAX: usize = 24 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
-/// Records of one leader gossip message; a digest is split into as many messages as it needs.
-pub const LEADER_RECORDS_MAX: usize = 4096;
 
 /// Memory beyond the response budget, for responses with small batches. When it is used up too, only Produce requests
 /// start.
 pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
-/// Bytes of batches in a response that uses the reserve.
-pub const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 /// A client that reads no response bytes for this long is disconnected.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
 /// The shorter timeout for a client that reads nothing while other clients wait for response memory.
@@ -315,13 +218,8 @@ pub const CLIENT_STALL_CROWDED_MAX: Duration = Duration::from_secs(3);
 /// Kafka's default of 55 MiB, because a client that does not read holds this much memory.
 pub const FETCH_BYTES_MAX: usize = 16 << 20;
 
-/// Leader epochs remembered per partition.
-pub const LEADER_EPOCHS_MAX: usize = 1024;
 /// Batches remembered per producer and leader epoch (Kafka's protocol allows five in flight).
 pub const PRODUCER_BATCHES: usize = 5;
-/// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms
-/// in between.
-pub const SEQUENCE_GAP_REFUSALS: u8 = 3;
 /// Producers remembered per partition.
 pub const PRODUCERS_MAX: usize = 100_000;
 /// Producers listed in one response: enough for any single partition.
@@ -330,27 +228,14 @@ pub const PRODUCERS_LISTED_MAX: usize = PRODUCERS_MAX;
 pub const OPEN_TRANSACTIONS_MAX: usize = 10_000;
 /// Once a fetch response lists this many aborted transactions, its other partitions get their records in a later one.
 pub const ABORTED_LISTED_MAX: usize = 1 << 16;
-/// Producers whose last transaction marker a partition remembers.
-pub const ENDED_TRANSACTIONS_MAX: usize = 50_000;
-/// A partition remembers a marker at least this long, whatever `producer.id.expiration.ms` says.
-pub const MARKER_MEMORY: Duration = Duration::from_secs(900);
 /// Aborted transactions that a partition's state lists before an abort marker takes the list into the log, as a page.
 pub const ABORTED_PAGE_ROWS: u16 = 512;
-/// Pages of aborted transactions per partition, for 100 million in all. At this limit the partition opens no
-/// transaction until records are deleted.
-pub const ABORTED_PAGES_MAX: usize = 200_000;
 /// Kafka's transactional.id.expiration.ms.
 pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Longest transactional id. Each partition of a transaction repeats the id in a call to the coordinator.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
-/// The image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
-pub const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
 /// A write waits this long for its coordinator, and a command for the markers of the previous transaction.
 pub const TRANSACTION_WAIT: Duration = Duration::from_secs(1);
-/// Batches that wait for their coordinators on one node.
-pub const TRANSACTION_WAITING_BYTES_MAX: usize = 64 << 20;
-/// Bytes that a search by timestamp may decompress from one batch. For a larger batch it returns the first record.
-pub const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
 /// How long segment writes wait before they retry on a full disk.
 pub const SEGMENT_FULL_RETRY: Duration = Duration::from_secs(1);
 /// The rate of syncs of segments and side files while memory is not short.
@@ -365,22 +250,11 @@ pub const SEGMENTS_UNSYNCED_SHARED: usize = 256;
 /// files, and ext4 has an inode for each 16 KiB.
 pub const SEGMENTS_SMALL_OWN: usize = 16;
 pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
-/// Additional small segments that all partitions of a shard share. Beyond this, the partitions with the most stop
-/// rolling by age.
-pub const SEGMENTS_SMALL_SHARED: usize = 50_000;
 /// Segment files written at a time.
 pub const SEGMENT_FILES_MAX: usize = 8;
-/// Bytes of flushed batches that a partition keeps in memory for consumers at the end of the log.
-pub const TAIL_KEEP_BYTES: usize = 256 << 10;
-/// Entries proposed to Raft at once.
-pub const PROPOSAL_ENTRIES_MAX: usize = 1024;
 
 /// Bytes that compaction may decompress from one batch. A larger batch is kept unchanged.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
-/// How long a compacted file is kept after another replica last requested a part of it.
-pub const COMPACTED_OFFER: Duration = Duration::from_secs(30);
-/// Compactions remembered per partition, to know since when a tombstone has been the only record of its key.
-pub const COMPACTIONS_MAX: usize = 8;
 
 /// State transfers that a shard receives at a time; further ones wait for their turn.
 pub const TRANSFERS_MAX: usize = 8;
@@ -388,25 +262,13 @@ pub const TRANSFERS_MAX: usize = 8;
 pub const TRANSFER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Transfer responses shrink to this size after timeouts, so that expired responses do not fill a slow link.
 pub const TRANSFER_RESPONSE_BYTES_MIN: usize = 16 << 10;
-/// A replica within this many bytes of its leader's log end requests the snapshot, and then fetches the rest.
-pub const TRANSFER_DELTA_BYTES_MAX: u64 = 8 << 20;
 /// Largest transferable image of a state machine. It becomes part of one WAL record.
 pub const TRANSFER_IMAGE_BYTES_MAX: usize = 32 << 20;
-/// Bytes of all images that a shard holds for outgoing transfers.
-pub const TRANSFER_IMAGES_BYTES_MAX: usize = 128 << 20;
 /// The initial and the maximum fetch rate of one transfer, in bytes per second.
 pub const TRANSFER_RATE_MIN: u64 = 16 << 20;
 pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
-/// The initial and the minimum fetch rate of all moves to a node, in bytes per second. An operator may set less.
-pub const MOVE_RATE_FIRST: u64 = 16 << 20;
-pub const MOVE_RATE_MIN: u64 = 4 << 20;
 /// See [`crate::config::NodeConfig::formation_delay`]. Other nodes dial at least twice meanwhile.
 pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
-/// How many of the [`TRANSFERS_MAX`] transfers may be moves. One repair or removal may exceed this, and the rest
-/// restore redundancy.
-pub const MOVE_TRANSFERS_MAX: usize = 6;
-/// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
-pub const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
 /// The capacity of a node without a [`crate::config::NodeConfig::capacity`].
 pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
@@ -423,28 +285,13 @@ pub const TRANSFER_PAUSE: Duration = Duration::from_millis(100);
 pub const TRANSFER_STUCK: Duration = Duration::from_secs(30);
 /// A leader considers a transfer failed if the receiver is silent for this long.
 pub const TRANSFER_SILENCE: Duration = Duration::from_secs(10);
-/// How long a replica keeps reporting an installed snapshot to its leader.
-pub const TRANSFER_REPORT: Duration = Duration::from_secs(10);
 
-/// A replica that does not respond to a request for a lost payload within this time is skipped.
-pub const REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The backoff between two rounds of repair requests to all replicas.
-pub const REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
-pub const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Repair requests that a node has in flight.
-pub const REPAIR_REQUESTS_MAX: usize = 16;
-/// Concurrent disk reads for the repair requests of other replicas.
-pub const REPAIR_READS_MAX: usize = 8;
 /// Chunks of a segment that are repaired at once; a shard repairs one such run at a time.
 pub const SEGMENT_REPAIR_CHUNKS_MAX: usize = 4;
 /// Largest response to a segment repair request.
 pub const SEGMENT_REPAIR_RESPONSE_BYTES_MAX: usize = SEGMENT_REPAIR_CHUNKS_MAX * SEGMENT_CHUNK_BYTES;
-/// Concurrent disk reads for the segment repairs of other replicas.
-pub const SEGMENT_REPAIR_READS_MAX: usize = 4;
 /// A segment repair request without a response goes to another replica after this time.
 pub const SEGMENT_REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout of a salvage request. A disk may take seconds for each unreadable sector.
-pub const SEGMENT_SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An unreadable chunk is salvaged in reads of this size: one page, the smallest unit that a kernel reads.
 pub const SEGMENT_SALVAGE_BYTES: usize = 4096;
 /// The backoff after no replica could repair a segment. It doubles up to the maximum.
@@ -452,13 +299,6 @@ pub const SEGMENT_REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
 pub const SEGMENT_REPAIR_PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Time between two rounds of scrubbing.
 pub const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
-/// The first round of scrubbing begins at most this long after start-up.
-pub const SCRUB_FIRST_AFTER: Duration = Duration::from_secs(60);
-/// Scrubbing pauses while more than this many bytes are queued for the WAL.
-pub const SCRUB_WAL_QUEUED_BYTES_MAX: usize = 1 << 20;
-pub const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
-/// The read size for scrubbing a checkpoint.
-pub const SCRUB_READ_BYTES: usize = 256 << 10;
 
 const _: () = assert!(CLIENT_STALL_CROWDED_MAX.as_nanos() < CLIENT_STALL_MAX.as_nanos());
 const _: () = assert!(BATCH_BYTES_MAX < PEER_FRAME_BYTES_MAX, "the largest batch fits into a peer's frame");

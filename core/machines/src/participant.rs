@@ -12,11 +12,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_base::{
     codec::{self, Codec, CodecError, Decoder, Encode},
     ids::{ProducerEpoch, ProducerId},
-    limits::{ENDED_TRANSACTIONS_MAX, OPEN_TRANSACTIONS_MAX},
+    limits::OPEN_TRANSACTIONS_MAX,
     time::Wall,
 };
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::TransactionTag;
+
+/// Producers whose last transaction marker a partition remembers.
+const ENDED_TRANSACTIONS_MAX: usize = 50_000;
 
 record! {
     /// A producer id with an epoch. A higher epoch fences the lower ones.

@@ -20,10 +20,11 @@ use crate::{
         names::{GroupName, MemberId},
     },
     ids::{GroupId, Offset, Waiter},
-    limits::GROUPS_DESCRIBED_BYTES_MAX,
     time::Now,
 };
 
+/// Bytes of group descriptions in one response.
+const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
 /// Kafka's state name for a consumer group that does not exist.
 const DEAD: &str = "Dead";
 

@@ -28,7 +28,7 @@ use crate::{
     broker::Broker,
     cluster::Refusal,
     ids::{GroupId, ImageVersion, LeaderEpoch, NodeId, Offset, UserId, Waiter},
-    limits::{FETCH_BYTES_MAX, FETCH_UNREADABLE_MAX, NODE_TEXT_BYTES_MAX, USER_TURN},
+    limits::{FETCH_BYTES_MAX, NODE_TEXT_BYTES_MAX, USER_TURN},
     log::segment::Read,
     metadata::security::QuotaKey,
     requests::{Failure, Position, Room, Route, Session, Target, TopicKey},
@@ -37,6 +37,8 @@ use crate::{
     waits::ReadOutcome,
 };
 
+/// A fetch with more unreadable partitions than this waits only briefly, because each one holds memory.
+const FETCH_UNREADABLE_MAX: usize = 1000;
 /// The delay before a partition error is sent to a client again. Matches Kafka's retry.backoff.ms.
 const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
 /// A waiting fetch that names a rack is evaluated at least this often, because no event says that a follower has become

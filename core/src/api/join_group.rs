@@ -19,10 +19,11 @@ use crate::{
         state::GroupsState,
     },
     ids::GroupId,
-    limits::GROUP_PROTOCOLS_MAX,
     time::Now,
 };
 
+/// Assignment protocols that a member may list. Clients list one to four.
+const GROUP_PROTOCOLS_MAX: usize = 32;
 /// From this version on, a client first obtains a member id, so that a lost response leaves no orphan (KIP-394).
 const NEEDS_ID_SINCE: i16 = 4;
 /// The longest client id or instance id that is used as the prefix of a member id.

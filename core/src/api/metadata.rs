@@ -25,11 +25,12 @@ use crate::{
     broker::Broker,
     coordinator::kind_for_topic,
     ids::{MachineKind, NodeId, TopicId, Waiter},
-    limits::AUTO_CREATED_TOPICS_MAX,
     metadata::{Partition, Topic, TopicName, placement::Placer},
     time::Now,
 };
 
+/// Topics that one Metadata request creates.
+const AUTO_CREATED_TOPICS_MAX: usize = 100;
 /// How long to wait for an auto-created topic. Shorter than the client's timeout; the client then retries.
 const CREATE_WAIT_MAX: Duration = Duration::from_secs(5);
 

@@ -84,7 +84,6 @@ use self::{
 use crate::{
     broker::Broker,
     ids::NodeId,
-    limits::REQUEST_COMPARISON_BYTES_MAX,
     session::{CloseReason, Reply, Request, RequestContext},
     time::Now,
 };
@@ -94,6 +93,9 @@ pub(crate) use self::{
     wait::{Pending, Progress},
 };
 
+/// Bounds a request's longest string times its number of array elements, because handlers look up a name for each
+/// partition. The longest topic name passes with any number of partitions.
+const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// The minimum time that a request waits for a linearizable metadata read.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);
 

@@ -19,11 +19,14 @@ use super::{
 };
 use crate::{
     ids::{GroupId, NodeId},
-    limits::LEADER_WITHOUT_MAJORITY_MAX,
     replicas::{Replica, Replicas, is_quorum},
     replication::peer::Peers,
     time::{Monotonic, Now, earliest},
 };
+
+/// A leader steps down this long after the failure detector reports that it lacks a majority, because the other voters
+/// may have elected a new leader by then. Raft's CheckQuorum would take an election timeout.
+const LEADER_WITHOUT_MAJORITY_MAX: Duration = Duration::from_millis(500);
 
 /// The unreachable nodes, and when to check for a lost majority.
 #[derive(Debug, Default)]

@@ -12,12 +12,15 @@ use std::{
 use super::{Coordinators, Host};
 use crate::{
     ids::GroupId,
-    limits::{PRODUCER_EXPIRY_PARTITIONS, PRODUCER_EXPIRY_PAUSE, PRODUCERS_MAX},
+    limits::PRODUCERS_MAX,
     partition::PartitionCommand,
     replicas::{Machine, ProposalOrigin},
     time::{Monotonic, Now, Wall},
 };
 
+/// Partitions checked for idle producers in one turn. Thousands of partitions may have to expire the same producer.
+const PRODUCER_EXPIRY_PARTITIONS: usize = 200;
+const PRODUCER_EXPIRY_PAUSE: Duration = Duration::from_millis(10);
 /// The longest delay before the first round, so that a node that restarts often still runs one.
 const FIRST_CHECK: Duration = Duration::from_secs(30);
 /// The check interval for inherited transactions. After a restore, one may lack its marker and block consumers.

@@ -11,7 +11,6 @@ use slog::{error, info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, NodeId, ReplicaId},
-    limits::{REPAIR_READS_MAX, REPAIR_REQUESTS_MAX},
     log::read::EntryRead,
     network::{Decoded, PeerMessage},
     replicas::{Replica, Replicas},
@@ -25,6 +24,11 @@ use crate::{
     storage::PendingRepairRead,
     time::{Monotonic, Now, earliest},
 };
+
+/// Repair requests that a node has in flight.
+const REPAIR_REQUESTS_MAX: usize = 16;
+/// Concurrent disk reads for the repair requests of other replicas.
+const REPAIR_READS_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(crate) struct Repairs {

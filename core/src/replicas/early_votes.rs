@@ -11,9 +11,11 @@ use std::collections::BTreeMap;
 
 use crate::{
     ids::{GroupId, NodeId},
-    limits::EARLY_VOTES_MAX,
     replication::{RaftMessage, asks_for_vote_only, peer::Envelope},
 };
+
+/// Vote requests kept for replicas that are about to be created.
+const EARLY_VOTES_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct EarlyVotes {

@@ -26,6 +26,11 @@ use crate::{
     time::{Monotonic, Now},
 };
 
+/// Ticks between heartbeats while a follower has unacknowledged entries, because a message may have been lost.
+const UNACKNOWLEDGED_HEARTBEAT_TICKS: u64 = 3;
+/// This many groups with neighbouring ids send heartbeats in the same tick, to share frames. More would make a turn too
+/// long.
+const HEARTBEAT_GROUPS: u64 = 64;
 /// The most payload bytes handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
 
@@ -36,7 +41,7 @@ impl Replicas {
             return false;
         }
         network.peers_mut().tick(now);
-        let is_anxious = self.schedule.ticks().is_multiple_of(limits::UNACKNOWLEDGED_HEARTBEAT_TICKS);
+        let is_anxious = self.schedule.ticks().is_multiple_of(UNACKNOWLEDGED_HEARTBEAT_TICKS);
         self.schedule.visit_active(&mut self.replicas, |id, replica| {
             if replica.is_paused() {
                 return false;
@@ -128,7 +133,7 @@ impl Replicas {
         replica.configured = None;
         let leads = change.role == Role::Leader;
         if leads {
-            let since_beat = (self.schedule.ticks() + id.0 / limits::HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
+            let since_beat = (self.schedule.ticks() + id.0 / HEARTBEAT_GROUPS) % limits::HEARTBEAT_TICKS as u64;
             replica.group.beat_earlier_by(usize::try_from(since_beat).expect("it is below a small constant"));
         }
         replica.led_since = leads.then_some(now.monotonic);

@@ -16,7 +16,7 @@ use crate::{
     command::{CommandHeader, WaiterToken},
     coordinator::runtime::Ticket,
     ids::{FeatureLevel, ImageVersion, NodeId, ProducerId, ReplicaId, Term, Waiter},
-    limits::{GROUP_PROPOSED_BYTES_MAX, PROPOSAL_ENTRIES_MAX},
+    limits::GROUP_PROPOSED_BYTES_MAX,
     metadata::{GroupCreation, Topic},
     partition::{PartitionCommand, RefusedBatches},
     replication::{
@@ -25,6 +25,9 @@ use crate::{
     },
     time::{Monotonic, Wall},
 };
+
+/// Entries proposed to Raft at once.
+const PROPOSAL_ENTRIES_MAX: usize = 1024;
 
 /// A Raft group member on this node, with its state machine and proposals.
 pub struct Replica {

@@ -5,9 +5,15 @@
 
 use crate::{
     ids::RequestId,
-    limits::{UNPACKED_BYTES_FREE, UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX, UNPACKED_TURN_BYTES},
+    limits::{UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX},
     session::RequestContext,
 };
+
+/// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
+/// compresses a hundredfold, and clients fill batches by their compressed size.
+const UNPACKED_BYTES_FREE: usize = 16 << 20;
+/// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
+const UNPACKED_TURN_BYTES: usize = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct DecompressionBudget {

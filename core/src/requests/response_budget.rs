@@ -13,13 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     ids::{RequestId, UserId},
-    limits::{RESPONSE_RESERVE_BYTES, RESPONSE_SMALL_BYTES},
+    limits::RESPONSE_RESERVE_BYTES,
     resources::Resources,
     session::{Client, UnsentBytes},
     shares::Shares,
     storage::Storage,
     waits::{Event, Waits},
 };
+
+/// Bytes of batches in a response that uses the reserve.
+const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct ResponseBudget {

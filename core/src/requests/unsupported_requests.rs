@@ -10,7 +10,8 @@ use core::net::IpAddr;
 use kauri_protocol::api::{self, ApiKey};
 use slog::{Logger, warn};
 
-use crate::limits::UNSUPPORTED_REQUESTS_WARNED_MAX;
+/// How many distinct unsupported APIs and versions get a warning in the log, once each.
+const UNSUPPORTED_REQUESTS_WARNED_MAX: usize = 100;
 
 /// The API keys and versions that have caused a warning.
 #[derive(Debug, Default)]

@@ -15,11 +15,15 @@ use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Uns
 use crate::{
     config::NodeConfig,
     ids::{ConnectionId, RequestId, UserId},
-    limits::{CLIENT_REQUESTS_MAX, CLIENT_UNSENT_BYTES_MAX, REQUEST_ARRAYS_BYTES_MAX},
+    limits::CLIENT_UNSENT_BYTES_MAX,
     security::Transport,
     time::Monotonic,
 };
 
+/// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
+const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
+/// Requests of one connection in flight.
+const CLIENT_REQUESTS_MAX: usize = 1024;
 /// The size of API key, version and correlation id.
 const HEADER_BYTES_MIN: usize = 8;
 

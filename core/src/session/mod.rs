@@ -43,13 +43,14 @@ use crate::{
     io::{ClientSend, CreditReport, Effects},
     limits::{
         CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
-        USER_LAST_TURN,
     },
     metadata::security::SecurityState,
     security::Transport,
     time::{Monotonic, Now},
 };
 
+/// The estimated work allowed for the last requests of a user's closed connections, which cannot wait for another turn.
+const USER_LAST_TURN: Duration = Duration::from_millis(100);
 /// The delay before searching again for an idle connection, or retrying a throttled request that has no room.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -11,7 +11,7 @@ use crate::{
         group::{classic::ClassicGroup, state::GroupsState},
         transaction::TransactionsState,
     },
-    limits::{GROUP_LABEL_BYTES_MAX, GROUP_SAMPLES_MAX},
+    limits::GROUP_LABEL_BYTES_MAX,
     metrics::{
         Family,
         Kind::{Counter, Gauge, Histogram},
@@ -20,6 +20,9 @@ use crate::{
     storage::compaction_backlog,
     time::Now,
 };
+
+/// Metric samples about individual consumer groups that a node reports.
+const GROUP_SAMPLES_MAX: usize = 20_000;
 
 pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     measure_partitions(broker, now, families);

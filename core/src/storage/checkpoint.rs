@@ -21,7 +21,7 @@ use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
-    limits::{CHECKPOINT_GROWTH_BYTES, CHECKPOINT_GROWTH_INTERVAL, CHECKPOINTS_KEPT, IMAGE_INLINE_BYTES_MAX},
+    limits::{CHECKPOINT_GROWTH_INTERVAL, CHECKPOINTS_KEPT},
     log::{
         checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
         record::{EntryFile, EntryLocation},
@@ -33,6 +33,11 @@ use crate::{
     time::{Monotonic, Now},
 };
 
+/// WAL growth after which a checkpoint is due once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at
+/// start-up.
+const CHECKPOINT_GROWTH_BYTES: u64 = 64 << 20;
+/// The image of a state machine above this size gets a file of its own.
+const IMAGE_INLINE_BYTES_MAX: usize = 1 << 20;
 /// How long a checkpoint waits for segment flushes.
 const FLUSH_MAX: Duration = Duration::from_secs(5);
 /// How long the shutdown checkpoint waits for segment flushes. It stores any batches that remain.

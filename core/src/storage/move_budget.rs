@@ -8,14 +8,16 @@ use std::time::Duration;
 
 use crate::{
     config::NodeConfig,
-    limits::{
-        MOVE_RATE_FIRST, MOVE_RATE_MIN, MOVE_RESPONSES_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_RATE_MAX,
-        TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN,
-    },
+    limits::{TRANSFER_PAUSE, TRANSFER_RATE_MAX, TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN},
     metrics::Histogram,
     time::Monotonic,
 };
 
+/// The initial and the minimum fetch rate of all moves to a node, in bytes per second. An operator may set less.
+const MOVE_RATE_FIRST: u64 = 16 << 20;
+const MOVE_RATE_MIN: u64 = 4 << 20;
+/// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
+const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
 const WINDOW: Duration = Duration::from_secs(5);
 const RATE_STEP: u64 = 8 << 20;
 /// Unused budget accumulates for this long, so that the round trip of a request does not lower the rate.

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::{
     ids::{GroupId, OperationId},
     io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
-    limits::STARTUP_LOGS_MAX,
     log::segment::{LogRecovery, PartitionLog},
     time::Monotonic,
 };
+
+/// Partitions whose files a start opens at the same time: enough to keep the disk's threads busy, and few descriptors.
+const STARTUP_LOGS_MAX: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct OpeningLogs {

@@ -16,7 +16,6 @@ use super::{Host, PendingRepairRead, PendingResponse, Storage, StorageEvent, coa
 use crate::{
     ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, SegmentFile},
-    limits::SEARCH_RECORDS_BYTES_MAX,
     log::{
         read::EntryRead,
         record::EntryFile,
@@ -30,6 +29,9 @@ use crate::{
     time::{Now, Wall},
     waits::{Found, ReadOutcome},
 };
+
+/// Bytes that a search by timestamp may decompress from one batch. For a larger batch it returns the first record.
+const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
 
 /// The result of starting a read for a fetch.
 #[derive(Debug)]

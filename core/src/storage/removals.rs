@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use crate::{
     ids::{GroupId, OperationId, WriteNumber},
     io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
-    limits::REMOVALS_MAX,
     log::segment::Removal,
 };
+
+/// Groups whose files are removed at the same time.
+const REMOVALS_MAX: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {

@@ -18,10 +18,7 @@ use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, GroupId, Offset, OperationId, ReplicaId},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput},
-    limits::{
-        SCRUB_BUSY_PAUSE, SCRUB_FIRST_AFTER, SCRUB_READ_BYTES, SCRUB_WAL_QUEUED_BYTES_MAX,
-        SEGMENT_REPAIR_RESPONSE_TIMEOUT,
-    },
+    limits::SEGMENT_REPAIR_RESPONSE_TIMEOUT,
     log::{
         checkpoint::WrittenFile,
         segment::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
@@ -31,6 +28,13 @@ use crate::{
     time::{Monotonic, Now},
 };
 
+/// The first round of scrubbing begins at most this long after start-up.
+const SCRUB_FIRST_AFTER: Duration = Duration::from_secs(60);
+/// Scrubbing pauses while more than this many bytes are queued for the WAL.
+const SCRUB_WAL_QUEUED_BYTES_MAX: usize = 1 << 20;
+const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
+/// The read size for scrubbing a checkpoint.
+const SCRUB_READ_BYTES: usize = 256 << 10;
 /// How far reads may run ahead of the rate limit, so that small reads need no pause between them.
 const DEBT_MAX: Duration = Duration::from_millis(10);
 /// An idle node takes a checkpoint to save the position after this many seconds' worth of reads.

@@ -20,8 +20,8 @@ use crate::{
     config::NodeConfig,
     ids::{GroupId, NodeId, Offset, ReplicaId},
     limits::{
-        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_READS_MAX,
-        SEGMENT_REPAIR_RESPONSE_BYTES_MAX, SEGMENT_REPAIR_RESPONSE_TIMEOUT, SEGMENT_SALVAGE_TIMEOUT,
+        SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, SEGMENT_REPAIR_RESPONSE_BYTES_MAX,
+        SEGMENT_REPAIR_RESPONSE_TIMEOUT,
     },
     log::segment::{ChunkRead, DamagedRange, ReadError, RepairOutcome, RepairStep, ServeMode, Serving},
     network::{Decoded, PeerMessage},
@@ -30,6 +30,10 @@ use crate::{
     time::{Monotonic, Now},
 };
 
+/// Concurrent disk reads for the segment repairs of other replicas.
+const SEGMENT_REPAIR_READS_MAX: usize = 4;
+/// The timeout of a salvage request. A disk may take seconds for each unreadable sector.
+const SEGMENT_SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Memory for the intact batches of all chunks that this process cannot repair.
 const RESCUED_BYTES_MAX: usize = 64 << 20;
 /// How often one repair asks busy members again for their damaged copies.

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use slog::{Logger, warn};
 
-use crate::{limits::SEGMENTS_SMALL_SHARED, time::Monotonic};
+use crate::time::Monotonic;
 
+/// Additional small segments that all partitions of a shard share. Beyond this, the partitions with the most stop
+/// rolling by age.
+const SEGMENTS_SMALL_SHARED: usize = 50_000;
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]

@@ -9,11 +9,13 @@ use super::{Host, Storage, StorageEvent};
 use crate::{
     ids::{GroupId, OperationId},
     io::{DiskError, DiskOutput, Effects, Exit},
-    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX, TAIL_KEEP_BYTES},
+    limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::{Unwritten, writes_due},
     time::{Monotonic, Now, earliest},
 };
 
+/// Bytes of flushed batches that a partition keeps in memory for consumers at the end of the log.
+const TAIL_KEEP_BYTES: usize = 256 << 10;
 /// A partition without new batches for this long keeps nothing in memory for readers.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
 

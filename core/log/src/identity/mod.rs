@@ -20,7 +20,7 @@ use kauri_base::{
         Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds,
         PreviousFiles,
     },
-    limits::{IDENTITY_AHEAD_BYTES, IDENTITY_BYTES_MAX, SECTOR_BYTES},
+    limits::SECTOR_BYTES,
     rng::Stream,
 };
 
@@ -28,6 +28,11 @@ use super::{
     wal::WalKey,
     window::{Fetched, Window},
 };
+
+/// Largest identity file.
+const IDENTITY_BYTES_MAX: usize = 128 << 10;
+/// Space preallocated for the next version of the identity file: two blocks, enough for a large cluster.
+const IDENTITY_AHEAD_BYTES: usize = 8 << 10;
 
 /// The contents of the `identity` file.
 #[derive(Clone, Debug, PartialEq, Eq)]

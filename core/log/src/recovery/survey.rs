@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_base::{
     ids::{FileSequence, OperationId},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{WAL_BLOCK_BYTES, WAL_CARRIED_FILE_PART, WAL_READ_BYTES},
+    limits::{WAL_BLOCK_BYTES, WAL_READ_BYTES},
 };
 
 use super::{
@@ -24,6 +24,10 @@ use super::{
     window::Window,
 };
 use crate::wal::format::{Directory, HEADER_BYTES, Header, HeaderError, Item};
+
+/// Recovery rewrites the previous start's records instead of keeping their file, unless they exceed the file size
+/// divided by this.
+const WAL_CARRIED_FILE_PART: u64 = 8;
 
 /// The result of the survey.
 #[derive(Debug, Default)]

@@ -7,10 +7,13 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId},
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{SECTOR_BYTES, WAL_READ_BYTES, WAL_UNREADABLE_SECTORS_MAX},
+    limits::{SECTOR_BYTES, WAL_READ_BYTES},
 };
 
 use crate::{window, window::Fetched};
+
+/// Unreadable WAL sectors after which recovery considers the device broken. Each failed read may take seconds.
+const WAL_UNREADABLE_SECTORS_MAX: usize = 2048;
 
 /// See [`window::Window`].
 #[derive(Debug)]

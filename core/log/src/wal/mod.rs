@@ -22,7 +22,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::{WAL_FILES_MIN, WAL_FULL_RETRY, WAL_MARK_DELAY, WAL_RESERVED_FILES, WAL_WRITE_BYTES_MAX},
+    limits::{WAL_FILES_MIN, WAL_MARK_DELAY, WAL_RESERVED_FILES, WAL_WRITE_BYTES_MAX},
     metrics::Histogram,
     time::{Monotonic, Now, earliest},
 };
@@ -38,6 +38,9 @@ use self::{
     gathering::{PendingWrite, Place},
 };
 use super::record::{WalEvent, WalRecord};
+
+/// How long the WAL waits before it retries on a full disk.
+const WAL_FULL_RETRY: Duration = Duration::from_secs(1);
 
 /// The fixed settings of a WAL.
 #[derive(Clone, Copy, Debug)]

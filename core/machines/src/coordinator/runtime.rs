@@ -10,13 +10,15 @@ use bytes::Bytes;
 use kauri_base::{
     codec::Codec,
     ids::{GroupId, NodeId, RequestId, Term, Waiter},
-    limits::GROUP_BATCH_BYTES,
     time::Monotonic,
 };
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::WaiterToken;
 
 use super::{AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext, any_coordinator::AnyLeader, batch::Batch};
+
+/// Consumer group commands are batched into one entry until it reaches this size.
+const GROUP_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]
 pub struct Runtime {

@@ -12,12 +12,7 @@ use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
     TopicId, UserId,
 };
-use kauri_base::{
-    codec::Codec,
-    limits::{CONFIG_TEXT_BYTES_MAX, TOPICS_BYTES_MAX},
-    shares::Shares,
-    time::Wall,
-};
+use kauri_base::{codec::Codec, limits::CONFIG_TEXT_BYTES_MAX, shares::Shares, time::Wall};
 
 use super::{
     creation::{GroupCreation, GroupMember},
@@ -29,6 +24,9 @@ use super::{
     topic::{Topic, TopicName},
     topic_config::TopicConfigs,
 };
+
+/// Bytes of topic metadata (names, configurations and partitions) that authenticated users share.
+const TOPICS_BYTES_MAX: usize = 24 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MetadataImage {

@@ -12,10 +12,13 @@ use bytes::Bytes;
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
     ids::{GroupId, LeaderEpoch, NodeId, ReplicaId, Term},
-    limits::{CLUSTER_NODES_MAX, CLUSTER_PARTITIONS_MAX, LEADER_RECORDS_MAX},
+    limits::{CLUSTER_NODES_MAX, CLUSTER_PARTITIONS_MAX},
 };
 
 use super::image::MetadataImage;
+
+/// Records of one leader gossip message; a digest is split into as many messages as it needs.
+const LEADER_RECORDS_MAX: usize = 4096;
 
 /// The latest announcement from a group's leader.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,10 +8,12 @@ use std::{borrow::Borrow, fmt, sync::Arc};
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     ids::{ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
-    limits::TOPIC_NAME_BYTES_MAX,
 };
 
 use super::{partition::Partition, refusal::Refusal, topic_config::TopicConfigs};
+
+/// Kafka's limit of a topic name.
+const TOPIC_NAME_BYTES_MAX: usize = 249;
 
 /// A legal topic name. Cloning shares the text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -13,13 +13,15 @@ use bytes::Bytes;
 use kauri_base::{
     codec::{self, Codec, Decoder, Encode},
     ids::{Offset, ProducerId},
-    limits::ABORTED_PAGES_MAX,
     time::Wall,
 };
 use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Compression, Producer};
 
 use crate::participant::Marker;
 
+/// Pages of aborted transactions per partition, for 100 million in all. At this limit the partition opens no
+/// transaction until records are deleted.
+const ABORTED_PAGES_MAX: usize = 200_000;
 /// Kafka's value of a marker: a version and the coordinator's epoch.
 const MARKER_VALUE_BYTES: usize = 6;
 

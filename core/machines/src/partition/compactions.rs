@@ -6,8 +6,11 @@
 
 use std::collections::VecDeque;
 
-use kauri_base::{ids::Offset, limits::COMPACTIONS_MAX, time::Wall};
+use kauri_base::{ids::Offset, time::Wall};
 use kauri_log::segment::Compaction;
+
+/// Compactions remembered per partition, to know since when a tombstone has been the only record of its key.
+const COMPACTIONS_MAX: usize = 8;
 
 record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]

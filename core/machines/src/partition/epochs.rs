@@ -4,10 +4,10 @@
 //! [`LEADER_EPOCHS_MAX`], the second oldest epoch is merged into the oldest, so every offset keeps an epoch. A query
 //! for a merged epoch returns an older epoch with a later end offset, which never makes a client truncate wrongly.
 
-use kauri_base::{
-    ids::{LeaderEpoch, Offset},
-    limits::LEADER_EPOCHS_MAX,
-};
+use kauri_base::ids::{LeaderEpoch, Offset};
+
+/// Leader epochs remembered per partition.
+const LEADER_EPOCHS_MAX: usize = 1024;
 
 record! {
     #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -14,11 +14,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
     ids::{Offset, ProducerEpoch, ProducerId},
-    limits::{PRODUCER_BATCHES, PRODUCERS_MAX, SEQUENCE_GAP_REFUSALS},
+    limits::{PRODUCER_BATCHES, PRODUCERS_MAX},
     time::Wall,
 };
 use kauri_protocol::{error::ErrorCode, records::Producer};
 
+/// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms
+/// in between.
+const SEQUENCE_GAP_REFUSALS: u8 = 3;
 /// Batches kept per producer: enough for the current leader and three before it.
 const REMEMBERED_BATCHES_MAX: usize = 4 * PRODUCER_BATCHES;
 

@@ -1,12 +1,11 @@
 //! The replicated state of a partition, and what its commands do.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Tagged},
     ids::{FeatureLevel, ImageVersion, LeaderEpoch, Offset, ProducerId},
-    limits::MARKER_MEMORY,
     time::Wall,
 };
 use kauri_log::segment::{AppliedBatch, Compaction};
@@ -21,6 +20,9 @@ use crate::{
     metadata::TopicConfigs,
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
 };
+
+/// A partition remembers a marker at least this long, whatever `producer.id.expiration.ms` says.
+const MARKER_MEMORY: Duration = Duration::from_secs(900);
 
 record! {
     /// The commands of a partition. Kinds and bytes are on every replica's disk.

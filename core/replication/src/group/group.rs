@@ -20,6 +20,9 @@ use super::{
     log_reads::LogReads, persist_queue::PersistQueue, read_index::ReadIndex,
 };
 
+/// Append messages in flight per follower of a group.
+const RAFT_INFLIGHT_MESSAGES_MAX: usize = 32;
+
 /// One replica of a Raft group. After any call, [`Group::poll`] returns the resulting work.
 pub struct Group {
     pub(super) group: GroupId,
@@ -88,7 +91,7 @@ impl Group {
             max_election_tick: 2 * limits::ELECTION_TICKS,
             applied: start.applied.0,
             max_size_per_msg: limits::RAFT_MESSAGE_BYTES_MAX,
-            max_inflight_msgs: limits::RAFT_INFLIGHT_MESSAGES_MAX,
+            max_inflight_msgs: RAFT_INFLIGHT_MESSAGES_MAX,
             check_quorum: true,
             pre_vote: true,
             // Lease-based reads would depend on clocks.

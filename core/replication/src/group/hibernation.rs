@@ -7,10 +7,12 @@
 //! Invariant: hibernation only skips ticks, and Raft's safety does not depend on time. Reads still ask a majority.
 //! Does not detect failures: the caller watches nodes and calls [`Group::wake`].
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kauri_base::{
     ids::{LogIndex, ReplicaId, Term},
-    limits::{FOLLOWER_HIBERNATION, HEARTBEAT_TICKS, LEADER_HIBERNATION},
+    limits::{FOLLOWER_HIBERNATION, HEARTBEAT_TICKS},
     time::Monotonic,
 };
 use raft::prelude::{Message, MessageType};
@@ -18,6 +20,8 @@ use raft::prelude::{Message, MessageType};
 use super::Group;
 use crate::peer::campaign::majority_up;
 
+/// A hibernating leader renews the hibernation with one round of heartbeats after this time.
+const LEADER_HIBERNATION: Duration = Duration::from_secs(20);
 /// Contexts of heartbeats and their responses. The context of a read has eight bytes.
 const HIBERNATE: &[u8] = b"h";
 const WAKE: &[u8] = b"w";

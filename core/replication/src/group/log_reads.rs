@@ -13,6 +13,10 @@ use raft::GetEntriesContext;
 
 use super::{Fetch, Group, GroupOutput, Payload};
 
+/// Reads of log entries from disk under way per group, and how many deliveries may wait for one of them.
+const RAFT_FETCHES_MAX: usize = 8;
+const RAFT_FETCH_WAITERS_MAX: usize = 16;
+
 #[derive(Debug, Default)]
 pub(super) struct LogReads {
     under_way: BTreeMap<LogIndex, PendingRead>,
@@ -61,12 +65,12 @@ impl Group {
     pub(super) fn fetch(&mut self, first: LogIndex, delivery: Option<GetEntriesContext>) {
         let reads = &mut self.log_reads;
         if let Some(under_way) = reads.under_way.get_mut(&first) {
-            if under_way.deliveries.len() < limits::RAFT_FETCH_WAITERS_MAX {
+            if under_way.deliveries.len() < RAFT_FETCH_WAITERS_MAX {
                 under_way.deliveries.extend(delivery);
             }
             return;
         }
-        if reads.under_way.len() >= limits::RAFT_FETCHES_MAX {
+        if reads.under_way.len() >= RAFT_FETCHES_MAX {
             return;
         }
         let log = self.node.store();

@@ -15,6 +15,9 @@ use kauri_base::{
 
 use super::GroupOutput;
 
+/// Linearizable reads of one group that wait for their confirmation.
+const RAFT_READS_WAITING_MAX: usize = 4096;
+
 /// Names a read; chosen by the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReadToken(pub u64);
@@ -43,7 +46,7 @@ pub(super) struct ReadIndex {
 
 impl ReadIndex {
     pub(super) fn join(&mut self, token: ReadToken) -> Result<(), ReadError> {
-        if self.waiting >= limits::RAFT_READS_WAITING_MAX || rare!(ReadsBusy) {
+        if self.waiting >= RAFT_READS_WAITING_MAX || rare!(ReadsBusy) {
             return Err(ReadError::Busy);
         }
         self.waiting += 1;
@@ -151,7 +154,7 @@ mod tests {
     #[test]
     fn reads_that_wait_are_bounded() {
         let mut reads = ReadIndex::default();
-        for token in 0..limits::RAFT_READS_WAITING_MAX as u64 {
+        for token in 0..RAFT_READS_WAITING_MAX as u64 {
             reads.join(ReadToken(token)).unwrap();
         }
         assert_eq!(reads.join(ReadToken(u64::MAX)), Err(ReadError::Busy));

@@ -21,6 +21,9 @@ use super::{
     StartError,
 };
 
+/// Applied entries per group whose locations a checkpoint keeps, for followers that are slightly behind.
+const CHECKPOINT_LOCATED_ENTRIES_MAX: u64 = 4096;
+
 /// The parts of a section that the group's caller supplies.
 #[derive(Clone, Debug)]
 pub struct SectionParts {
@@ -68,7 +71,7 @@ impl Group {
     /// This replica's checkpoint section. It reflects all records of the group in the WAL writes up to `write`.
     pub fn section(&self, write: WriteNumber, parts: SectionParts) -> GroupSection {
         let log = self.log();
-        let located = LogIndex(self.applied.0.saturating_sub(limits::CHECKPOINT_LOCATED_ENTRIES_MAX));
+        let located = LogIndex(self.applied.0.saturating_sub(CHECKPOINT_LOCATED_ENTRIES_MAX));
         // Applied entries normally have a location. The section starts after the last one that has none.
         let truncated = (located.max(log.truncated_index()).0..self.applied.0)
             .map(|index| LogIndex(index + 1))

@@ -1,6 +1,6 @@
 //! Schedules the campaigns of a replica that has lost its leader.
 //!
-//! Time is divided into slots of [`limits::CAMPAIGN_INTERVAL`]. The replicas that are up take the slots in a fixed
+//! Time is divided into slots of [`CAMPAIGN_INTERVAL`]. The replicas that are up take the slots in a fixed
 //! order until a leader is known, so usually one campaigns at a time. The first starts at once. Nodes may have
 //! different views, so jitter prevents repeated collisions.
 //!
@@ -14,8 +14,13 @@ use std::time::Duration;
 
 use kauri_base::{ids::ReplicaId, limits, rng::Stream, time::Monotonic};
 
+/// Replicas that have lost their leader campaign in rank order, at this interval.
+const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a group without a live majority rechecks whether to campaign. It is a fallback: events normally trigger
+/// the check.
+const CAMPAIGN_NO_QUORUM_PAUSE: Duration = Duration::from_secs(2);
 /// Jitter of every slot but the first one of the first rank.
-const JITTER: Duration = limits::CAMPAIGN_INTERVAL.saturating_mul(2).checked_div(5).expect("five is not zero");
+const JITTER: Duration = CAMPAIGN_INTERVAL.saturating_mul(2).checked_div(5).expect("five is not zero");
 
 /// How often the time of an attempt is doubled.
 const DOUBLINGS_MAX: u32 = 2;
@@ -94,7 +99,7 @@ impl Campaign {
             self.next = Some(place.next_slot(now, self.attempts.min(DOUBLINGS_MAX), jitter));
             self.attempts += 1;
         } else {
-            self.next = Some(now + limits::CAMPAIGN_NO_QUORUM_PAUSE);
+            self.next = Some(now + CAMPAIGN_NO_QUORUM_PAUSE);
         }
         self.under_way
     }
@@ -130,11 +135,11 @@ impl Rank {
     }
 
     fn first_slot(self, now: Monotonic, jitter: &mut Stream) -> Monotonic {
-        if self.rank == 0 { now } else { now + limits::CAMPAIGN_INTERVAL * self.rank + random(jitter) }
+        if self.rank == 0 { now } else { now + CAMPAIGN_INTERVAL * self.rank + random(jitter) }
     }
 
     fn next_slot(self, now: Monotonic, doublings: u32, jitter: &mut Stream) -> Monotonic {
-        now + (limits::CAMPAIGN_INTERVAL * self.of + random(jitter)) * (1 << doublings)
+        now + (CAMPAIGN_INTERVAL * self.of + random(jitter)) * (1 << doublings)
     }
 }
 

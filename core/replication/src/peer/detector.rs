@@ -17,6 +17,11 @@ use kauri_base::{
     time::{Monotonic, earliest},
 };
 
+/// A failure timeout that a false alarm doubled is halved each time the peer stays up for this long.
+const PEER_ALARM_DECAY: Duration = Duration::from_secs(30);
+/// A longer gap between two turns is a pause of this node, and does not count as silence of its peers.
+const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
+
 #[cfg(test)]
 mod tests;
 
@@ -253,11 +258,11 @@ impl Detector {
     }
 
     /// Extends all deadlines by the time that this node itself was paused, because silence during a pause proves
-    /// nothing. Only the excess over [`limits::PEER_OWN_PAUSE`] counts, or an overloaded node would never detect a dead
+    /// nothing. Only the excess over [`PEER_OWN_PAUSE`] counts, or an overloaded node would never detect a dead
     /// peer. Returns whether there was a pause.
     fn observe(&mut self, now: Monotonic) -> bool {
         let since = self.last_turn.map_or(Duration::ZERO, |last| now.since(last));
-        let pause = since.saturating_sub(limits::PEER_OWN_PAUSE);
+        let pause = since.saturating_sub(PEER_OWN_PAUSE);
         if !pause.is_zero() {
             for pair in self.pairs.values_mut() {
                 pair.extend_deadlines(now, pause);
@@ -365,9 +370,9 @@ impl Pair {
     /// Halves the timeout for each period without an alarm. Returns whether it shrank.
     fn decay(&mut self, now: Monotonic) -> bool {
         let before = self.doublings;
-        while self.doublings > 0 && self.state == State::Up && now.since(self.calm_since) >= limits::PEER_ALARM_DECAY {
+        while self.doublings > 0 && self.state == State::Up && now.since(self.calm_since) >= PEER_ALARM_DECAY {
             self.doublings -= 1;
-            self.calm_since = self.calm_since + limits::PEER_ALARM_DECAY;
+            self.calm_since = self.calm_since + PEER_ALARM_DECAY;
         }
         self.doublings != before
     }

@@ -16,6 +16,12 @@ use kauri_base::{
 
 use crate::peer::frame::{FrameBuilder, HEADER_BYTES, Lane, PREFIX_BYTES};
 
+/// A dial that takes longer counts as failed.
+const PEER_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pause after the first failed dial; doubles up to the longest.
+const PEER_DIAL_PAUSE_MIN: Duration = Duration::from_millis(50);
+const PEER_DIAL_PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Allocates the ids of outgoing links. The top bit distinguishes them from the ids that a driver gives accepted links.
 #[derive(Debug, Default)]
 pub(super) struct LinkIds {
@@ -96,7 +102,7 @@ impl Outgoing {
         match self.state {
             OutgoingState::Idle { dial_at } if dial_at <= now => {
                 let link = ids.next();
-                self.state = OutgoingState::Dialling { link, deadline: now + limits::PEER_DIAL_TIMEOUT };
+                self.state = OutgoingState::Dialling { link, deadline: now + PEER_DIAL_TIMEOUT };
                 Some(link)
             }
             OutgoingState::Idle { .. } | OutgoingState::Dialling { .. } | OutgoingState::Established { .. } => None,
@@ -116,8 +122,8 @@ impl Outgoing {
         let pause = match self.failures {
             0 => Duration::ZERO,
             failures => {
-                let pause = limits::PEER_DIAL_PAUSE_MIN.saturating_mul(1 << (failures - 1).min(16));
-                let pause = pause.min(limits::PEER_DIAL_PAUSE_MAX);
+                let pause = PEER_DIAL_PAUSE_MIN.saturating_mul(1 << (failures - 1).min(16));
+                let pause = pause.min(PEER_DIAL_PAUSE_MAX);
                 // Jitter, so that nodes do not redial in lockstep.
                 pause / 2 + Duration::from_nanos(jitter.below(pause.as_nanos() as u64 / 2))
             }

@@ -11,12 +11,18 @@ use std::{
 
 use kauri_base::{
     ids::{GroupId, ReplicaId},
-    limits::{RAFT_MESSAGE_BYTES_MAX, REPAIR_PAUSE_MAX, REPAIR_PAUSE_MIN, REPAIR_RESPONSE_TIMEOUT},
+    limits::RAFT_MESSAGE_BYTES_MAX,
     time::Monotonic,
 };
 
 use super::message::{PeerRequest, PeerResponse, Refusal, Reply};
 use crate::group::{FaultyEntry, Payload};
+
+/// A replica that does not respond to a request for a lost payload within this time is skipped.
+const REPAIR_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The backoff between two rounds of repair requests to all replicas.
+const REPAIR_PAUSE_MIN: Duration = Duration::from_millis(200);
+const REPAIR_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// One replica's search for the payload of its first faulty entry.
 #[derive(Debug)]

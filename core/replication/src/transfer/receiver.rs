@@ -6,12 +6,14 @@
 //!
 //! Does not verify or store batches, nor judge whether the switch is possible: its caller does.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LogIndex, Offset, ReplicaId},
     limits::{
-        BATCH_BYTES_MAX, TRANSFER_DELTA_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_REPORT, TRANSFER_RESPONSE_BYTES_MAX,
-        TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_TIMEOUT, TRANSFER_STUCK,
+        BATCH_BYTES_MAX, TRANSFER_PAUSE, TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_BYTES_MIN,
+        TRANSFER_RESPONSE_TIMEOUT, TRANSFER_STUCK,
     },
     time::{Monotonic, earliest},
 };
@@ -23,6 +25,11 @@ use super::{
     throttle::Throttle,
 };
 use crate::group::SnapshotPosition;
+
+/// A replica within this many bytes of its leader's log end requests the snapshot, and then fetches the rest.
+const TRANSFER_DELTA_BYTES_MAX: u64 = 8 << 20;
+/// How long a replica keeps reporting an installed snapshot to its leader.
+const TRANSFER_REPORT: Duration = Duration::from_secs(10);
 
 /// One transfer to one replica.
 #[derive(Debug)]

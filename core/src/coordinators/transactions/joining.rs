@@ -22,12 +22,15 @@ use crate::{
     },
     coordinators::{Coordinators, Host},
     ids::{GroupId, Term, UserId, Waiter},
-    limits::{TRANSACTION_WAIT, TRANSACTION_WAITING_BYTES_MAX, TRANSACTIONAL_ID_BYTES_MAX},
+    limits::{TRANSACTION_WAIT, TRANSACTIONAL_ID_BYTES_MAX},
     participant::{OpenTransaction, ProducerIdentity},
     replicas::{Proposal, ProposalOrigin},
     time::{Monotonic, Now},
     waits::{Event, Waits},
 };
+
+/// Batches that wait for their coordinators on one node.
+const TRANSACTION_WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// A transactional write to a participant.
 #[derive(Debug)]

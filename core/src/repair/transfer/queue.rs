@@ -7,8 +7,12 @@ use std::collections::BTreeMap;
 
 use crate::{
     ids::{GroupId, LogIndex},
-    limits::{MOVE_TRANSFERS_MAX, TRANSFERS_MAX},
+    limits::TRANSFERS_MAX,
 };
+
+/// How many of the [`TRANSFERS_MAX`] transfers may be moves. One repair or removal may exceed this, and the rest
+/// restore redundancy.
+const MOVE_TRANSFERS_MAX: usize = 6;
 
 /// Why a replica needs a snapshot, the most urgent reason first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

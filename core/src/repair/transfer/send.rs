@@ -7,7 +7,7 @@ use slog::{Logger, error, info, warn};
 
 use crate::{
     ids::{GroupId, NodeId, Offset, ReplicaId},
-    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_IMAGES_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
+    limits::{TRANSFER_IMAGE_BYTES_MAX, TRANSFER_READS_MAX, TRANSFER_RESPONSE_BYTES_MAX},
     log::segment::{Read, ReadError, ReadResult},
     network::{Decoded, PeerMessage},
     repair::{Host, Repair},
@@ -22,6 +22,9 @@ use crate::{
     storage::PendingResponse,
     time::{Monotonic, Now},
 };
+
+/// Bytes of all images that a shard holds for outgoing transfers.
+const TRANSFER_IMAGES_BYTES_MAX: usize = 128 << 20;
 
 impl Repair {
     /// Starts tracking a transfer when Raft sends its snapshot message.

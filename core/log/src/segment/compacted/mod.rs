@@ -21,13 +21,15 @@ mod steps;
 mod transactions;
 mod writer;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
     io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
-    limits::COMPACTED_OFFER,
     time::Monotonic,
 };
 
@@ -49,6 +51,9 @@ use self::{
 };
 pub(super) use self::{opening::Opening, part::ChunkSummary};
 use crate::segment::store::{LogSettings, Operations, Segments};
+
+/// How long a compacted file is kept after another replica last requested a part of it.
+const COMPACTED_OFFER: Duration = Duration::from_secs(30);
 
 record! {
     /// The extent of a compaction. Together with the log, it determines the result.

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, time::Duration};
 use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     ids::{FeatureLevel, LeaderEpoch, ProducerId, UserId},
-    limits::TRANSACTIONS_BYTES_MAX,
     shares::Shares,
     time::Wall,
 };
@@ -16,6 +15,9 @@ use kauri_replication::command::{ApplyOutput, Entry, Response, StateMachine, Wai
 
 use super::{Action, Phase, Refusal, Reply, Transaction, TransactionCommand, TransactionalId};
 use crate::coordinator::batch;
+
+/// The image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
+const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransactionsState {

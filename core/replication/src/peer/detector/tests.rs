@@ -374,7 +374,7 @@ fn false_alarms_double_the_limit_up_to_the_election_timeout_and_it_decays() {
         assert!(wait.abs_diff(expected) <= 110, "{waits:?}");
     }
     // After four decay periods the timeout is back at its base value.
-    world.run_for(4 * limits::PEER_ALARM_DECAY.as_millis() as u64 + 1000);
+    world.run_for(4 * PEER_ALARM_DECAY.as_millis() as u64 + 1000);
     world.verdicts(A);
     world.kill(B);
     let since = world.now;
