@@ -3,7 +3,7 @@
 //! Invariant: faults come between two steps, when every task is at an await point. What a process has sent before its
 //! end may still arrive.
 
-use std::{cell::Cell, collections::VecDeque, rc::Rc};
+use std::{collections::VecDeque, rc::Rc};
 
 use kauri_client::Bytes;
 use kauri_sim::{
@@ -20,6 +20,7 @@ use crate::{
     faults::{CRASH_WITHIN, InstanceFault},
     host::{self, Turn},
     journal,
+    observer::{self, Progress},
     outside::Link,
     process::{Process, Program},
 };
@@ -27,6 +28,8 @@ use crate::{
 const RESTART_AFTER_ERROR: Span = Span::seconds(1);
 /// How often a machine checks whether its first process may start.
 const START_CHECK: Span = Span::milliseconds(100);
+/// A process that sends one of these requests uses a consumer group.
+const GROUP_APIS: [&str; 4] = ["JoinGroup", "OffsetFetch", "OffsetCommit", "TxnOffsetCommit"];
 
 enum State {
     Down { until: Instant },
@@ -44,7 +47,7 @@ struct Crash {
 pub(crate) struct Machine {
     name: &'static str,
     program: Program,
-    may_start: Rc<Cell<bool>>,
+    progress: Rc<Progress>,
     state: State,
     drivers: Drivers,
     outside: Link,
@@ -62,13 +65,13 @@ impl Machine {
         plan: &Plan,
         name: &'static str,
         program: Program,
-        may_start: Rc<Cell<bool>>,
+        progress: Rc<Progress>,
         faults: VecDeque<(Instant, InstanceFault)>,
     ) -> Self {
         Self {
             name,
             program,
-            may_start,
+            progress,
             state: State::Down { until: Instant::default() },
             drivers: Drivers::new(0),
             outside: Link::new(Rng::new(plan.seed, &format!("outside of {name}"), 0, 0)),
@@ -100,7 +103,7 @@ impl Machine {
             journal::note("resumes");
         }
         if matches!(self.state, State::Down { until } if until <= now) {
-            self.state = if self.may_start.get() {
+            self.state = if self.name == observer::NAME || self.progress.has_topics.get() {
                 journal::note("starts");
                 State::Running(Process::start(&self.program))
             } else {
@@ -155,6 +158,7 @@ impl Client for Machine {
         self.outside.poll(now);
         self.start_or_resume(now);
         if let Some(next) = self.run(now, effects) {
+            self.progress.set_awaited(self.name, !matches!(next, State::Finished));
             (self.crash, self.paused_until) = (None, None);
             let process = std::mem::replace(&mut self.state, next);
             host::kill(|| {
@@ -167,7 +171,12 @@ impl Client for Machine {
                 *host = client::host(self.resolver.index(self.nodes));
             }
         }
-        effects.sends.iter().for_each(|(_, frame)| record_request(frame));
+        for (_, frame) in &effects.sends {
+            let api = record_request(frame);
+            if GROUP_APIS.contains(&api) && matches!(self.state, State::Running(_)) {
+                self.progress.set_awaited(self.name, false);
+            }
+        }
         host::set_turn(None);
     }
 
@@ -192,11 +201,13 @@ impl Client for Machine {
     }
 }
 
-fn record_request(frame: &[Bytes]) {
+/// Returns the name of the request's API.
+fn record_request(frame: &[Bytes]) -> &'static str {
     // The API key follows the length prefix.
     let key = frame.iter().flatten().skip(4).take(2).fold(0, |key, byte| key << 8 | i16::from(*byte));
     let api = kauri_protocol::api::name(key).unwrap_or("a request");
     let mut digest = Digest::default();
     digest.slices(frame);
     journal::action(format_args!("sends {api} with hash {:016x}", digest.value()));
+    api
 }

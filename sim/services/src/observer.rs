@@ -33,10 +33,23 @@ pub(crate) struct Observer {
 /// How far the observer has come.
 #[derive(Default)]
 pub(crate) struct Progress {
-    pub(crate) has_topics: Rc<Cell<bool>>,
+    pub(crate) has_topics: Cell<bool>,
+    /// Instances that have neither finished nor used a consumer group since their last start. Committed offsets say
+    /// nothing about their work.
+    awaited: RefCell<BTreeSet<&'static str>>,
     /// Why the run has not ended yet.
     pub(crate) obstacle: RefCell<String>,
     pub(crate) result: Cell<Option<Run>>,
+}
+
+impl Progress {
+    pub(crate) fn set_awaited(&self, instance: &'static str, is_awaited: bool) {
+        if is_awaited {
+            self.awaited.borrow_mut().insert(instance);
+        } else {
+            self.awaited.borrow_mut().remove(instance);
+        }
+    }
 }
 
 struct Group {
@@ -80,7 +93,7 @@ impl Observer {
         progress.obstacle.replace("the topics cannot be read to their ends; a transaction may be open".to_owned());
         let mut was_done = false;
         loop {
-            match self.look(&kauri).await {
+            match self.look(&kauri, progress).await {
                 Ok(run) if was_done => return Ok(run),
                 Ok(_) => was_done = true,
                 Err(obstacle) => {
@@ -105,9 +118,13 @@ impl Observer {
     }
 
     /// The topics if the services are done, or else the reason why they are not.
-    async fn look(&self, kauri: &Client) -> Result<Run, Box<dyn std::error::Error>> {
+    async fn look(&self, kauri: &Client, progress: &Progress) -> Result<Run, Box<dyn std::error::Error>> {
         if let Some(is_done) = &self.until {
             return Ok(Some(read_topics(kauri).await?).filter(is_done).ok_or("the condition of `until` is false")?);
+        }
+        if let Some(instance) = progress.awaited.borrow().first() {
+            let advice = "a service that does neither needs `until`";
+            return Err(format!("{instance} has not returned Ok and is in no consumer group; {advice}").into());
         }
         // Offsets come first, so the topics hold all output of the committed records, also along a chain of services.
         let groups = read_groups(kauri).await?;

@@ -127,7 +127,8 @@ impl Simulation {
     }
 
     /// Ends a run when the faults are over and `is_done` holds. By default a run ends when consumer groups read all
-    /// input and have committed all records of their topics. It fails if that takes more than two virtual minutes.
+    /// input and have committed all records of their topics, and each instance without a group has returned `Ok`. It
+    /// fails if that takes more than two virtual minutes.
     pub fn until(mut self, is_done: impl Fn(&Run) -> bool + 'static) -> Self {
         self.observer.until = Some(Box::new(is_done));
         self

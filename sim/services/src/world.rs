@@ -3,7 +3,6 @@
 //! Invariant: a run passes only if the check was called and has returned.
 
 use std::{
-    cell::Cell,
     collections::VecDeque,
     panic::{AssertUnwindSafe, catch_unwind},
     rc::Rc,
@@ -49,14 +48,15 @@ pub(crate) fn run(simulation: Simulation, case: &Case, check: impl FnOnce(&Run))
     let mut machines: Vec<Box<dyn Client>> = Vec::new();
     for (name, program) in simulation.instances {
         println!("{name} is site {} in network faults", plan.nodes.len() + machines.len());
+        progress.set_awaited(name, true);
         let own = faults.iter().filter_map(|timed| match timed.fault {
             Fault::Instance(instance, fault) => (instance == name).then_some((timed.at, fault)),
             Fault::Cluster(_) | Fault::Network(..) => None,
         });
-        machines.push(Box::new(Machine::new(&plan, name, program, Rc::clone(&progress.has_topics), own.collect())));
+        machines.push(Box::new(Machine::new(&plan, name, program, Rc::clone(&progress), own.collect())));
     }
     let observer = simulation.observer.into_program(case.seed, simulation.duration, Rc::clone(&progress));
-    machines.push(Box::new(Machine::new(&plan, observer::NAME, observer, Rc::new(Cell::new(true)), VecDeque::new())));
+    machines.push(Box::new(Machine::new(&plan, observer::NAME, observer, Rc::clone(&progress), VecDeque::new())));
     let kinds = [Kind::Process, Kind::Fault].into_iter().chain(case.page.is_some().then_some(Kind::Replica));
     let mut world = World::for_services(plan.clone(), machines, Trace::to(&kinds.collect::<Vec<_>>(), journal::event));
 

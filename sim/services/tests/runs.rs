@@ -74,6 +74,25 @@ fn timers_fire_at_their_virtual_time() {
 }
 
 #[test]
+fn the_check_waits_for_a_service_without_a_group_that_fails_or_still_works() {
+    let steps = Outside::new(0);
+    let late = async move |_| -> Result {
+        *steps.lock() += 1;
+        if *steps.lock() < 8 {
+            return Err("not ready".into());
+        }
+        sleep(6 * SECOND).await;
+        Ok(steps.call(|steps| *steps += 1).await?)
+    };
+    let consumer = async || {
+        let mut orders = kauri_client::connect("kauri").await?.subscribe("orders").group("shop").await?;
+        while orders.next().await.transpose()?.is_some() {}
+        Ok(())
+    };
+    calm(consumer).topic("orders", 1).service("late", 1, late).check(|_| assert_eq!(*steps.lock(), 9));
+}
+
+#[test]
 fn a_call_outlives_its_process_and_destructors_have_no_effect() {
     struct Guard(Outside<Vec<&'static str>>);
 
