@@ -62,6 +62,8 @@ pub(super) struct Survey {
     findings: Findings,
     /// The newest file that holds a usable write.
     newest: Option<(FileSequence, Walked)>,
+    /// The first write of the newest leftover file that has a second write.
+    proven_leftover: Option<Header>,
     window: Window,
     step: Step,
 }
@@ -95,10 +97,10 @@ enum Step {
     Leftovers {
         from: FileSequence,
     },
-    /// Check whether a second write follows a run's first write, which ends at `end`.
+    /// Check whether a second write follows a run's first write.
     Leftover {
         file: FileSequence,
-        end: u64,
+        first: Header,
     },
     Done,
 }
@@ -154,6 +156,7 @@ impl Survey {
             proven_end: (FileSequence(0), 0),
             findings: Findings::default(),
             newest: None,
+            proven_leftover: None,
             window: Window::default(),
             step: Step::Candidate,
         }
@@ -181,7 +184,7 @@ impl Survey {
                 Step::Check { .. } => self.check_last()?,
                 Step::Chain { next } => self.follow_chain(*next)?,
                 Step::Leftovers { from } => self.look_at_leftover(*from)?,
-                Step::Leftover { file, end } => self.look_behind_opening(*file, *end)?,
+                Step::Leftover { file, first } => self.look_behind_opening(*file, *first)?,
                 Step::Done => {
                     self.findings.proven.reverse();
                     self.findings.unreadable.clone_from(self.window.unreadable());
@@ -442,17 +445,26 @@ impl Survey {
             // Without a first write, the file has no later ones.
             Found::Nothing => self.leftover(file, true),
             Found::Unreadable => self.leftover(file, false),
-            Found::Header(header, _) if header.opens => self.step = Step::Leftover { file, end: header.end() },
+            Found::Header(header, _) if header.opens => self.step = Step::Leftover { file, first: header },
             Found::Header(..) => self.leftover(file, false),
         }
         Ok(Flow::Continue)
     }
 
-    fn look_behind_opening(&mut self, file: FileSequence, end: u64) -> Result<Flow, Exit> {
-        match self.header_at(file, end)? {
+    fn look_behind_opening(&mut self, file: FileSequence, first: Header) -> Result<Flow, Exit> {
+        match self.header_at(file, first.end())? {
             Found::Wait => return Ok(Flow::Wait),
             Found::Nothing => self.leftover(file, true),
-            Found::Header(..) | Found::Unreadable => self.leftover(file, false),
+            Found::Unreadable => self.leftover(file, false),
+            Found::Header(..) => {
+                // This durable first write replaced any older one with the same predecessor.
+                if let Some(older) = self.proven_leftover.replace(first)
+                    && older.previous == first.previous
+                {
+                    self.findings.free.extend(self.findings.held.extract_if(.., |held| *held == older.file));
+                }
+                self.leftover(file, false);
+            }
         }
         Ok(Flow::Continue)
     }
