@@ -429,7 +429,7 @@ impl Broker {
             CompactedResponse => self.with_storage(|storage, host| storage.on_copy_response(host, now, from, bytes))?,
             SegmentRequest => self.with_storage(|storage, host| storage.on_segment_request(host, from, bytes))?,
             SegmentResponse => {
-                self.with_storage(|storage, host| storage.on_segment_response(host, now, from, bytes))?
+                self.with_storage(|storage, host| storage.on_segment_response(host, now, from, bytes))?;
             }
             Verification => self.with_storage(|storage, host| storage.on_verification(host, now, from, bytes))?,
             Verdict => {

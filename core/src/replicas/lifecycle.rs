@@ -140,10 +140,8 @@ impl Replicas {
         let here = metadata::Replica { id: own, node: self.node, directory: process.identity().directory };
         // After `kauri recover` this may be the last copy, whatever the metadata says.
         let is_alone = !membership.is_joint() && membership.voters.iter().eq([&own]);
-        partition.has_retired(here)
-            && !is_alone
-            && !replica.has_diverged
-            && !(planted!(RemovalUnheard) && membership.contains(own))
+        let is_kept = is_alone || replica.has_diverged || planted!(RemovalUnheard) && membership.contains(own);
+        partition.has_retired(here) && !is_kept
     }
 
     /// Removes a replica that has no waiters. Returns it, and the WAL write with its removal record.

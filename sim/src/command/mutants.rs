@@ -252,7 +252,7 @@ fn tell(bug: &str, searches: &[Search], by_plan: Option<&FoundByPlan<'_>>, json:
             let tried: u64 = searches.iter().map(Search::tried).sum();
             match by_plan {
                 Some(FoundByPlan { file, seconds, failure }) => {
-                    say!("{bug}: not found by {tried} seeds, but by {file} after {seconds:.0} s: {failure}")
+                    say!("{bug}: not found by {tried} seeds, but by {file} after {seconds:.0} s: {failure}");
                 }
                 None => say!("{bug}: not found by {tried} seeds"),
             }

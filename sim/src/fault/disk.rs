@@ -67,7 +67,7 @@ impl<C: Core> World<C> {
         match fault {
             DiskFault::SyncError { within, draw } => queue.arm(OneShotFault::SyncError, now + within, rng(draw)),
             DiskFault::LateSyncError { within, draw } => {
-                queue.arm(OneShotFault::LateSyncError, now + within, rng(draw))
+                queue.arm(OneShotFault::LateSyncError, now + within, rng(draw));
             }
             DiskFault::PhantomWrite { place, within, draw } => {
                 queue.arm(OneShotFault::PhantomWrite(place), now + within, rng(draw));

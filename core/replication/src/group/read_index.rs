@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kauri_base::{
     ids::{LogIndex, ReplicaId},
-    limits,
+    
 };
 
 use super::GroupOutput;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kauri_base::{
     ids::{FeatureLevel, FileSequence, LogIndex, ReplicaId, Term, WriteNumber},
-    limits,
+    
 };
 use kauri_log::{
     checkpoint::{FoundSection, GroupSection, MachineImage, Quarantine, SectionEntry, SectionPayload},

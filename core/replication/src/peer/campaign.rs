@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use kauri_base::{ids::ReplicaId, limits, rng::Stream, time::Monotonic};
+use kauri_base::{ids::ReplicaId,  rng::Stream, time::Monotonic};
 
 /// Replicas that have lost their leader campaign in rank order, at this interval.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);

@@ -90,7 +90,7 @@ impl Compacted {
         let Progress::Ready(pass) = std::mem::replace(progress, Progress::Computing) else {
             panic!("a pass takes one step at a time")
         };
-        Some(PassWork { file: making.writer.file, pass, input, log_start: log_start })
+        Some(PassWork { file: making.writer.file, pass, input, log_start })
     }
 
     pub(crate) fn complete_step(&mut self, settings: &LogSettings, PassResult { file, pass, output, .. }: PassResult) {

@@ -232,7 +232,7 @@ impl ClassicGroup {
                     member.place = RebalanceStep::Away;
                 }
                 RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => {
-                    member.place = RebalanceStep::Away
+                    member.place = RebalanceStep::Away;
                 }
             }
         }

@@ -449,7 +449,7 @@ impl World {
                 }
             }
             NetworkEvent::Written(bytes) if open && dialler_lives => {
-                self.give(from, Input::LinkWritten { link, bytes })
+                self.give(from, Input::LinkWritten { link, bytes });
             }
             NetworkEvent::Written(_) => {}
             NetworkEvent::Gone { at_dialler: true } if dialler_lives => self.give(from, Input::LinkDown { link }),
