@@ -110,7 +110,9 @@ impl Repair {
                 .then(|| Move { follower: self.follower_for_move(host, replica), response_bytes_max });
             let is_throttled = host.storage.moves().fetching.ready_at() > now.monotonic && moving.is_some();
             self.transfers.is_throttled |= is_throttled;
-            let must_wait = is_throttled || host.storage.is_memory_full();
+            // Each response adds a WAL record. On a full disk those must leave the reserve to votes and deletions.
+            let is_disk_full = host.replicas.wal().is_full() && !host.replicas.wal().takes_appends(0);
+            let must_wait = is_throttled || is_disk_full || host.storage.is_memory_full();
             let local =
                 Local { moving, ..local(replica, self.source(host.network, now.monotonic, replica), must_wait) };
             if self.transfers.switching.contains_key(&id) {
