@@ -264,7 +264,10 @@ impl Transaction {
             self.earlier_commits.insert(0, (self.number, self.commits));
             self.earlier_commits.truncate(EARLIER_TERMS_MAX);
         }
-        self.number += now.0.abs_diff(self.started.0).min(SKIPPED_MS_MAX) * NUMBERS_PER_MS;
+        // Skips never use the upper half of the numbers, however often the clocks jump.
+        if self.number < 1 << 63 {
+            self.number += now.0.abs_diff(self.started.0).min(SKIPPED_MS_MAX) * NUMBERS_PER_MS;
+        }
         (self.commits, self.term) = (0, term);
     }
 
