@@ -1,7 +1,6 @@
 //! Request and reply over two topics. A header with a random id ties each reply to its request.
 //!
-//! A call returns the reply to its own request, or an error. A request may be served twice, and also after its call has
-//! timed out.
+//! A call returns its own reply or an error. A request may be served twice, or after its call has timed out.
 
 use std::{
     collections::BTreeMap,
@@ -57,8 +56,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// The task receives the replies until the client is closed. If it ends with an error, no call gets a reply any
-    /// more.
+    /// The task receives replies until the client is closed. If the task fails, calls get no more replies.
     async fn start(kauri: Client) -> Result<(Self, JoinHandle<Result<()>>)> {
         // Without a group every caller sees every reply. Once this returns, no later reply is missed.
         let mut replies = kauri.subscribe(REPLIES).start(Start::Latest).await?;
@@ -91,7 +89,7 @@ impl Caller {
     }
 }
 
-/// Forgets a call however it ends, also if its future is dropped.
+/// Unregisters a call when it ends, even if its future is dropped.
 struct RemoveOnDrop<'a>(&'a Waiting, &'a Bytes);
 
 impl Drop for RemoveOnDrop<'_> {
@@ -130,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_reply_is_not_taken_for_that_of_the_next_call() -> Result<()> {
+    async fn a_late_reply_is_not_returned_to_the_next_call() -> Result<()> {
         let cluster = Cluster::start(1).await?;
         let kauri = kauri_client::connect(cluster.bootstrap()).await?;
         let (caller, _) = Caller::start(kauri.clone()).await?;

@@ -42,13 +42,13 @@ async fn main() -> Result<()> {
 }
 
 async fn run(probes: TcpListener, grace: Duration, work: impl AsyncFnMut(&Record) -> Result<()>) -> Result<()> {
-    // This comes first: process 1 of a container ignores a signal that it has no handler for.
+    // Install the handlers first: PID 1 of a container ignores signals that have no handler.
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let phase = watch::Sender::new(Phase::Starting);
     let kauri = Builder::from_env()?.connect_lazy()?;
     let service = async {
         let result = consume(&kauri, &phase, work).await;
-        // Also after an error: this sends what is buffered, commits the finished records and leaves the group.
+        // Close even after an error, to send buffered records, commit finished ones and leave the group.
         let closed = kauri.close().await;
         result.and(closed.map_err(Into::into))
     };
@@ -138,8 +138,7 @@ mod tests {
         Ok((pod, started.text()?.to_owned()))
     }
 
-    /// The child process. For each record it writes to `started`, waits for a record in `finish`, and writes to
-    /// `finished`.
+    /// The child process. For each record it writes to `started`, reads from `finish`, and writes to `finished`.
     async fn be_the_pod(grace_seconds: &str) -> Result<()> {
         let kauri = Builder::from_env()?.connect().await?;
         let mut finish = kauri.subscribe("finish").await?;

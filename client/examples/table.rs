@@ -64,7 +64,7 @@ impl Table {
             // Keys and values are slices of a whole fetch response, which a row would keep in memory.
             (Some(key), Some(value)) => self.rows.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
             (Some(key), None) => self.rows.remove(&key),
-            // Written before the topic was compacted.
+            // A keyless record, written before compaction was enabled.
             (None, _) => None,
         };
     }

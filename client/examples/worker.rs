@@ -1,7 +1,6 @@
 //! A worker that retries a failed job, and moves a job that keeps failing to a dead letter topic.
 //!
-//! A job is committed only after it has succeeded or its dead letter is acknowledged. After a crash a job may run
-//! again.
+//! A job is committed only once it succeeds or its dead letter is acknowledged. After a crash it may run again.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -30,7 +29,7 @@ enum Failure {
 async fn main() -> Result<()> {
     let kauri = Builder::from_env()?.connect().await?;
     let result = run(&kauri, check_address).await;
-    // Also after an error: this commits the finished jobs and leaves the group.
+    // Close even after an error, to commit the finished jobs and leave the group.
     result.and(kauri.close().await)
 }
 

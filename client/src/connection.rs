@@ -227,8 +227,7 @@ impl Connection {
     ) -> Result<Received, ConnectionError> {
         let malformed = |error: kauri_protocol::wire::DecodeError| ConnectionError::Malformed(error.to_string());
         let response = match ApiVersionsResponse::decode(&mut reader, version) {
-            // A broker that lacks the requested version responds in version 0, which may or may not decode as the
-            // requested one.
+            // A broker that lacks this version responds in version 0, which may also decode as this version.
             Ok(response) if response.error_code != ErrorCode::UnsupportedVersion => response,
             Ok(_) | Err(_) => {
                 let mut reader = Reader::new(frame);

@@ -47,8 +47,7 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// The host must apply these TLS settings to all connections: the client relies on that when it sends passwords and
-    /// tokens.
+    /// The TLS settings that the host must apply to all connections. They protect passwords and tokens.
     pub fn tls(&self) -> Option<&Tls> {
         self.tls.as_ref()
     }
@@ -127,8 +126,7 @@ pub(crate) trait Machine: Send + 'static {
     fn handle(&mut self, now: Now, input: Input);
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// Emits a `tracing` event of the last poll. It runs without the lock, because a subscriber may send it as a
-    /// record.
+    /// Takes the last poll's `tracing` event, to be emitted unlocked: a subscriber may send it as a record.
     fn take_event(&mut self) -> Option<Box<dyn FnOnce()>> {
         None
     }
@@ -275,8 +273,7 @@ impl<M> Shared<M> {
         result
     }
 
-    /// Pending until the next poll of the driver, if `look` finds nothing. It must find something once the driver has
-    /// ended.
+    /// Pending until the driver's next poll if `look` returns `None`, which it must not once the driver has ended.
     pub(crate) fn poll_for<T>(
         &self,
         context: &mut Context<'_>,

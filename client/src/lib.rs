@@ -11,8 +11,7 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Call [`Client::close`] before the process ends, also after an error. It sends buffered records and commits processed
-//! ones.
+//! Call [`Client::close`] before exiting, even after an error. It sends buffered records and commits processed ones.
 //!
 //! | To | Start at |
 //! |---|---|
@@ -31,13 +30,11 @@
 //!   the record [may be there](Error::may_have_succeeded) nevertheless.
 //! - A consumer group processes every record at least once. A record is committed only after the application has asked
 //!   for the next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
-//! - Every future may be dropped, as `select!` and `timeout` do. Each method says under *Cancel safety* what happens
-//!   then.
+//! - Every future may be dropped, as by `select!` and `timeout`. See *Cancel safety* on each method.
 //! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or
 //!   certificate fails `connect` without waiting for a timeout.
 //!
-//! Kauri's deterministic simulator runs these futures against whole clusters while it breaks networks, disks and
-//! processes.
+//! Kauri's deterministic simulator runs these futures against whole clusters with network, disk and process faults.
 //!
 //! # Observability
 //!
@@ -57,9 +54,8 @@
 //!
 //! # The modules
 //!
-//! Applications need the modules only for detailed settings and descriptions. They hold the state machines behind the
-//! handles, which are told the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a
-//! simulator.
+//! Applications need the modules only for detailed settings and descriptions. They hold the handles' state machines,
+//! which take the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a simulator.
 #![forbid(unsafe_code)]
 
 pub mod admin;

@@ -56,8 +56,7 @@ impl Login {
 pub struct TokenSource(Arc<dyn Fn() -> Result<Secret, String> + Send + Sync>);
 
 impl TokenSource {
-    /// `current` is called for every login, while the client is locked. It must return at once: renew the token
-    /// elsewhere.
+    /// Every login calls `current` with the client locked. It must return at once: renew the token elsewhere.
     pub fn new(current: impl Fn() -> Result<Secret, String> + Send + Sync + 'static) -> Self {
         Self(Arc::new(current))
     }

@@ -1,7 +1,7 @@
 //! One running node: the order of a turn, and the routing of inputs and events between the owners of its state.
 //!
-//! An owner has private fields and may call only the owners that it gets as arguments, which are all below it (see
-//! DESIGN.md). What concerns an owner above it comes back here as a result or an event, and is routed at once.
+//! An *owner* is a component with private state. It may call only the lower owners that it gets as arguments (see
+//! DESIGN.md). It reaches a higher one by returning a result or an event, which the broker routes at once.
 //! [`crate::api`] borrows owners on behalf of clients; [`crate::shard`] feeds the broker and resumes waiting requests.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,7 +52,7 @@ pub(crate) struct Start {
     pub(crate) ids: OperationIds,
 }
 
-/// The owners, from the bottom to the top. The public ones have methods for tests/cluster.
+/// The node's components, lowest layer first. The public ones have methods for tests/cluster.
 pub struct Broker {
     /// The effective configuration: `static_config` with the dynamic overrides.
     pub config: NodeConfig,
@@ -87,7 +87,7 @@ const PERIODIC_TASK_TICKS: u64 = 5;
 
 const _: () = assert!(limits::HEARTBEAT_TICKS as u64 > PERIODIC_TASK_TICKS);
 
-/// Borrows the `Host` of an owner from a broker. Each row lists everything that the owner can access.
+/// Borrows a component's `Host` from the broker. Each row lists everything that the component can access.
 macro_rules! host {
     ($broker:ident, cluster) => {
         host!($broker, cluster reads [config] calls [ids, waits, network, process, replicas])
@@ -216,8 +216,7 @@ impl Broker {
         Ok(Urgency::Now)
     }
 
-    /// Does everything that the inputs since the last call made possible. May be called again in a turn, after events
-    /// were handed out.
+    /// Does the work that new inputs made possible. May be called again in a turn, after events were delivered.
     pub(crate) fn advance(&mut self, now: Now, effects: &mut Effects) {
         if self.process.is_distrusted() || self.process.has_disk_failed() {
             return;
@@ -681,7 +680,7 @@ impl Broker {
         self.waits.wake(id);
     }
 
-    /// Takes the replicas that [`Repair`] has just paused for good out of their groups.
+    /// Takes the replicas that [`Repair`] has just permanently paused out of their groups.
     fn stop_replicas(&mut self, now: Now) {
         for id in self.repair.take_stopped() {
             if id == GroupId::METADATA {
@@ -864,7 +863,7 @@ impl Broker {
         self.repair.assert_invariants(&self.replicas);
     }
 
-    /// Lends [`Storage`] the owners that it may call, and then routes its events.
+    /// Lends [`Storage`] the components that it may call, and then routes its events.
     pub(crate) fn with_storage<T>(&mut self, work: impl FnOnce(&mut Storage, &mut storage::Host<'_>) -> T) -> T {
         let (image, is_catching_up) = (self.cluster.image(), !self.takes_requests() || self.repair.receiving() > 0);
         let Self { config, logger, ids, network, process, replicas, .. } = self;

@@ -65,7 +65,7 @@ enum Phase {
 }
 
 impl Shard {
-    /// A node that starts from whatever its data directory holds. Polling it reads the directory first.
+    /// Creates a node. The first polls recover it from its data directory.
     pub fn new(config: NodeConfig, logger: Logger) -> Self {
         let sessions = Sessions::new(&config, |key| api::table::row(key).budget);
         Self {
@@ -164,8 +164,7 @@ impl Shard {
         }
     }
 
-    /// Carries on with everything the inputs made possible. Must be called after any number of [`Shard::handle`], and
-    /// when [`Shard::next_deadline`] has come.
+    /// Does the work that inputs made possible. Call it after [`Self::handle`] calls, and at [`Self::next_deadline`].
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         match self.grace {
             StartupGrace::New => self.grace = StartupGrace::Until(now.monotonic + limits::START_WAIT_MAX),
@@ -311,8 +310,8 @@ impl Shard {
         }
     }
 
-    /// Panics if an owner's state is inconsistent. Simulations call it after every [`Shard::poll`]. A check visits all
-    /// replicas, so a node with n replicas is checked once in n turns.
+    /// Panics if a component's state is inconsistent. Simulations call it after every [`Shard::poll`]. A check visits
+    /// all replicas, so a node with n replicas is checked once in n turns.
     pub fn assert_invariants(&mut self) {
         self.unchecked_turns += 1;
         if let Phase::Running(broker) = &self.phase

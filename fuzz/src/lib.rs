@@ -16,7 +16,7 @@ pub fn assert_same<T: PartialEq + std::fmt::Debug>(left: &T, right: &T) {
     }
 }
 
-/// Puts the CRC-32C of all other bytes into the four at `at`, so that mutations pass the check, and returns it.
+/// Writes the CRC-32C of all other bytes at `at`, so that mutated input passes its checksum. Returns the CRC.
 pub fn seal_around(bytes: &mut [u8], at: usize, as_bytes: impl Fn(u32) -> [u8; 4]) -> u32 {
     let checksum = crc32c::crc32c_append(crc32c::crc32c(&bytes[..at]), &bytes[at + 4..]);
     bytes[at..at + 4].copy_from_slice(&as_bytes(checksum));

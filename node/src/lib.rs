@@ -3,8 +3,7 @@
 //!
 //! [`testing`] runs a cluster inside the process of a test.
 //!
-//! Invariant: nothing here knows Kafka's requests or Raft. The core makes all decisions, and this crate carries them
-//! out.
+//! Invariant: nothing here knows Kafka's requests or Raft. The core decides, and this crate carries out its effects.
 #![forbid(unsafe_code)]
 
 #[cfg(feature = "cli")]

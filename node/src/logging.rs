@@ -25,7 +25,7 @@ use slog::{Drain, Duplicate, Fuse, KV, Key, Level, LevelFilter, Logger, Never, O
 
 use crate::settings::LogFormat;
 
-/// Lines that wait to be written.
+/// The maximum number of queued lines.
 const LINES_MAX: usize = 8192;
 /// One request may change thousands of access rules, and each gets a line.
 const AUDIT_LINES_MAX: usize = 1 << 17;

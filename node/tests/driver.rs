@@ -1,7 +1,6 @@
 //! The driver around scripted cores: real sockets, real files, real threads.
 //!
-//! No test sleeps. To show that something does not happen, a test first completes other work that would have come after
-//! it.
+//! No test sleeps. To show that something does not happen, a test completes other work that would follow it.
 
 use std::{
     io::{self, Read, Write},
@@ -60,7 +59,6 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// A node with a scripted core.
     fn scripted(script: impl FnMut(Input, &mut Effects) + Send + 'static) -> Self {
         Self::around(move || Scripted { script, effects: Effects::default() })
     }
@@ -227,7 +225,7 @@ fn a_socket_is_not_read_beyond_its_window() {
 }
 
 #[test]
-fn an_idle_connection_returns_recalled_credit_and_reports_where_the_rest_ends() {
+fn an_idle_connection_returns_recalled_credit_and_reports_exhausted_credit() {
     let (seen, reports) = mpsc::channel();
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientConnected { connection, .. } => effects.client_recalls.push((connection, WINDOW_BYTES - 100)),

@@ -31,7 +31,6 @@ address = "three:9192"
 voter = false
 "#;
 
-/// Settings from a file, variables and flags.
 fn settings(file: &str, variables: &[(&str, &str)], flags: &[(Key, &str)]) -> Result<ServerSettings, SettingsError> {
     let file = Layer::from_toml(Path::new("kauri.toml"), file)?;
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
@@ -165,7 +164,7 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     let variables: Vec<_> = variables.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let mut flags: Vec<_> = keys.iter().map(|(key, value, _)| (*key, *value)).collect();
     flags.push((Key::Nodes, nodes));
-    // Keys with a field share one code path. The driver reads each of the others with code of its own.
+    // Keys with a `NodeConfig` field share one code path. Each other key has its own, so it must be listed here.
     for key in Key::ALL.into_iter().filter(|key| !key.setting().has_field()) {
         assert!(flags.iter().any(|(given, _)| *given == key), "{key:?} is missing here");
     }

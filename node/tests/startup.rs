@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kauri::testing::Cluster;
 
-/// It judges the fastest start: other work on the machine slows some starts, and a wait in the code slows all.
+/// Checks the fastest start: other load on the machine slows some starts, but a wait in the code slows all.
 #[tokio::test]
 async fn the_first_record_is_delivered_within_200_ms() {
     let mut times = Vec::new();

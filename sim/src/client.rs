@@ -16,7 +16,6 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClientSocket(pub u64);
 
-/// An event delivered to a client.
 #[derive(Debug)]
 pub enum ClientInput {
     Connected {
@@ -27,8 +26,7 @@ pub enum ClientInput {
         socket: ClientSocket,
         frame: Bytes,
     },
-    /// The connection is gone, or the dial failed. Delivered once for each socket, also after
-    /// [`ClientEffects::closes`].
+    /// The connection closed or the dial failed. Delivered once per socket, even after [`ClientEffects::closes`].
     Down {
         socket: ClientSocket,
     },
@@ -59,13 +57,13 @@ pub trait Client {
     }
     /// Describes what the client is waiting for, for the failure message.
     fn waits_for(&self, history: &History) -> String;
-    /// Whether it logs in with SASL if security is on. Other clients have the certificate of a super user.
+    /// Whether the client uses SASL when security is on. Other clients present a super user's certificate.
     fn logs_in(&self) -> bool {
         false
     }
 }
 
-/// Where clients connect from, unless they log in.
+/// The source address of clients that do not use SASL.
 pub(crate) const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// The host name of a node, as clients and peers dial it.

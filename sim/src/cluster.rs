@@ -22,7 +22,6 @@ use crate::{
     world::core::{Core, Depth, GroupView, LeaderView, Members, NodeView, PartitionView},
 };
 
-/// Runs a plan.
 pub fn run(plan: &Plan, logger: Logger, trace: Trace) -> Outcome {
     run::run::<Shard>(plan, workload::clients(plan), logger, trace)
 }

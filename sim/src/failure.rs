@@ -7,9 +7,9 @@ use crate::time::Instant;
 /// The first property that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The property's name. Most have a file under `check` that owns them.
+    /// The property's name. Most are checked in a file of that name under `check`.
     pub checker: &'static str,
-    /// None if it was found after the run.
+    /// When the violation occurred. `None` if it was found after the run.
     pub at: Option<Instant>,
     /// A short description of the violation.
     pub explanation: String,

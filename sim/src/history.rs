@@ -36,7 +36,7 @@ pub enum Outcome {
     },
     /// The client library reported the record as delivered because of another response, and does not know its offset.
     Delivered,
-    /// It was acknowledged, and its topic was deleted since.
+    /// The record was acknowledged, and its topic was later deleted.
     Deleted,
     /// The cluster or the client said that the record was not and will not be written.
     Failed {
@@ -261,7 +261,7 @@ impl History {
         *end = offset.plus(1).max(*end);
     }
 
-    /// The client library reports a record as delivered, and cannot say where it is.
+    /// Records that the client library reported a record as delivered, without an offset.
     pub fn deliver(&mut self, send: SendNumber) {
         let Send { partition, value, .. } = self.sends[send.0];
         self.note(|| format!("{value} is delivered to {partition}, its producer concludes"));
@@ -525,7 +525,7 @@ impl History {
         self.told.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    /// A node has joined or left the cluster, or the voters of the metadata have changed.
+    /// Records that a node joined or left the cluster, or that the metadata voters changed.
     pub(crate) fn change_nodes(&mut self, at: Instant) {
         self.nodes_changed = Some(at);
     }
@@ -540,7 +540,7 @@ impl History {
         self.refusals.push(what);
     }
 
-    /// A response contradicts the users, ACLs or quotas that were in force.
+    /// Records a response that contradicts the users, ACLs or quotas in force.
     pub(crate) fn breach(&mut self, what: String) {
         self.tell(|| Event::Refused { what: what.clone() });
         self.breaches.push(what);

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 mod command;
 
-/// Runs are short and allocate a lot: a quarter of their time went into the allocator of the C library.
+/// Runs allocate heavily, and spent a quarter of their time in the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,6 @@
 //! Catches panics, so that they are reported as failures of their run.
 //!
-//! Invariant: panics outside of [`catch`] behave as usual. Catches may nest: a whole run is caught, and so is each turn
-//! of a process within it.
+//! Invariant: panics outside [`catch`] behave as usual. Catches nest: one wraps the run, and one each node's turn.
 
 use std::{
     cell::RefCell,
@@ -10,7 +9,7 @@ use std::{
 };
 
 thread_local! {
-    /// None unless this thread is in a catch right now.
+    /// `Some` while this thread is inside [`catch`].
     static MESSAGE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 

@@ -20,7 +20,7 @@ use crate::{
 
 /// How often the healing phase checks whether all clients are done.
 const HEAL_STEP: Span = Span::milliseconds(500);
-/// Time for replicas to apply and write what clients have seen.
+/// Time for replicas to apply and persist the records that clients have seen.
 const SETTLE: Span = Span::seconds(2);
 
 /// The result of a run.
@@ -46,7 +46,7 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Sums up a world whose run has ended.
+    /// Summarizes a finished run.
     pub fn of<C: Core>(world: &World<C>, failure: Option<Failure>, healed: bool) -> Self {
         let plan = &world.plan;
         let (events, turns) = world.events();
@@ -108,7 +108,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
             && (plan.budget.over || world.is_refilled().is_ok() && world.are_all_ready().is_ok())
             && world.is_at_rest().is_ok()
     };
-    // The last move may begin at the end of the time to heal.
+    // Allow extra time, because the last replica move may start at the end of the healing phase.
     let rest = if plan.elastic.is_some() && plan.heal > Span::ZERO { elastic::REST } else { Span::ZERO };
     let has_time = |world: &World<C>| {
         let heal_ends = chaos_ends + plan.heal;

@@ -1,7 +1,6 @@
 //! True simulated time, which nodes never see directly.
 //!
-//! Invariant: [`Instant`] only grows during a run. Nodes are told the clocks of [`crate::world::clock`], which may be
-//! wrong.
+//! Invariant: [`Instant`] never decreases. Nodes see only the clocks of [`crate::world::clock`], which may be wrong.
 
 use std::{
     fmt,
@@ -98,7 +97,6 @@ impl fmt::Display for Instant {
     }
 }
 
-/// The error from parsing a [`Span`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is not a length of time such as 250us, 10ms or 3s")]
 pub struct SpanError(String);

@@ -153,7 +153,7 @@ impl Client {
         result.unwrap_or_else(|code| panic!("a batch for {topic}-{partition} is refused: {}", code.name()))
     }
 
-    /// As [`Client::produce`], but returns an error that is not retriable.
+    /// Like [`Client::produce`], but returns non-retriable errors instead of panicking.
     pub fn try_produce(&mut self, topic: &str, partition: i32, batch: &Bytes) -> Result<i64, ErrorCode> {
         let data = PartitionProduceData { index: partition, records: Some(batch.clone()) };
         let request = ProduceRequest {

@@ -96,7 +96,7 @@ impl Call {
         self.redirect = Some(node);
     }
 
-    /// Fails with a note if `error` is `of_repeat`, the error that this call's own earlier attempt may have caused.
+    /// Fails with an explanation if `error` equals `of_repeat` and an earlier attempt may have caused it.
     pub(super) fn check_repeat(&self, error: ErrorCode, of_repeat: ErrorCode, effect: &str) -> Result<(), Failure> {
         if self.is_uncertain && error == of_repeat {
             let message = Some(format!("an earlier attempt of this call may have {effect}").into());

@@ -62,8 +62,7 @@ impl Admin {
         .await
     }
 
-    /// The Raft state of one node's replicas, of one topic or of all. It needs `Describe` on the cluster, and only
-    /// Kauri supports it.
+    /// The Raft state of a node's replicas, for one topic or all. Kauri only; needs `Describe` on the cluster.
     pub async fn describe_replicas(&self, node: i32, topic: Option<&str>) -> Result<DescribeReplicasResponse> {
         let request = DescribeReplicasRequest { topic: topic.map(Str::from) };
         self.call(Route::Node(node), request, |response| check(response.error_code, None).map(|()| response)).await

@@ -241,8 +241,7 @@ impl Admin {
         .await
     }
 
-    /// Deletes the ACLs that match a filter and returns them. The list lacks the ACLs that were deleted by an attempt
-    /// whose response was lost.
+    /// Deletes and returns the matching ACLs. The result omits any deleted by an attempt whose response was lost.
     pub async fn delete_acls(&self, filters: impl IntoIterator<Item = AclFilter>) -> Result<(Vec<Acl>, Changed)> {
         let request = DeleteAclsRequest { filters: filters.into_iter().map(AclFilter::encode).collect() };
         self.call(Route::Any, request, |response| {

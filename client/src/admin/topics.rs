@@ -144,8 +144,7 @@ impl Admin {
         grown.await.map_err(|error| topic_error(topic, error))
     }
 
-    /// Creates several topics in one request; with `validate_only` it only checks them. A timeout is reported per
-    /// topic.
+    /// Creates topics in one request, or only checks them with `validate_only`. Timeouts are reported per topic.
     pub async fn create_topics(
         &self,
         topics: impl IntoIterator<Item = NewTopic>,
@@ -236,7 +235,7 @@ struct Progress<T> {
 }
 
 impl<T> Progress<T> {
-    /// Keeps the final results, and asks for a retry while topics are open.
+    /// Stores the final results, and requests a retry while any topic has none.
     fn record<'a>(&mut self, results: impl Iterator<Item = (&'a Str, Result<T, Failure>)>) -> Result<(), Failure> {
         let mut retry = Failure::Incomplete;
         for (name, result) in results {
@@ -305,7 +304,6 @@ fn description(name: Str, topic: MetadataResponseTopic) -> Result<TopicDescripti
     Ok(TopicDescription { name, id: topic.topic_id, is_internal: topic.is_internal, partitions: partitions.collect() })
 }
 
-/// Removes one topic's result from `results`.
 pub(crate) fn take_topic<T>(topic: &str, results: &mut TopicResults<T>) -> Result<T> {
     results.remove(topic).ok_or_else(|| Error::NoTopic(topic.into()))?.map_err(|error| topic_error(topic, error))
 }

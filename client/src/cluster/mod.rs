@@ -47,8 +47,7 @@ pub enum Target {
     /// Any reachable broker.
     Any,
     Node(i32),
-    /// A broker, over a separate connection. Responses come in order, and coordinator requests must not queue behind
-    /// long-polling fetches.
+    /// A broker, over a separate connection, so that coordinator requests do not queue behind long-polling fetches.
     Coordinator(i32),
 }
 
@@ -88,9 +87,9 @@ pub struct ClusterConfig {
     /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
-    /// Brokers close connections that lack TLS or a login, as they do when they stop. If every connection has ended
-    /// that way for this long, calls fail with [a guess](AccessError::is_guess). With `None` calls wait, and their
-    /// timeouts name the guess.
+    /// Brokers close connections that lack TLS or a login, but also when they stop. If all connections have been closed
+    /// for this long, calls fail with [the likely cause](AccessError::is_guess). With `None`, calls wait and their
+    /// timeout errors name that cause.
     pub hang_up_patience: Option<Duration>,
 }
 
@@ -112,7 +111,6 @@ impl ClusterConfig {
     }
 }
 
-/// An endpoint that can be dialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Endpoint {
     Bootstrap(usize),
@@ -310,9 +308,8 @@ impl Cluster {
         self.refresh.wanted = true;
     }
 
-    /// The response to this call was a retriable error, so calls to [`Target::Any`] prefer other brokers from now on,
-    /// and metadata is refreshed. A broker that is cut off from its cluster keeps its connections, and would get every
-    /// retry.
+    /// After a retriable error for `call`, refreshes metadata and routes [`Target::Any`] to other brokers. An isolated
+    /// broker keeps its connections, and would otherwise get every retry.
     pub(crate) fn avoid_broker_of(&mut self, call: CallId) {
         // Refreshes go round-robin, so this also opens connections to other brokers.
         self.refresh.wanted = true;
@@ -397,8 +394,7 @@ impl Cluster {
         id
     }
 
-    /// The next finished call, in completion order. Produce requests with `acks=0` do not appear here once they are
-    /// sent.
+    /// The next finished call, in completion order. Omits Produce requests that were sent with `acks=0`.
     pub fn next_answer(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
         self.answers.pop_front()
     }
@@ -594,8 +590,7 @@ impl Cluster {
                     self.answer(now, id, Err(CallError::Unreachable(self.last_failure.clone())));
                 }
                 CallState::Sent(connection) => {
-                    // A refresh has a short timeout and may be queued behind a slower request, which does not mean the
-                    // connection is stuck.
+                    // A refresh has a short timeout, which may expire behind a slow request on a healthy connection.
                     let link = &self.links[&connection];
                     let stuck = self.refresh.call != Some(id) || link.connection.oldest() == Some(id);
                     self.answer(now, id, Err(CallError::TimedOut));

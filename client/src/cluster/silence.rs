@@ -4,8 +4,7 @@
 //! So a silent connection gets an ApiVersions request, to which a restarted machine responds with a TCP reset. If the
 //! machine stays down, other brokers report that its leaderships have moved.
 //!
-//! Invariant: silence alone ends no call before its timeout, because brokers may hold requests and networks may be
-//! slow.
+//! Invariant: silence alone ends no call before its timeout: brokers may hold requests, and networks may be slow.
 
 use std::{collections::BTreeSet, time::Duration};
 

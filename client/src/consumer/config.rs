@@ -11,8 +11,7 @@ pub enum Start {
     /// Only records written from now on.
     Latest,
     Offset(i64),
-    /// At the first record whose timestamp is at or after this one, in milliseconds since 1970; at the end if there is
-    /// none.
+    /// The first record at or after this time, in milliseconds since 1970; the end if there is none.
     Timestamp(i64),
 }
 

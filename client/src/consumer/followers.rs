@@ -1,8 +1,7 @@
 //! The followers that leaders have sent this consumer to (KIP-392).
 //!
-//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. A leader cannot know
-//! that this consumer does not reach a follower, so the consumer then names no rack for a while, and leaders serve
-//! everything.
+//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. Leaders cannot tell
+//! that a follower is unreachable from here, so the consumer then omits its rack for a while.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,7 +12,7 @@ use crate::{cluster::Cluster, io::Monotonic, metadata::PartitionLeader};
 
 /// A partition returns to its leader after this time, as in Kafka's consumer.
 const REDIRECT_LIFETIME: Duration = Duration::from_secs(300);
-/// A follower that takes no requests for this long is unreachable.
+/// A follower without a ready connection for this long counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
 /// Requests name no rack for this long after a follower was unreachable.
 const SUSPENSION: Duration = Duration::from_secs(30);

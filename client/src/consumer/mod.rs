@@ -134,7 +134,6 @@ impl Consumer {
         &self.cluster
     }
 
-    /// Whether any records are buffered.
     pub(crate) fn has_records(&self) -> bool {
         self.current.is_some() || !self.arrivals.is_empty()
     }
@@ -227,14 +226,12 @@ impl Consumer {
         self.partitions.keys().map(|(topic, partition)| (topic, *partition))
     }
 
-    /// The offset after the last record that was handed out. `None` if the partition is not assigned or its start is
-    /// not found yet.
+    /// The offset after the last returned record. `None` if the partition is unassigned or its start is unknown.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
         self.partitions.get(&(Str::from(topic), partition))?.position
     }
 
-    /// The high watermark of the last fetch response. With a rack, the highest that any replica has reported since the
-    /// position was set.
+    /// The last fetched high watermark. With a rack, the highest from any replica since the position was set.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.partitions.get(&(Str::from(topic), partition))?.high_watermark
     }
@@ -309,8 +306,7 @@ impl Consumer {
         records
     }
 
-    /// The next whole batch of any partition. The position moves past it at once, and only the batch reports damaged
-    /// records.
+    /// The next batch of any partition. The position moves past it at once; only the batch reports damaged records.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         let (batch, _) = self.take_current()?;
         let place = (batch.topic.clone(), batch.partition);

@@ -9,8 +9,7 @@ use kauri_protocol::{
 
 use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
 
-/// A record. Key, value and headers are slices of a fetch response and keep it in memory, so copy what you store for
-/// long.
+/// A record. Key, value and headers keep their whole fetch response in memory, so copy them for long-term use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumedRecord {
     pub topic: Str,

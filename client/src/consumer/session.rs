@@ -12,13 +12,12 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-/// Topic and partition.
 pub(super) type TopicPartition = (Str, i32);
 
 /// The fetch parameters of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct FetchParameters {
-    /// Names the topic where the broker's version of Fetch does so (KIP-516).
+    /// Replaces the topic name in newer versions of Fetch (KIP-516).
     pub(super) topic_id: Uuid,
     pub(super) offset: i64,
     pub(super) leader_epoch: i32,

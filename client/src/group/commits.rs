@@ -1,8 +1,7 @@
 //! The queue of offset commits.
 //!
-//! Invariant: every commit has exactly one result, by its deadline. Commits are sent one at a time, so they stay in
-//! order. A commit whose response is lost is sent again; if the first copy arrives late, the next commit corrects the
-//! offset.
+//! Invariant: every commit has exactly one result, by its deadline. Commits are sent one at a time, in order. A commit
+//! whose response is lost is resent; if the first copy arrives late, the next commit corrects the offset.
 
 use std::{
     collections::{BTreeMap, VecDeque},

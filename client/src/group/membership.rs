@@ -49,8 +49,7 @@ pub(super) struct Identity {
     pub(super) member_id: Str,
     /// -1 outside of the group.
     pub(super) generation: i32,
-    /// Whether a pending JoinGroup blocks the coordinator connection. The member may still commit in the old
-    /// generation.
+    /// Whether a JoinGroup blocks the coordinator connection. The member may still commit in the old generation.
     pub(super) joins: bool,
 }
 
@@ -274,8 +273,7 @@ impl Membership {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 (self.identity.joins, self.repeats_join) = (true, false);
-                // A rebalance may take `processing_time_max`. Time out earlier and repeat the join, to detect dead
-                // connections.
+                // Rebalances may take `processing_time_max`. Repeat the join sooner, to detect dead connections.
                 (request, patience.max(JOIN_TIMEOUT_MIN))
             }
             Step::Sync => match self.sync(now, cluster)? {

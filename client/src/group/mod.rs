@@ -74,8 +74,7 @@ pub enum Rebalance {
     Lost(BTreeSet<(Str, i32)>),
 }
 
-/// Identifies the member that commits offsets in a transaction. The group refuses them from a member that has missed a
-/// rebalance (KIP-447).
+/// The member that commits offsets in a transaction. They are refused if it has missed a rebalance (KIP-447).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMetadata {
     pub group: Str,
@@ -358,9 +357,8 @@ impl GroupConsumer {
         self.commits.push_for_application(now, offsets, timeout)
     }
 
-    /// Commits these offsets: topic, partition, and the offset of the next record to be processed. A commit that names
-    /// another member's partition fails as a whole: coordinators do not check that, and it would overwrite that
-    /// member's progress.
+    /// Commits offsets: topic, partition, and the next offset to process. The whole commit fails if it names another
+    /// member's partition, because the coordinator would let it overwrite that member's progress.
     pub fn commit_offsets<'a>(
         &mut self,
         now: Now,
@@ -497,7 +495,7 @@ impl GroupConsumer {
                 (known.generation, known.member_id) = (now.generation, now.member_id.clone());
                 known.instance_id.clone_from(&now.instance_id);
             }
-            // Outside of a generation, use one that the coordinator refuses.
+            // The member has no generation, so use an invalid one that the coordinator refuses.
             None => known.generation = i32::MAX,
         }
         if self.in_progress.iter().all(|(busy, _)| *busy != place) {
@@ -641,8 +639,7 @@ impl GroupConsumer {
             return self.commits.give_up();
         }
         self.check_processing_time(now);
-        // This must precede the release: an eager member revokes all partitions even for a rebalance that it starts
-        // itself.
+        // Must precede the release: an eager member revokes all partitions even if it starts the rebalance.
         self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
         self.advance_release(now);

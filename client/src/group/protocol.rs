@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use kauri_protocol::wire::{DecodeError, EncodeError, Reader, Str, Writer};
 
-/// Topic and partition.
 pub(crate) type TopicPartition = (Str, i32);
 
 /// The protocol type that members name when they join.

@@ -76,8 +76,7 @@ impl OffsetFetcher {
         self.call == Some(call)
     }
 
-    /// Returns the committed offsets, `None` for a partition without one. Partitions that failed are left out and
-    /// retried.
+    /// Returns each partition's committed offset, if any. Failed partitions are omitted and retried.
     pub(super) fn take_answer(
         &mut self,
         now: Now,

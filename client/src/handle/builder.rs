@@ -71,8 +71,7 @@ impl Builder {
         self.consumer_config(|config| config.rack = Some(rack.to_owned()))
     }
 
-    /// Uses TLS on all connections. `Tls::default()` trusts the system's certificate authorities. Needs the feature
-    /// `tls`.
+    /// Uses TLS on all connections. `Tls::default()` trusts the system's CAs. Needs the feature `tls`.
     pub fn tls(self, tls: Tls) -> Self {
         self.cluster_config(|config| config.tls = Some(tls))
     }
@@ -88,8 +87,7 @@ impl Builder {
         Self { retry_for, ..self }
     }
 
-    /// How long administration, commits and the start of a subscription or transactional producer may take. The default
-    /// is 30 seconds.
+    /// The timeout for administration, commits, and starting a subscription or transactional producer. Default: 30 s.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
@@ -110,8 +108,7 @@ impl Builder {
         self.producer_config(|config| config.compression = compression)
     }
 
-    /// The largest record that can be sent. The default is about 1 MiB. The topic's `max.message.bytes` must allow it,
-    /// too.
+    /// The maximum record size, about 1 MiB by default. The topic's `max.message.bytes` must also allow it.
     pub fn record_bytes_max(self, bytes: usize) -> Self {
         self.producer_config(|config| config.request_bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES))
     }

@@ -49,8 +49,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Returns a builder for a client. `bootstrap` is one or more `host:port`, separated by commas; the default port
-    /// is 9092.
+    /// Returns a builder. `bootstrap` is a comma-separated list of `host:port`; the default port is 9092.
     pub fn builder(bootstrap: impl AsRef<str>) -> Builder {
         Builder::new(bootstrap.as_ref())
     }
@@ -159,13 +158,11 @@ impl Client {
         self.inner.drivers.counters.read()
     }
 
-    /// Closes this client, its clones and all that they have started, and waits until nothing is left to do.
+    /// Closes this client, its clones, and their subscriptions and producers, and waits for them to finish.
     ///
-    /// - Every record that was sent gets its result, which may take until the delivery timeout. Later records are
-    ///   refused.
-    /// - Subscriptions end, commit processed records and leave their groups, even if they were just dropped. The last
-    ///   record that each handed out is not committed; call [`Subscription::close`](crate::Subscription::close) first
-    ///   if it was processed.
+    /// - Every sent record gets its result, which may take until the delivery timeout. Later records are refused.
+    /// - Subscriptions, even dropped ones, commit processed records and leave their groups. The last returned record is
+    ///   not committed; call [`Subscription::close`](crate::Subscription::close) first if it was processed.
     /// - Open transactions abort, and those that are committing finish.
     /// - Operations of [`Admin`] finish their current attempt, and are not retried.
     ///

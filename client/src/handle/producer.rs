@@ -1,8 +1,7 @@
 //! The futures of records that are sent outside of transactions.
 //!
-//! Owns the waiters of records and the queue of records that wait for buffer space. Invariant: records enter the send
-//! buffer in the order in which their futures were first polled. The driver advances the queue, so an idle future
-//! blocks no other record.
+//! Owns the waiters and the queue for buffer space. Invariant: records enter the send buffer in the order of their
+//! futures' first polls. The driver advances the queue, so an idle future blocks no other record.
 
 use std::{
     collections::BTreeMap,
@@ -61,7 +60,7 @@ struct Taken<'a> {
     must_yield: bool,
 }
 
-/// The acknowledgements of records that are not enqueued. Dropping it leaves failures that were not read to `flush`.
+/// The acknowledgements of awaited records. On drop, unread failures are left for `flush` to report.
 pub(super) struct Deliveries<'a> {
     pub(super) task: &'a Shared<ProducerTask>,
     pub(super) all: Vec<Delivery>,
@@ -87,7 +86,7 @@ impl<'a> Sending<'a> {
     /// case.
     ///
     /// # Cancel safety
-    /// As for awaiting the record itself: it is written once or not at all. [`Sending::try_enqueue`] leaves no doubt.
+    /// A dropped future writes the record once or not at all. [`Sending::try_enqueue`] reports if it was buffered.
     pub async fn enqueue(self) -> Result<Delivery> {
         self.enter(true).await
     }

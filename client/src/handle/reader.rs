@@ -1,5 +1,4 @@
-//! The state behind a subscription: a consumer with or without a group, and the futures that wait for its commits and
-//! searches.
+//! A subscription's state: its consumer, with or without a group, and the futures awaiting commits and searches.
 //!
 //! Invariant: records are taken from the consumer only while the application polls, because that marks earlier records
 //! as processed. None are taken while a transaction with the subscription's offsets is ending.

@@ -85,8 +85,7 @@ impl<T: Into<Self>> From<Option<T>> for Payload<'_> {
     }
 }
 
-/// Writes anything that implements `Serialize` as JSON: `kauri.send("orders", Json(&order))`. Needs the feature
-/// `serde`.
+/// Writes any `Serialize` value as JSON: `kauri.send("orders", Json(&order))`. Needs the feature `serde`.
 ///
 /// [`Record::json`](ConsumedRecord::json) reads it.
 #[cfg(feature = "serde")]

@@ -21,8 +21,7 @@ use crate::{
 /// A process that is killed and restarted waits this long for its own partitions. Kafka's Java client has 45 seconds.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The settings of a [`Subscription`]; made by [`Client::subscribe`](crate::Client::subscribe). Await it to start
-/// reading.
+/// The settings of a [`Subscription`]; made by [`Client::subscribe`](crate::Client::subscribe). Await it to start.
 ///
 /// It does not wait for the group to assign partitions. Without a group and with [`Start::Latest`] it waits until the
 /// ends of the partitions are known, so the subscription gets every record that is sent afterwards.
@@ -92,8 +91,7 @@ impl Subscribe {
         self.consumer_config(|config| config.read_committed = false)
     }
 
-    /// How often processed records are committed. After a crash the records since then are delivered again. The default
-    /// is 5 seconds.
+    /// How often processed records are committed; 5 seconds by default. A crash redelivers uncommitted records.
     pub fn commit_interval(self, interval: Duration) -> Self {
         self.of_group("commit_interval", |config| config.commits = CommitMode::Automatic { interval })
     }
@@ -113,8 +111,7 @@ impl Subscribe {
         self.of_group("instance_id", |config| config.instance_id = Some(id.into()))
     }
 
-    /// The group removes a member that sends no heartbeat for this long. The default is 15 seconds; brokers demand at
-    /// least 6.
+    /// The group removes a member after this long without a heartbeat. Default: 15 s; brokers require at least 6 s.
     pub fn session_timeout(self, timeout: Duration) -> Self {
         self.of_group("session_timeout", |config| {
             config.session_timeout = timeout;
@@ -122,8 +119,7 @@ impl Subscribe {
         })
     }
 
-    /// The partitions go to other members if the application takes longer than this to ask for more records. The
-    /// default is five minutes.
+    /// The partitions are reassigned if the application requests no records for this long. Default: five minutes.
     pub fn processing_time_max(self, time: Duration) -> Self {
         self.of_group("processing_time_max", |config| config.processing_time_max = time)
     }

@@ -27,8 +27,7 @@ use crate::{
 
 /// A stream of the records of some partitions; made by [`Client::subscribe`](crate::Client::subscribe).
 ///
-/// The records of a partition come in the order of their offsets. Fetching, heartbeats and commits run in the
-/// background.
+/// Each partition's records arrive in offset order. Fetching, heartbeats and commits run in the background.
 ///
 /// # What is committed
 ///
@@ -127,8 +126,7 @@ impl Subscription {
     /// Commits all records that were handed out, including the last one.
     ///
     /// # Errors
-    /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the group has removed this member. Reading can
-    /// continue.
+    /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the member was removed. Reading can continue.
     ///
     /// # Cancel safety
     /// Once polled, the commit goes on in the background. Committing again is harmless.
@@ -136,8 +134,7 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit(now, self.timeout)).await
     }
 
-    /// Commits a record and all before it in its partition. Errors and cancel safety are those of
-    /// [`Subscription::commit`].
+    /// Commits a partition up to and including this record. Errors and cancel safety: see [`Subscription::commit`].
     pub async fn commit_record(&self, record: &Record) -> Result<()> {
         self.commit_offsets([(record.topic.as_str(), record.partition, record.offset.saturating_add(1))]).await
     }
@@ -150,9 +147,8 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit_offsets(now, offsets, self.timeout)).await
     }
 
-    /// Reads a partition from another position on. Automatic commits follow it, so seeking to a record that has failed
-    /// keeps it from being committed, even if the partition was revoked meanwhile. Fails if the partition is not
-    /// assigned.
+    /// Sets a partition's position. Automatic commits follow it, so seeking to a failed record keeps that record
+    /// uncommitted, even if the partition was revoked meanwhile. Fails if the partition is not assigned.
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.seek(topic, partition, start),
@@ -160,8 +156,7 @@ impl Subscription {
         })
     }
 
-    /// Hands out no records of a partition until it is resumed or assigned anew. Fails if the partition is not
-    /// assigned.
+    /// Stops returning a partition's records until it is resumed or reassigned. Fails if it is not assigned.
     pub fn pause(&self, topic: &str, partition: i32) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.pause(topic, partition),
@@ -187,8 +182,7 @@ impl Subscription {
         self.task.with(|state| state.machine.member()?.membership().map(|(id, generation)| (id.clone(), generation)))
     }
 
-    /// The offset after the partition's last returned record. `None` if it is not assigned or its start is not known
-    /// yet.
+    /// The offset after the last returned record. `None` if the partition is unassigned or its start is unknown.
     pub fn position(&self, topic: &str, partition: i32) -> Option<i64> {
         self.look(|consumer| consumer.position(topic, partition))
     }
@@ -270,8 +264,8 @@ impl Subscription {
         })
     }
 
-    /// Drops the subscription and waits until it has closed. That commits the records before the last one or the last
-    /// batch if commits are automatic, and leaves the group. It takes 15 seconds at most.
+    /// Drops the subscription and waits up to 15 seconds until it has left the group. With automatic commits, it
+    /// commits all returned records except the last record or batch.
     ///
     /// # Cancel safety
     /// Cancel safe: it goes on in the background.

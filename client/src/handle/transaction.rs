@@ -47,7 +47,7 @@ impl StartTransactions {
         }
     }
 
-    /// A transaction that takes longer is aborted. Until then it holds readers back. The default is one minute.
+    /// A transaction is aborted after this time; while open, it blocks read_committed consumers. Default: one minute.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.config.timeout = timeout;
         self
@@ -186,8 +186,7 @@ impl Transactions {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel safe: a future that is dropped has begun nothing. The records that were handed out belong to the next
-    /// transaction.
+    /// Cancel safe: a dropped future has begun nothing. Records already returned belong to the next transaction.
     pub async fn begin_with(&mut self, records: &Subscription) -> Result<Transaction<'_>> {
         let reader = Arc::clone(&records.task);
         if !reader.with(|state| state.machine.is_transactional) {
@@ -225,8 +224,7 @@ impl<'t> Transaction<'t> {
     /// the next one with the same id settles the transaction.
     ///
     /// # Cancel safety
-    /// The commit begins with this call, and goes on if the future is dropped. [`Transactions::last_result`] has its
-    /// result.
+    /// The commit begins with this call and continues if the future is dropped; see [`Transactions::last_result`].
     pub fn commit(mut self) -> impl Future<Output = Result<()>> + use<'t> {
         self.commits = true;
         self.task.wait_for(result)

@@ -29,8 +29,7 @@ impl Acks {
 #[derive(Clone, Debug)]
 pub struct ProducerConfig {
     pub acks: Acks,
-    /// Whether batches carry sequence numbers, so that retries neither duplicate nor reorder records (KIP-98). Requires
-    /// [`Acks::All`].
+    /// Numbers batches, so that retries neither duplicate nor reorder records (KIP-98). Requires [`Acks::All`].
     pub idempotent: bool,
     pub compression: Compression,
     /// How long the first record of a batch waits for more. While a broker is busy, batches fill for longer.
@@ -44,8 +43,7 @@ pub struct ProducerConfig {
     pub buffer_bytes: usize,
     /// The limit of requests in flight per broker; at most five, the size of a broker's deduplication window (KIP-98).
     pub in_flight_max: usize,
-    /// A record is not retried after this time. A request in flight is awaited, so the failure may come up to one
-    /// request timeout later.
+    /// Retries end after this time. A request in flight may delay the failure by up to one request timeout.
     pub delivery_timeout: Duration,
     /// Pause after a failed attempt; doubles up to `retry_pause_max`.
     pub retry_pause: Duration,

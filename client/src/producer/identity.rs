@@ -1,8 +1,7 @@
 //! Obtains and renews the producer id and epoch of an idempotent producer (KIP-98).
 //!
-//! An abandoned identity is replaced by the same id with a higher epoch (KIP-360). A failed batch may still be in
-//! transit, and a partition that has seen the new epoch refuses it. With a new id it could be written after later
-//! records.
+//! An abandoned identity keeps its id and gets a higher epoch (KIP-360). A partition that has seen the new epoch
+//! refuses a failed batch still in transit. With a new id, that batch could be written after later records.
 
 use kauri_protocol::{
     error::ErrorCode,

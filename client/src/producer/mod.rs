@@ -1,5 +1,4 @@
-//! The producer: batches records by partition, sends each batch to its leader with retries, and reports every record's
-//! result.
+//! The producer: batches records by partition, sends them to the leaders with retries, and reports each result.
 //!
 //! Owns the topics' partitions, the memory that records may take, the producer identity and the requests in flight.
 //! Invariant: every record that was taken has exactly one result. With idempotence (the default) an acknowledged
@@ -52,8 +51,7 @@ use crate::{
 const UNPLACED_OVERHEAD_BYTES: usize = size_of::<Unplaced>();
 /// The interval between metadata requests for an unknown topic.
 const PAUSE_FOR_TOPIC: Duration = Duration::from_millis(100);
-/// How long a topic or partition must be missing before records fail. Kafka reports topics as unknown during their
-/// creation.
+/// Records fail once their topic or partition is missing this long. Kafka reports topics in creation as unknown.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An index into [`Producer::partitions`].
@@ -69,8 +67,7 @@ struct Topic {
     sticky: Sticky,
     /// Records that wait for the partition count, and all records sent after them.
     unplaced: VecDeque<(Monotonic, Unplaced)>,
-    /// Since when brokers have reported the topic as unknown. The first such response may be the one that starts its
-    /// creation.
+    /// When brokers first reported the topic as unknown. That request may have started its creation.
     missing_since: Option<Monotonic>,
     /// When to refresh the metadata of an unknown topic.
     ask_at: Monotonic,
@@ -176,7 +173,7 @@ impl Producer {
         let id = SendId(self.next_id);
         let timestamp = record.timestamp.unwrap_or(now.wall_ms);
         let partition = match (record.partition, record.key) {
-            // A record with a partition waits too: one in front of it may go to the same partition.
+            // A record with an explicit partition also waits, because an earlier one may get that partition.
             (partition, _) if partition.is_none() && topic.partition_count == 0 || !topic.unplaced.is_empty() => {
                 let charge = bytes + UNPLACED_OVERHEAD_BYTES;
                 topic.unplaced.push_back((now.monotonic, Unplaced::new(id, &record, timestamp, charge)));
@@ -295,8 +292,7 @@ impl Producer {
         self.changed = false;
     }
 
-    /// Whether a change since the last `poll` needs another one before [`Producer::next_deadline`]. Appending to a
-    /// lingering batch does not.
+    /// Whether a change needs a `poll` before [`Producer::next_deadline`]. Appending to a lingering batch does not.
     pub fn wants_poll(&self) -> bool {
         self.changed
     }

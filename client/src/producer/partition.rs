@@ -5,9 +5,8 @@
 //! identity only if every response so far proves that it was not written; otherwise it fails with an unknown outcome,
 //! because sending it under another identity might write it twice.
 //!
-//! Brokers accept any sequence number from a producer they do not know. Therefore the first batch under an identity,
-//! and the first after a long silence, is sent alone: if it were refused, the next batch would be accepted out of
-//! order.
+//! Brokers accept any sequence number from an unknown producer. So the first batch under an identity, or after a long
+//! silence, is sent alone: if it were refused, the next batch would be accepted out of order.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -38,7 +37,6 @@ const NEVER_SENT: &str = "it could not be sent to the partition's leader";
 const BATCH_OVERHEAD_BYTES: usize = 256;
 const RECORD_OVERHEAD_BYTES: usize = size_of::<Accepted>();
 
-/// The producer id and epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     pub(super) id: i64,
@@ -423,8 +421,7 @@ impl Partition {
         results: &mut Results,
     ) {
         match error {
-            // This error means a lost sequence only for the first batch. A later batch is merely ahead of its
-            // predecessor.
+            // Only for the first batch is this a lost sequence. A later one is just ahead of its predecessor.
             ErrorCode::OutOfOrderSequenceNumber if at > 0 && self.identity.is_some() => self.back_off(now, config),
             ErrorCode::OutOfOrderSequenceNumber
             | ErrorCode::UnknownProducerId

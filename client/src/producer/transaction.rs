@@ -38,8 +38,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct TransactionConfig {
-    /// Kafka's `transactional.id`. A producer that starts aborts the open transaction of the id, and fences its
-    /// predecessor.
+    /// Kafka's `transactional.id`. A new producer aborts the id's open transaction and fences its predecessor.
     pub id: Str,
     /// A transaction that takes longer is aborted. Until then it holds read_committed consumers back.
     pub timeout: Duration,
@@ -206,8 +205,7 @@ impl TransactionalProducer {
         }
     }
 
-    /// How the last transaction ended, once it has. It may end early, by an error or its timeout. EndTxn is retried
-    /// without a time limit.
+    /// The last transaction's result, once ended. An error or timeout may end it early. EndTxn is retried forever.
     pub fn ended(&self) -> Option<&Result<(), TransactionError>> {
         self.ended.as_ref()
     }
@@ -364,7 +362,7 @@ impl TransactionalProducer {
                     self.ended = Some(result);
                 }
             }
-            // After a timeout the coordinator still takes an abort. After another producer has started, it does not.
+            // Try an abort: the coordinator accepts it after a timeout, but not if another producer has started.
             (None, _)
                 if matches!(self.stage, Stage::Ending(Ok(())))
                     && (is_fenced || error == ErrorCode::InvalidTxnState) =>

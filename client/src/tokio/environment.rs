@@ -1,7 +1,6 @@
 //! A client's settings from environment variables, and from the files that they name.
 //!
-//! Invariant: an error names the variable, and never a secret. A credential turns TLS on unless it is turned off by
-//! name.
+//! Invariant: errors name the variable, never a secret. A credential enables TLS unless TLS is explicitly disabled.
 
 use std::{env, fs};
 
@@ -11,8 +10,7 @@ use crate::{
 };
 
 impl Builder {
-    /// Takes the settings from the environment. An empty variable counts as not set. The prefix keeps them apart from a
-    /// node's.
+    /// Reads the settings from the environment. Empty variables count as unset. The prefix differs from a node's.
     ///
     /// | Variable | Meaning |
     /// |---|---|

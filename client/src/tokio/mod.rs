@@ -38,8 +38,7 @@ pub async fn connect(bootstrap: impl AsRef<str>) -> Result<Client> {
 }
 
 impl Builder {
-    /// Connects on the current tokio runtime, which needs I/O and time enabled. The client works as long as the runtime
-    /// lives.
+    /// Connects on the current tokio runtime, which needs I/O and time enabled. The client stops with the runtime.
     ///
     /// # Errors
     /// Fails as soon as every bootstrap address has failed once, unless [`Builder::retry_for`] is set. It also fails if

@@ -1,5 +1,4 @@
-//! Lets a simulator take the place of tokio's sockets, so that a service calls `connect` there as it does in
-//! production.
+//! Lets a simulator replace tokio's sockets, so that a simulated service calls `connect` as in production.
 //!
 //! Invariant: TLS and the login are left out together, so no secret is sent without protection.
 

@@ -1,8 +1,7 @@
 //! Connections: one task each, which connects, reads frames and writes frames.
 //!
-//! Invariant: frames are written in the order in which they were handed over, whole or not at all unless the connection
-//! ends; a connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`], unless it is
-//! closed from this side.
+//! Invariant: frames are written whole and in order, unless the connection ends. Unless this side closes it, a
+//! connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`].
 
 use std::{
     collections::BTreeMap,

@@ -56,7 +56,7 @@ fn expect_error(world: &mut World, consumer: &mut Consumer) -> ConsumeError {
     error.unwrap().error
 }
 
-/// A consumer in a rack that has read three records of partition 0, its leader, and the follower that served them.
+/// Returns a rack-aware consumer that has read three records of partition 0, the leader, and the serving follower.
 fn at_a_follower() -> (World, Consumer, i32, i32) {
     let mut world = world();
     world.keep_requests = true;

@@ -147,7 +147,7 @@ fn revocation_waits_for_the_application() {
     }
 }
 
-/// Other members get such a partition only after this member has rejoined without it.
+/// Other members get a revoked partition only after this member has rejoined without it.
 #[test]
 fn partitions_that_never_started_are_revoked_too() {
     let mut world = world();

@@ -333,7 +333,7 @@ fn leaving_the_loop_by_an_error_commits_all_but_the_record_that_failed() {
 }
 
 #[test]
-fn a_batch_over_several_partitions_counts_only_as_a_whole() {
+fn a_batch_over_several_partitions_is_committed_only_as_a_whole() {
     for finishes in [false, true] {
         let world = run(world(10), async |stage| {
             let (_kauri, mut records) = member(stage).await;
@@ -509,7 +509,7 @@ fn closing_a_subscription_after_its_client_tells_whether_all_was_committed() {
 }
 
 #[test]
-fn a_reset_is_not_undone_by_the_batch_that_was_read_last() {
+fn an_offset_reset_is_not_undone_by_the_last_batch() {
     run(world(10), async |stage| {
         let kauri = stage.connect(|builder| builder).await;
         let mut records = kauri.subscribe("t").partitions([0]).reset(OffsetReset::Earliest).await.unwrap();

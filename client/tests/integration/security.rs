@@ -235,7 +235,7 @@ fn a_throttled_producer_waits_before_its_next_request() {
 }
 
 #[test]
-fn a_broker_that_keeps_hanging_up_is_taken_to_expect_tls() {
+fn repeated_disconnects_are_reported_as_missing_tls() {
     let mut cluster =
         Cluster::new(ClusterConfig { hang_up_patience: Some(Duration::from_secs(3)), ..cluster_config() });
     let mut now = Now::default();

@@ -192,7 +192,7 @@ async fn dropping_the_last_client_still_sends_buffered_records() {
 
 /// Only the drop can wake the producer: it is connected, has its metadata, and would linger for a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_the_last_client_at_rest_sends_at_once() {
+async fn dropping_the_last_idle_client_sends_at_once() {
     let kauri = Server::start().await.builder().linger(Duration::from_secs(60)).connect().await.unwrap();
     kauri.send_all("t", ["first"]).await.unwrap();
     let last = kauri.send("t", "last").enqueue().await.unwrap();

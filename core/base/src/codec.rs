@@ -12,7 +12,6 @@ use std::fmt;
 pub use self::record::smallest;
 use crate::ids::Uuid;
 
-/// Why decoding failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
     #[error("{needed} bytes are needed where {remaining} remain")]
@@ -144,18 +143,18 @@ pub trait Encode {
         self.put(&value.0);
     }
 
-    /// 32 bits of count; the elements follow.
+    /// Writes the element count of a list in 32 bits.
     fn put_count(&mut self, count: usize) {
         self.put_u32(u32::try_from(count).expect("limits keep every list far below 2^32 elements"));
     }
 
-    /// 16 bits of length, then the text.
+    /// Writes a 16-bit length, then the text.
     fn put_text(&mut self, text: &str) {
         self.put_u16(u16::try_from(text.len()).expect("texts are checked against far smaller limits when they arrive"));
         self.put(text.as_bytes());
     }
 
-    /// 32 bits of length, then the bytes.
+    /// Writes a 32-bit length, then the bytes.
     fn put_counted(&mut self, bytes: &[u8]) {
         self.put_count(bytes.len());
         self.put(bytes);
@@ -194,7 +193,6 @@ impl<'a> Decoder<'a> {
         Ok(found)
     }
 
-    /// Decodes the next value.
     pub fn read<T: Codec>(&mut self) -> Result<T, CodecError> {
         T::decode(self)
     }
@@ -219,7 +217,7 @@ impl<'a> Decoder<'a> {
         Ok(u8::from_be_bytes(self.array()?))
     }
 
-    /// Exactly 0 or 1: one value has one encoding.
+    /// Accepts only 0 and 1, so that each value has one encoding.
     pub fn bool(&mut self) -> Result<bool, CodecError> {
         match self.u8()? {
             0 => Ok(false),

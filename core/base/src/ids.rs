@@ -69,8 +69,8 @@ impl MachineKind {
 }
 
 record! {
-    /// Says which formats are written: of commands, images, checkpoint sections and peer frames. Each group's state
-    /// names its level, so replicas of different builds write the same bytes. See docs/design/formats.md.
+    /// Selects the formats of commands, images, checkpoint sections and peer frames. Each group's state names its
+    /// level, so replicas of different builds write the same bytes. See docs/design/formats.md.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct FeatureLevel(pub u8);
 }
@@ -80,8 +80,8 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// The highest level that a node offers by default. Only a release adds a level.
     pub const NEWEST: Self = Self::FIRST;
-    /// Stands for the level of the next release in tests of upgrades. It has the formats of [`Self::NEWEST`], and a
-    /// node offers it only if its configuration says so.
+    /// Simulates the next release's level in upgrade tests. It has the formats of [`Self::NEWEST`], and a node offers
+    /// it only if its configuration says so.
     pub const ARTIFICIAL: Self = Self(Self::NEWEST.0 + 1);
 
     /// The level with this number, if this build supports it.
@@ -119,12 +119,11 @@ number!(
     NodeId(i32)
 );
 number!(
-    /// A Raft group. Group 0 is the metadata group; ids are minted by it and never reused.
+    /// A Raft group. The metadata group is group 0; it allocates the other ids and never reuses one.
     GroupId(u64)
 );
 number!(
-    /// One replica of one group: raft-rs's peer id. Never zero, never reused within its group, not even after the
-    /// replica was destroyed.
+    /// One replica of one group: raft-rs's peer id. Never zero, and never reused within its group.
     ReplicaId(u64)
 );
 number!(
@@ -141,8 +140,8 @@ number!(
     Term(u64)
 );
 number!(
-    /// A position in a group's Raft log. The first entry of a group has index 2: groups start at truncated index 1,
-    /// so that an empty replica can only be filled by state transfer.
+    /// A position in a group's Raft log. The first entry of a group has index 2: groups start at truncated index 1, so
+    /// that an empty replica can only be filled from a snapshot.
     LogIndex(u64)
 );
 number!(
@@ -194,11 +193,11 @@ number!(
     ImageVersion(u64)
 );
 uuid!(
-    /// Minted once, when the cluster forms.
+    /// A cluster's id, generated when the cluster forms.
     ClusterId
 );
 uuid!(
-    /// One data directory: minted when it is first used, so that a wiped disk is a different directory.
+    /// A data directory's id, generated at its first use, so that a wiped disk gets a new one.
     DirectoryId
 );
 uuid!(
@@ -207,7 +206,6 @@ uuid!(
 );
 
 impl GroupId {
-    /// The metadata group.
     pub const METADATA: Self = Self(0);
 }
 
@@ -226,7 +224,7 @@ impl LogIndex {
 }
 
 impl LeaderEpoch {
-    /// What clients send when they know no epoch.
+    /// The value that clients send when they know no epoch.
     pub const UNKNOWN: Self = Self(-1);
 
     /// The only conversion from a term to an epoch. Panics after 2^31 elections.

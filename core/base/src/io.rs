@@ -1,9 +1,8 @@
 //! The complete interface between the core and its driver.
 //!
-//! A driver (the node's threads, or the simulator) hands [`Input`]s to [`crate::shard::Shard::handle`], as many as it
-//! has, then calls [`crate::shard::Shard::poll`] once, unless all of them can wait ([`Urgency`]), and carries out every
-//! effect in [`Effects`]. Drivers decide
-//! nothing: whatever a node can do to the world is a field of [`Effects`].
+//! A driver (the node's threads, or the simulator) passes its [`Input`]s to `Shard::handle`, calls `Shard::poll` once
+//! unless all of them can wait ([`Urgency`]), and carries out the [`Effects`]. Drivers decide nothing: every external
+//! action of a node is a field of [`Effects`].
 //!
 //! Order is kept per stream only: the bytes of one connection or link, and the operations in [`Effects::wal`]. Every
 //! other dependency waits in the core for a completion, so a driver may run [`Effects::disk`] in any order.
@@ -30,7 +29,7 @@ pub enum Input {
     ClientFrame { connection: ConnectionId, frame: Bytes },
     /// A report about a connection's read credit, ordered with the frames of that connection.
     ClientCredit { connection: ConnectionId, report: CreditReport },
-    /// The socket took this many bytes of what was sent to the client.
+    /// This many response bytes were written to the client's socket.
     ClientWritten { connection: ConnectionId, bytes: usize },
     /// The connection is gone; nothing sent to it arrives any more.
     ClientClosed { connection: ConnectionId },
@@ -39,11 +38,11 @@ pub enum Input {
 
     /// A link dialled by [`PeerDial`] is established; the core sends the first frame.
     LinkUp { link: LinkId },
-    /// A peer opened a link to us; it sends the first frame. The driver names it, with the top bit of the id clear.
+    /// A peer opened a link and sends the first frame. The driver chooses the id, with the top bit clear.
     LinkAccepted { link: LinkId },
     /// One complete frame of a peer, without its length prefix.
     LinkFrame { link: LinkId, frame: Bytes },
-    /// The socket took this many bytes of what was sent on the link.
+    /// This many bytes were written to the link's socket.
     LinkWritten { link: LinkId, bytes: usize },
     /// A link is gone, or a dial failed.
     LinkDown { link: LinkId },
@@ -70,7 +69,7 @@ pub enum CreditReport {
 }
 
 crate::record! {
-    /// The size of a file system, and what this process may still write to it.
+    /// The size of a file system, and the space available to this process.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct DiskSpace {
         pub total_bytes: u64,
@@ -78,11 +77,10 @@ crate::record! {
     }
 }
 
-/// How soon [`crate::shard::Shard::poll`] has to follow an input.
+/// How soon `Shard::poll` must follow an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// The input changed at most [`crate::shard::Shard::next_deadline`], so the poll may wait for that deadline or for
-    /// another input. This is true for most inputs of an idle node.
+    /// At most `Shard::next_deadline` changed, so poll at that deadline or the next input. Usual on an idle node.
     CanWait,
     Now,
 }
@@ -153,8 +151,7 @@ pub struct PeerSend {
     pub slices: Vec<Bytes>,
 }
 
-/// One attempt to connect, which ends with `LinkUp` or `LinkDown`. The core retries, and chooses the link id, with the
-/// top bit set.
+/// One connection attempt, ending in `LinkUp` or `LinkDown`. The core retries, and picks the link id (top bit set).
 #[derive(Debug)]
 pub struct PeerDial {
     pub link: LinkId,
@@ -170,13 +167,13 @@ pub struct DiskOperation {
     pub action: DiskAction,
 }
 
-/// A pure computation that is too slow for the core's thread. It owns all that it uses.
+/// A pure computation that is too slow for the core's thread. It owns its inputs.
 pub struct Job {
     pub id: OperationId,
     work: Box<dyn FnOnce() -> JobOutput + Send>,
 }
 
-/// What a [`Job`] returns. Only the part of the core that made the job knows the type.
+/// The result of a [`Job`]. Only the job's creator knows the type.
 pub type JobOutput = Box<dyn Any + Send + Sync>;
 
 impl Job {
@@ -203,7 +200,6 @@ pub struct OperationIds {
 }
 
 impl OperationIds {
-    /// An id that was not given out before.
     pub fn next_id(&mut self) -> OperationId {
         self.last += 1;
         OperationId(self.last)
@@ -216,11 +212,10 @@ pub enum DiskAction {
     /// Create a file of `size` zero bytes, really written, not sparse; an existing file of that name is overwritten.
     /// Not durable before a `Sync` of the file and a `SyncDirectory` of its directory.
     Create { file: FileName, size: u64 },
-    /// Write all slices one after the other from `offset` on, extending the file if needed. Creates the file if it does
-    /// not exist. Where it changes a part of a page (4 KiB) that cannot be read, it succeeds all the same: the rest of
-    /// that page reads as zeros from then on, and the file may end with the page.
+    /// Write the slices consecutively from `offset`, creating or extending the file if needed. A partial write to an
+    /// unreadable page (4 KiB) succeeds: the rest of the page then reads as zeros, and the file may end with the page.
     Write { file: FileName, offset: u64, slices: Vec<Bytes> },
-    /// fdatasync: every write to the file that completed before this operation was issued is durable, and its size.
+    /// fdatasync: makes the file's size durable, and every write that completed before this operation was issued.
     Sync { file: FileName },
     /// fsync of the directory: creations, renames and removals in it that completed before are durable.
     SyncDirectory { directory: Directory },
@@ -232,22 +227,19 @@ pub enum DiskAction {
     Rename { from: FileName, to: FileName },
     /// Remove a file; not an error if it does not exist.
     Remove { file: FileName },
-    /// The files of a directory with their sizes, sorted by name; an empty list if it does not exist. Names the core
-    /// does not know are left out. Of [`Directory::Groups`]: the files of all groups.
+    /// List a directory's files with their sizes, sorted by name, omitting unknown names. A missing directory is empty.
+    /// [`Directory::Groups`] lists the files of all groups.
     List { directory: Directory },
-    /// Work on `previous/`, which holds the files of previous incarnations. It is durable when it completes, and may be
-    /// repeated after a crash.
+    /// Change `previous/`, the files of earlier incarnations. Durable on completion, and repeatable after a crash.
     Previous(PreviousFiles),
 }
 
-/// See [`DiskAction::Previous`]. `boot` names the start that ended an incarnation, and `directory` is one of
-/// [`Directory::DATA`].
+/// See [`DiskAction::Previous`]. `boot`: the start that ended an incarnation. `directory`: one of [`Directory::DATA`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PreviousFiles {
-    /// Atomically rename the directory to `previous/<boot>/<directory>`, unless that exists. An empty one takes its
-    /// place.
+    /// Atomically move the directory to `previous/<boot>/<directory>`, unless that exists, and leave an empty one.
     SetAside { boot: BootNumber, directory: Directory },
-    /// If `previous/<boot>/<directory>` exists, remove the directory and rename that one back.
+    /// Replace the directory with `previous/<boot>/<directory>`, if that exists.
     Restore { boot: BootNumber, directory: Directory },
     /// Remove one group's files from all previous incarnations.
     RemoveGroup(GroupId),
@@ -262,7 +254,6 @@ impl PreviousFiles {
     pub const PATH: &str = "previous";
 }
 
-/// What a successful operation returns.
 #[derive(Clone, Debug)]
 pub enum DiskOutput {
     Done,
@@ -270,7 +261,6 @@ pub enum DiskOutput {
     List(Vec<(FileName, u64)>),
 }
 
-/// Why an operation failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
     #[error("the file does not exist")]
@@ -296,7 +286,7 @@ pub enum Directory {
     Groups,
     /// `groups/<group>/`
     Group(GroupId),
-    /// `diverged/`: replicas that were given up. Only an operator removes them.
+    /// `diverged/`: the files of discarded replicas. Only an operator removes them.
     Diverged,
 }
 
@@ -305,25 +295,24 @@ pub enum Directory {
 pub enum FileName {
     /// `identity`: cluster id, node id, directory id, boot number.
     Identity,
-    /// `identity.new`: its next version until renamed.
+    /// `identity.new`: the next version of the identity file, until it is renamed.
     IdentityNew,
     /// `wal/<sequence>.wal`
     Wal(FileSequence),
     /// `checkpoints/<number>.checkpoint`
     Checkpoint(CheckpointNumber),
-    /// `images/<group>-<checkpoint>.image`: a large state of the group's machine, written for that checkpoint and named
-    /// by later ones as long as it does not change.
+    /// `images/<group>-<checkpoint>.image`: a large state machine image. Later checkpoints reuse it while unchanged.
     Image { group: GroupId, checkpoint: CheckpointNumber },
     /// `groups/<group>/<base offset>.<kind>`
     Segment { group: GroupId, base: Offset, kind: SegmentFile },
     /// `groups/<group>/<replica>-<number>.compacted`: the compacted prefix of a partition's log.
     Compacted { group: GroupId, replica: ReplicaId, number: u64 },
-    /// `diverged/<group>-<replica>-<from>-<to>.rest`: the unapplied batches of a replica that was given up, or the
-    /// state of one without records.
+    /// `diverged/<group>-<replica>-<from>-<to>.rest`: a discarded replica's unapplied batches, or its state if it has
+    /// no records.
     Diverged(GivenUp),
 }
 
-/// A replica that was given up because its history differed from that of its group.
+/// A replica that was discarded because its history differed from that of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GivenUp {
     pub group: GroupId,
@@ -466,7 +455,7 @@ pub enum Notice {
     IncarnationBegan,
     /// Recovery is over; peers and clients are served.
     Recovered,
-    /// The metadata group has a leader that this node knows, and this node is registered: clients are served.
+    /// This node knows the controller and is registered, so it serves clients.
     Serving,
 }
 
@@ -491,7 +480,7 @@ pub enum Exit {
 }
 
 impl Exit {
-    /// The cluster has removed the node, or has replaced its data directory: the directory is of no use any more.
+    /// Whether the cluster has removed the node or replaced its data directory, which is then useless.
     pub fn is_removal(&self) -> bool {
         matches!(self, Self::Refused(why) if why.contains("was removed from the cluster"))
     }

@@ -1,4 +1,4 @@
-//! What all layers of Kauri's broker share: ids, time, limits, configuration, and the inputs and effects of a node.
+//! Types shared by all layers of Kauri's broker: ids, time, limits, configuration, and a node's inputs and effects.
 //!
 //! Makes no decisions, and touches no clock, socket, file, thread or OS randomness.
 #![forbid(unsafe_code)]

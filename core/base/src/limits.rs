@@ -1,24 +1,22 @@
 //! Limits and timeouts that several modules share.
 //!
-//! Invariant: no buffer, window or queue of the core grows past a constant of this file or a field of
-//! [`Resources`](crate::resources::Resources). Relations between constants
-//! are checked when the core is compiled. Full means back-pressure, never growth.
+//! Invariant: a constant here or a field of [`Resources`](crate::resources::Resources) bounds every buffer, window and
+//! queue of the core; a full one causes back-pressure. Relations between constants are checked at compile time.
 
 use std::time::Duration;
 
 /// Largest request frame of a client that carries records (Produce).
 pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
-/// Largest request frame of any other API. It holds the assignments of a large Streams application, or a fetch of
-/// 100,000 partitions.
+/// Largest request frame except Produce. Fits a large Streams application's assignments, or a 100,000-partition fetch.
 pub const SMALL_FRAME_BYTES_MAX: usize = 4 << 20;
 /// Largest frame of a peer. Holds one maximal append message.
 pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;
 /// Largest first frame of a link. It holds only the hello, and its sender is not verified yet.
 pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
 
-/// The credit of a new connection. Requests up to this size never wait for memory that other connections hold.
+/// The read credit of a new connection. Requests up to this size never wait for memory that other connections hold.
 pub const CLIENT_ALLOWANCE_BYTES: usize = 16 << 10;
-/// Response bytes of one connection that may wait for its socket before further requests are left waiting.
+/// Unsent response bytes of one connection, beyond which its further requests wait.
 pub const CLIENT_UNSENT_BYTES_MAX: usize = 4 << 20;
 /// At the connection limit, a connection that was idle for this long is closed to admit a new one.
 pub const CLIENT_IDLE_CROWDED_MAX: Duration = Duration::from_secs(10);
@@ -30,14 +28,12 @@ pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 pub const SECURITY_ENTRIES_MAX: usize = 50_000;
 /// Bytes of ACLs, users and quotas together in the metadata image.
 pub const SECURITY_BYTES_MAX: usize = 16 << 20;
-/// The name of a user, a resource in an ACL, a client id in a quota, or a salt.
+/// The longest user name, ACL resource name, quota client id, or salt.
 pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
-/// The estimated work that one turn starts for a user who has logged in. Then other users, peers and the disk get their
-/// turn.
+/// The estimated work that one turn starts for a logged-in user before it serves other users, peers and the disk.
 pub const USER_TURN: Duration = Duration::from_millis(5);
 
-/// Largest record batch, whatever max.message.bytes allows. It exceeds most budgets, so each of them admits one batch
-/// of any size.
+/// Largest record batch, regardless of max.message.bytes. It exceeds most budgets, so each always admits one batch.
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
 pub const UNPACKED_RATIO_MAX: usize = 64;
 /// The absolute limit of decompressed bytes per request. A request is validated within one turn, and peers consider a
@@ -65,7 +61,7 @@ pub const WAL_SLOW_FROM: u32 = 700;
 /// From this WAL usage until the WAL is full, producers get 1/[`WAL_SLOW_REST_PART`] of the proposal budgets.
 pub const WAL_SLOWEST_FROM: u32 = 950;
 pub const WAL_SLOW_REST_PART: usize = 64;
-/// A mark follows the last WAL write within this time.
+/// An idle WAL writes an empty mark within this time, to prove that its last write was synced.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 /// The read size of recovery and replay, unless a single payload is larger.
 pub const WAL_READ_BYTES: usize = 1 << 20;
@@ -88,8 +84,7 @@ pub const CHECKPOINTS_KEPT: usize = 2;
 pub const CHECKPOINT_READ_BYTES: usize = 1 << 20;
 /// A starting node serves no requests until it is registered. After this time it uses its stored metadata.
 pub const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-/// A starting node disconnects a waiting client after this time, so that the client tries another node. A whole cluster
-/// starts faster.
+/// A starting node drops a waiting client after this time, so that it tries another. A whole cluster starts faster.
 pub const START_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The side file of a segment has a checksum and a batch position for each chunk of this size. A cold read verifies
@@ -112,17 +107,17 @@ pub const GROUPS_BYTES_MAX: usize = 12 << 20;
 pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
 /// Bytes of all members of one consumer group, so that one group cannot fill its partition.
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
-/// A consumer group with a longer name has no samples: each one would repeat the name.
+/// A consumer group with a longer name gets no metrics, because every sample would repeat the name.
 pub const GROUP_LABEL_BYTES_MAX: usize = 512;
 /// Kafka's offset.metadata.max.bytes: the largest metadata string of a committed offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 /// Largest segment: offsets and positions within one are kept in 32 bits.
 pub const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
-/// A partition is written to its segment when this much waits to be written (or when memory is short).
+/// A partition is flushed to its segment when it has buffered this many bytes, or when memory is short.
 pub const SEGMENT_FLUSH_BYTES: usize = 1 << 20;
 /// Largest write to a segment.
 pub const SEGMENT_WRITE_BYTES_MAX: usize = 8 << 20;
-/// First allocation of a partition's tail; each further one is twice as large, up to [`SEGMENT_CHUNK_BYTES`].
+/// The first allocation for a partition's in-memory batches. Each further one doubles, up to [`SEGMENT_CHUNK_BYTES`].
 pub const TAIL_CHUNK_BYTES_MIN: usize = 4 << 10;
 
 /// Bytes proposed but not yet applied, per group and per shard; beyond it produce requests wait.
@@ -130,9 +125,9 @@ pub const GROUP_PROPOSED_BYTES_MAX: usize = 16 << 20;
 pub const SHARD_PROPOSED_BYTES_MAX: usize = 64 << 20;
 /// Largest Raft append message.
 pub const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
-/// Payload of one entry: the largest batch and what a command adds to it.
+/// Largest payload of one entry: the largest batch plus the command's overhead.
 pub const RAFT_ENTRY_BYTES_MAX: usize = BATCH_BYTES_MAX + (1 << 16);
-/// Bytes of entries a follower holds that are not applied yet; beyond it appends are dropped until apply has caught up.
+/// Unapplied entry bytes on a follower, beyond which appends are dropped until apply catches up.
 pub const GROUP_UNAPPLIED_BYTES_MAX: usize = 48 << 20;
 /// Unacknowledged append bytes per peer.
 pub const PEER_WINDOW_BYTES: usize = 32 << 20;
@@ -145,11 +140,11 @@ pub const PEER_BACKLOG_BYTES_MAX: usize = 64 << 20;
 pub const PEER_FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Messages with more payload than this take the bulk lane.
 pub const RAFT_LANE_PAYLOAD_BYTES_MAX: usize = 64 << 10;
-/// Bytes on one link of the Raft lane that its socket did not take yet; beyond it messages are dropped.
+/// Unsent bytes on one link of the Raft lane, beyond which messages are dropped.
 pub const RAFT_LANE_UNSENT_BYTES_MAX: usize = 8 << 20;
 /// Entries of one append message.
 pub const RAFT_MESSAGE_ENTRIES_MAX: usize = 64 << 10;
-/// A Raft message without its entries' payloads (a snapshot's data included).
+/// Largest Raft message, counting snapshot data but not entry payloads.
 pub const RAFT_MESSAGE_STRIPPED_BYTES_MAX: usize = 16 << 20;
 /// Links that peers opened to us.
 pub const PEER_ACCEPTED_LINKS_MAX: usize = 256;
@@ -164,16 +159,15 @@ pub const ELECTION_TICKS: usize = 50;
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
 /// A frame goes to every peer at least this often.
 pub const PING_INTERVAL: Duration = Duration::from_millis(100);
-/// Without an echo for this long a pair of nodes counts as down.
+/// A peer counts as down after this long without an echo of a ping.
 pub const PEER_DOWN_AFTER: Duration = Duration::from_millis(500);
-/// A pair of nodes that lost a connection proves within this time that it works in both directions, or counts as down.
+/// After a lost connection, a peer counts as down unless both directions work again within this time.
 pub const PEER_RELINK_AFTER: Duration = Duration::from_millis(200);
 /// An accepted link without a valid hello for this long is closed.
 pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a peer that is down is redialled. A connection from before a network partition may stay silent long after
-/// it heals.
+/// How often to redial a down peer. A connection may stay silent long after a network partition heals.
 pub const PEER_REDIAL_WHILE_DOWN: Duration = Duration::from_secs(2);
-/// A bulk link on which nothing was acknowledged for this long, with bytes unacknowledged, is dialled anew.
+/// A bulk link with unacknowledged bytes is redialled after this long without an acknowledgement.
 pub const PEER_BULK_STALL: Duration = Duration::from_secs(10);
 /// Concurrent campaigns of one node. A turn with votes for thousands of groups takes so long that peers consider the
 /// node down and campaign too.
@@ -201,14 +195,12 @@ pub const CLUSTER_NODES_MAX: usize = 1000;
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
 /// The value of one topic configuration, as in Kafka.
 pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
-/// The values that are free text, of all topics together. They are part of the metadata, which has to fit into a
-/// snapshot.
+/// Total bytes of free-text config values of all topics. They are metadata, which must fit into a snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 
-/// Memory beyond the response budget, for responses with small batches. When it is used up too, only Produce requests
-/// start.
+/// Memory beyond the response budget, for responses with small batches. Once it is used, only Produce requests start.
 pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
 /// A client that reads no response bytes for this long is disconnected.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
@@ -228,7 +220,7 @@ pub const PRODUCERS_LISTED_MAX: usize = PRODUCERS_MAX;
 pub const OPEN_TRANSACTIONS_MAX: usize = 10_000;
 /// Once a fetch response lists this many aborted transactions, its other partitions get their records in a later one.
 pub const ABORTED_LISTED_MAX: usize = 1 << 16;
-/// Aborted transactions that a partition's state lists before an abort marker takes the list into the log, as a page.
+/// Aborted transactions that a partition's state holds before an abort marker moves them into the log as one page.
 pub const ABORTED_PAGE_ROWS: u16 = 512;
 /// Kafka's transactional.id.expiration.ms.
 pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -256,9 +248,9 @@ pub const SEGMENT_FILES_MAX: usize = 8;
 /// Bytes that compaction may decompress from one batch. A larger batch is kept unchanged.
 pub const COMPACTION_RECORDS_BYTES_MAX: usize = UNPACKED_BYTES_MAX;
 
-/// State transfers that a shard receives at a time; further ones wait for their turn.
+/// Snapshots that a shard receives concurrently. Further transfers are queued.
 pub const TRANSFERS_MAX: usize = 8;
-/// Batches, or a part of an image, in one response of a state transfer, unless a single batch is larger.
+/// Bytes of batches or image data in one snapshot transfer response, unless a single batch is larger.
 pub const TRANSFER_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Transfer responses shrink to this size after timeouts, so that expired responses do not fill a slow link.
 pub const TRANSFER_RESPONSE_BYTES_MIN: usize = 16 << 10;
@@ -273,7 +265,7 @@ pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
 pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
 pub const REASSIGNMENTS_MAX: usize = 10_000;
-/// Nodes that a node talks to although its metadata does not name them.
+/// The most peers that are not in this node's metadata.
 pub const PEER_GUESTS_MAX: usize = 32;
 /// Concurrent disk reads for outgoing transfers.
 pub const TRANSFER_READS_MAX: usize = 8;

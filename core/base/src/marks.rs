@@ -94,11 +94,11 @@ sites! {
         CompactedCopied = "compacted-copied",
         /// A replica restarts its log, because the others have deleted records that it missed.
         LogBegunAnew = "log-begun-anew",
-        /// A state transfer ends without having been needed.
+        /// A snapshot transfer is abandoned.
         TransferAbandoned = "transfer-abandoned",
         /// The new replica of a move gets batches from a follower.
         MoveServedByFollower = "move-served-by-follower",
-        /// A replica is held before an entry that it cannot apply.
+        /// A replica is quarantined at an entry that it cannot apply.
         ReplicaHeld = "replica-held",
         /// A damaged segment is repaired from another replica.
         SegmentRepaired = "segment-repaired",
@@ -112,7 +112,7 @@ sites! {
         PromisesForgotten = "promises-forgotten",
         /// An empty data directory replaces a lost one.
         DirectoryReplaced = "directory-replaced",
-        /// A node ends because the cluster has finalized a feature level that its build does not know.
+        /// A node exits because the cluster has finalized a feature level that its build does not know.
         BuildTooOld = "build-too-old",
         /// Files of a previous incarnation are removed.
         LeftoversRemoved = "leftovers-removed",
@@ -162,7 +162,7 @@ sites! {
 sites! {
     /// A branch that is hardly ever taken, and may be taken at any time.
     RareSites of Rare {
-        /// An abort marker takes a short list of aborted transactions into the log.
+        /// An abort marker moves a short list of aborted transactions into the log.
         ShortAbortedPage = "short-aborted-page",
         /// A WAL record gets a write of its own instead of sharing one.
         LoneWrite = "lone-write",
@@ -234,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_branch_is_taken_only_where_it_was_chosen() {
+    fn a_rare_branch_is_taken_only_if_enabled() {
         begin(RareSites::default().with(Rare::LoneWrite));
         let taken = |site| (0..160).filter(|_| is_taken(site)).count();
         assert_eq!((taken(Rare::LoneWrite), taken(Rare::WindowFull)), (10, 0));

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU8, Ordering};
 /// Declares the bugs with their command-line names. Users see each doc comment as the bug's description.
 macro_rules! mutants {
     ($($(#[doc = $says:literal])+ $bug:ident = $name:literal,)*) => {
-        /// One bug.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Mutant {
             $($(#[doc = $says])+ $bug,)*
@@ -34,7 +33,7 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// A partition takes a write of a transaction whose marker it has applied.
+    /// A partition accepts a write of a transaction whose marker it has applied.
     EndedTransactionWrites = "ended-transaction-writes",
     /// A repeated marker ends the producer's next transaction.
     MarkerEndsNextTransaction = "marker-ends-next-transaction",
@@ -60,7 +59,7 @@ mutants! {
     AbortCommitsOffsets = "abort-commits-offsets",
     /// When a producer runs out of epochs, the marker of its last transaction names its new producer id.
     MarkerNamesNewProducer = "marker-names-new-producer",
-    /// A transactional request counts although it arrives late, on a connection that its producer has left.
+    /// A transactional request is accepted although it arrives late, on a connection that its producer has left.
     LateRequestAccepted = "late-request-accepted",
     /// The timer of a transaction outlives it, and aborts whichever transaction of the producer is open then.
     TimeoutEndsNextTransaction = "timeout-ends-next-transaction",
@@ -110,7 +109,7 @@ mutants! {
     LogStartForgotten = "log-start-forgotten",
     /// A trim is recorded without the commit index that justifies it.
     TrimWithoutCommit = "trim-without-commit",
-    /// A state transfer ends without the last batches that its state has applied.
+    /// A snapshot transfer omits the last batches that the snapshot has applied.
     TransferLosesLastChunk = "transfer-loses-last-chunk",
     /// A snapshot is installed before its WAL record is durable.
     SwitchBeforeSync = "switch-before-sync",
@@ -130,13 +129,13 @@ mutants! {
     FillOfAnotherTerm = "fill-of-another-term",
     /// A node with a new disk gets the replica ids that the old one had.
     WipedKeepsReplicaIds = "wiped-keeps-replica-ids",
-    /// Nodes that belong to a cluster tell one with an empty disk that they are empty, too.
+    /// Members of a cluster tell a node with an empty disk that they are empty too.
     FormedCallsItselfEmpty = "formed-calls-itself-empty",
     /// A replica takes the place of another before it has caught up.
     SwapBeforeCatchUp = "swap-before-catch-up",
     /// A replica that joins later starts with the first membership of its group.
     LaterReplicaStartsAsMember = "later-replica-starts-as-member",
-    /// Another replica's bytes are sent, and written over damaged ones, without a look at their checksums.
+    /// Another replica's bytes are sent, and written over damaged ones, without verifying their checksums.
     RepairUnverified = "repair-unverified",
     /// Scrubbing skips the last finished chunk of a segment.
     ScrubSkipsLastChunk = "scrub-skips-last-chunk",
@@ -162,7 +161,7 @@ mutants! {
     RemovedReplicaServes = "removed-replica-serves",
     /// A follower serves the next batch of its Raft log before it is committed.
     FollowerServesUncommitted = "follower-serves-uncommitted",
-    /// A follower calls an offset out of range that it has not applied yet.
+    /// A follower reports an offset that it has not applied yet as out of range.
     FollowerDeniesOffset = "follower-denies-offset",
     /// A follower uses its high watermark as the last stable offset.
     StableOffsetIsWatermark = "stable-offset-is-watermark",
@@ -174,7 +173,7 @@ mutants! {
     SequenceOrderIgnored = "sequence-order-ignored",
     /// A duplicate batch is acknowledged with the offset of the last batch.
     DuplicateAtWrongOffset = "duplicate-at-wrong-offset",
-    /// A group takes commits of members of earlier generations.
+    /// A consumer group accepts offset commits from earlier generations.
     OldGenerationCommits = "old-generation-commits",
     /// A coordinator returns committed offsets without confirming its leadership.
     StaleCoordinatorAnswers = "stale-coordinator-answers",
@@ -190,11 +189,11 @@ mutants! {
     FetchSessionsFromOne = "fetch-sessions-from-one",
     /// A failed proposal about a node's liveness is never retried.
     LivenessProposedOnce = "liveness-proposed-once",
-    /// A rule that allows wins against one that denies.
+    /// An allow ACL overrides a deny ACL.
     AllowBeatsDeny = "allow-beats-deny",
     /// Of the prefixes that match a name, only the longest counts.
     LongestPrefixOnly = "longest-prefix-only",
-    /// A change of rules or users is acknowledged before the other nodes have applied it.
+    /// A change of ACLs or users is acknowledged before the other nodes have applied it.
     RevocationAcknowledgedEarly = "revocation-acknowledged-early",
     /// The connections of a user that was removed stay open.
     SessionOutlivesUser = "session-outlives-user",
@@ -202,7 +201,7 @@ mutants! {
     SessionNeverEnds = "session-never-ends",
     /// A user may write with any producer id.
     ForeignProducerAccepted = "foreign-producer-accepted",
-    /// Metadata says that a topic does not exist before it asks whether the client may know.
+    /// Metadata reports a topic as unknown before it authorizes the client.
     ExistenceBeforeAuthorization = "existence-before-authorization",
     /// Only the target replicas of a move may exchange messages, so leaving replicas are cut off at once.
     PlacesFollowTarget = "places-follow-target",
@@ -232,7 +231,7 @@ mutants! {
     BalanceForgetsMovesUnderWay = "balance-forgets-moves-under-way",
     /// The balancer moves a partition for traffic again without a pause.
     TrafficNeverPauses = "traffic-never-pauses",
-    /// Groups take their turns in the order of a hash map, which no two runs share.
+    /// Groups are processed in hash map order, which differs between runs.
     OrderOfHashes = "order-of-hashes",
 }
 

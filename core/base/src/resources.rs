@@ -25,7 +25,6 @@ impl Machine {
 /// The limits of one node. Memory is allocated when it is needed, not ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resources {
-    /// The machine from which the other fields derive.
     pub machine: Machine,
     /// Connections of clients (Kafka's max.connections).
     pub connections: usize,
@@ -35,7 +34,7 @@ pub struct Resources {
     pub fetch_session_partitions: usize,
     /// Requests that are arriving or have no response yet (Kafka's queued.max.request.bytes).
     pub request_bytes: usize,
-    /// Responses that sockets have not taken, and reads for them.
+    /// Memory for unsent responses and their disk reads.
     pub response_bytes: usize,
     /// Payloads of Raft entries that are kept for followers and apply.
     pub entry_cache_bytes: usize,
@@ -58,7 +57,6 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// The limits for [`Machine::REFERENCE`].
     pub const REFERENCE: Self = Self::of(Machine::REFERENCE);
     /// Holds a request of the largest size, and small ones beside it.
     pub const REQUEST_BYTES_MIN: usize = 128 * MIB;
@@ -74,8 +72,7 @@ impl Resources {
             fetch_session_partitions: at_least(memory / MIB * 200_000 / 1024, 200_000),
             request_bytes: at_least(memory / 8, Self::REQUEST_BYTES_MIN),
             response_bytes: memory / 16,
-            // The entry cache and the tails only hold data until it is written. Beyond that, the page cache uses memory
-            // better.
+            // These two only hold data until it is written. Any further memory is better left to the page cache.
             entry_cache_bytes: clamp(memory / 16, 0, 256 * MIB),
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,

@@ -8,15 +8,13 @@ use rand_core::{RngCore, SeedableRng};
 
 use crate::{codec, ids::NodeId};
 
-/// One named stream.
 #[derive(Clone, Debug)]
 pub struct Stream(ChaCha8Rng);
 
 impl Stream {
     /// The stream of `purpose` (a short constant name) and `number` (for example a group id) on `node`.
     pub fn new(seed: u64, node: NodeId, purpose: &str, number: u64) -> Self {
-        // The four parts go into the key as they are; the purpose through FNV-1a, whose collisions would only make
-        // two streams equal, never unsafe.
+        // Only the purpose is hashed (FNV-1a). A collision would make two streams equal, which is harmless.
         let mut key = [0u8; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
         key[8..12].copy_from_slice(&node.0.to_le_bytes());

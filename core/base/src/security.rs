@@ -35,7 +35,7 @@ pub struct SecurityConfig {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Plaintext and clients without a login are served. What [`Mode::On`] would refuse is counted and logged.
+    /// Plaintext and clients without a login are served. Violations of [`Mode::On`] are counted and logged.
     Migrate,
     On,
 }
@@ -94,7 +94,6 @@ pub enum Proof {
     Token(Secret),
 }
 
-/// The result of a [`Verification`].
 #[derive(Debug)]
 pub enum Verified {
     SaltedPassword(Secret),

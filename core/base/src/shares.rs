@@ -10,8 +10,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::UserId;
 
-/// The usage of one resource, by user. The owner `None` stands for clients without a login, which only the capacity
-/// limits.
+/// The usage of one resource, by user. `None` is for clients without a login, which only the capacity limits.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
     total: usize,
@@ -28,7 +27,6 @@ impl Shares {
         owner.and_then(|owner| self.by_owner.get(&owner)).copied().unwrap_or(0)
     }
 
-    /// The largest share of any user.
     pub fn largest(&self) -> usize {
         self.by_owner.values().copied().max().unwrap_or(0)
     }

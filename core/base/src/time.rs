@@ -1,7 +1,7 @@
 //! The two kinds of time that the driver passes to the core. Nothing here reads a clock.
 //!
-//! Invariant: [`Monotonic`] drives timers and nothing else; [`Wall`] goes into record timestamps and time-based
-//! commands and never decides anything that safety rests on.
+//! Invariant: [`Monotonic`] only drives timers. [`Wall`] goes into record timestamps and time-based commands, and
+//! safety never depends on it.
 
 use std::{
     ops::{Add, Sub},
@@ -13,7 +13,7 @@ use std::{
 pub struct Monotonic(pub u64);
 
 crate::record! {
-    /// Milliseconds since 1970 (UTC), as the node's clock believes. May be wrong by years and may jump.
+    /// Milliseconds since 1970 (UTC), by the node's clock. May be wrong by years and may jump.
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
     pub struct Wall(pub i64);
 }
@@ -48,7 +48,6 @@ impl Sub<Duration> for Monotonic {
     }
 }
 
-/// The earlier of two optional deadlines.
 pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),

@@ -1,5 +1,4 @@
-//! Storage: the WAL that a shard's groups share, its recovery, checkpoints, partition segments and the directory's
-//! identity.
+//! Storage: a shard's shared WAL, its recovery, checkpoints, partition segments and the directory's identity.
 //!
 //! Knows records, files and checksums; knows neither Raft's rules nor Kafka's APIs. Reaches the disk only through
 //! [`kauri_base::io::Effects`], so that a simulated disk sees every operation in its real order.

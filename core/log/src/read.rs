@@ -11,7 +11,6 @@ use kauri_base::{
 
 use super::{record::EntryLocation, wal::format::entry_payload_crc};
 
-/// One entry to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryRead {
     pub group: GroupId,
@@ -45,7 +44,6 @@ impl From<DamagedEntry> for Exit {
 }
 
 impl EntryRead {
-    /// Bytes of the payload.
     pub fn length(&self) -> usize {
         self.location.context_length as usize + self.location.data_length as usize
     }

@@ -12,7 +12,7 @@ use kauri_base::{
     io::FileName,
 };
 
-/// A fact that must survive a crash.
+/// A state change that must survive a crash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WalRecord {
     /// A Raft entry. Truncates its group's log from its index on.
@@ -148,6 +148,6 @@ pub enum WalEvent {
     Durable(WriteNumber),
     /// No space for another WAL file. Queued writes still fit, but produce requests must wait for [`WalEvent::Room`].
     Full,
-    /// There is room again.
+    /// The disk has space again after [`WalEvent::Full`].
     Room,
 }

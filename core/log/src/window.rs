@@ -57,7 +57,6 @@ struct Blocks {
     unreadable: Vec<(Range<u64>, DiskError)>,
 }
 
-/// The result of [`Window::bytes`].
 pub(super) enum Fetched {
     /// Fewer than asked for only at the end of the file.
     Bytes(Bytes),

@@ -1,7 +1,6 @@
 //! The transaction state of a participant: a partition or group coordinator that transactions write to.
 //!
-//! The transaction coordinator numbers the transactions of each producer. Every write and every marker carries that
-//! number.
+//! The transaction coordinator numbers each producer's transactions. Every write and marker carries that number.
 //!
 //! Invariant: a producer has at most one open transaction here, and only the marker with its number ends it. After that
 //! marker no write with the number is admitted. So late writes reopen nothing, and repeated markers end nothing twice.
@@ -18,7 +17,7 @@ use kauri_base::{
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::TransactionTag;
 
-/// Producers whose last transaction marker a partition remembers.
+/// The maximum number of producers whose last transaction marker a partition remembers.
 const ENDED_TRANSACTIONS_MAX: usize = 50_000;
 
 record! {
@@ -111,8 +110,7 @@ impl<T> Transactions<T> {
     ///
     /// # Errors
     ///
-    /// INVALID_TXN_STATE if it has ended or another one is open; NOT_ENOUGH_REPLICAS, which clients retry, if too many
-    /// are.
+    /// INVALID_TXN_STATE if it has ended or another is open; the retriable NOT_ENOUGH_REPLICAS if too many are open.
     pub(crate) fn admit(&self, producer: ProducerId, number: u64) -> Result<(), ErrorCode> {
         if self.has_ended(producer, number) && !planted!(EndedTransactionWrites) {
             return Err(ErrorCode::InvalidTxnState);

@@ -6,8 +6,7 @@ pub const ANY: i8 = 1;
 pub const MATCH: i8 = 2;
 /// The name of the one resource of type [`Resource::Cluster`].
 pub const CLUSTER_NAME: &str = "kafka-cluster";
-/// Kauri's own resource of type [`Resource::Cluster`]: a principal that is allowed [`Operation::All`] on it is a super
-/// user.
+/// A Kauri-specific [`Resource::Cluster`]. A principal that is allowed [`Operation::All`] on it is a super user.
 pub const SUPER_USERS_NAME: &str = "kauri-super-users";
 /// As a literal resource name or a host it matches all; so does the principal `User:*`.
 pub const WILDCARD: &str = "*";

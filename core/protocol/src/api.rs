@@ -1,16 +1,14 @@
 //! The wire-level table of APIs (`core/src/api/table.rs` names their handlers): keys, names, versions, headers.
 //!
-//! To add an API, add a line here and a file in [`crate::messages`]. Decoding, the ApiVersions response, headers, tests
-//! and fuzzers all follow the table. Kafka's rules for versions: KIP-35, KIP-482 (flexible), KIP-511 (ApiVersions),
-//! KIP-896 (minima).
+//! To add an API, add a line here and a file in [`crate::messages`]. Decoding, ApiVersions, headers, tests and fuzzers
+//! follow the table. Version rules: KIP-35, KIP-482 (flexible), KIP-511 (ApiVersions), KIP-896 (minima).
 
 use std::fmt;
 
 use crate::schema::Versions;
 
-/// Calls `$callback!` with the table. `supported` versions can be decoded and encoded; `advertised` versions appear in
-/// ApiVersions. They differ where clients disable features if a range starts too high. Requests in such versions are
-/// refused.
+/// Calls `$callback!` with the table. The codec handles `supported` versions; ApiVersions lists `advertised` ones. Some
+/// old versions are advertised but refused, because clients disable features if a range starts too high.
 macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
@@ -124,7 +122,7 @@ macro_rules! with_api_table {
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
             DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
                 describe_topic_partitions::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
-            // Kauri's own. Clients skip keys that they do not know; other brokers have theirs from 10000 and 15000 on.
+            // Kauri's own APIs. Clients skip unknown keys; other vendors' keys start at 10000 and 15000.
             AlterNodes = 21000, supported 0..=1, advertised from 0, flexible from 0,
                 alter_nodes::{AlterNodesRequest, AlterNodesResponse};
             DescribeBalance = 21001, supported 0..=0, advertised from 0, flexible from 0,

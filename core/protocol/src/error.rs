@@ -41,8 +41,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// Whether the same request may succeed later or on another broker. A code that is not known is taken as
-            /// final.
+            /// Whether the same request may succeed later or on another broker. Unknown codes are not retriable.
             #[must_use]
             pub const fn is_retriable(self) -> bool {
                 match self {

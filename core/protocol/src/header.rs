@@ -23,9 +23,9 @@ pub struct RequestHeader {
 impl RequestHeader {
     /// Reads the header and leaves `reader` at the body.
     ///
-    /// For an unknown version of ApiVersions only the first three fields are read, because nothing behind them is
-    /// known; the caller checks [`RequestHeader::version_is_supported`] before it reads a body. An unknown version of
-    /// any other API is an error, for which Kafka closes the connection.
+    /// For an unknown version of ApiVersions only the first three fields are read, because nothing after them is known;
+    /// the caller checks [`RequestHeader::version_is_supported`] before it reads a body. An unknown version of any
+    /// other API is an error, for which Kafka closes the connection.
     pub fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let key = reader.i16()?;
         let api_version = reader.i16()?;

@@ -1,8 +1,7 @@
 //! A description of every message as data: which fields, of which type, in which versions.
 //!
-//! The declarations in [`crate::messages`] produce it beside the code that encodes and decodes, so it cannot disagree
-//! with them. Tests and fuzzers generate messages from it, and tools print it. Nothing on the path of a request reads
-//! it.
+//! The declarations in [`crate::messages`] generate both the schema and the codec, so the two cannot disagree. Tests
+//! and fuzzers generate messages from the schema, and tools print it. Request handling never reads it.
 
 /// An inclusive range of versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,8 +29,7 @@ pub struct Presence {
     pub nullable: Versions,
     /// `Some` if the field is in the section of tagged fields (KIP-482), and only when it differs from its default.
     pub tag: Option<u32>,
-    /// Whether a value other than the default is silently left out of versions that do not have the field. If not, it
-    /// is an error.
+    /// Whether a non-default value is silently omitted in versions without the field, instead of being an error.
     pub ignorable: bool,
 }
 

@@ -1,9 +1,8 @@
 //! The accessor methods that raft-rs calls.
 //!
-//! raft-rs is written against two code generators at once and reaches most fields through methods. Only the methods
-//! it uses, and their obvious counterparts, are here. Getters of enum fields (derived by prost under the field's own
-//! name) panic here on unknown numbers, under the `get_` name, because raft-rs has no way to take an error:
-//! validation comes first.
+//! raft-rs supports two code generators, so it accesses most fields through methods. Only those and their counterparts
+//! are here. The `get_` methods of enum fields panic on unknown numbers, because raft-rs cannot handle an error:
+//! validate messages first.
 
 use bytes::Bytes;
 

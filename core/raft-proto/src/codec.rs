@@ -1,4 +1,4 @@
-//! The codec trait that raft-rs asks of its messages.
+//! The codec trait that raft-rs requires of its messages.
 //!
 //! raft 0.7.0 is bound to the trait of the `protobuf` crate whatever codec is chosen: it measures entries with it and
 //! encodes membership changes through it. Here that trait is a thin adapter over prost; no byte is parsed by the

@@ -148,11 +148,11 @@ pub struct Anchor {
     /// The running hash of all entries up to `index`.
     #[prost(fixed64, tag = "3")]
     pub hash: u64,
-    /// The hash at the last milestone up to `index`, for a receiver that has compacted the entry.
+    /// The hash at the last milestone (an entry whose hash survives compaction) up to `index`, for a receiver that has
+    /// compacted the entry at `index`.
     #[prost(fixed64, tag = "4")]
     pub milestone: u64,
-    /// The sender's term at the time of sending. The message may date from an earlier term if it waited for a disk
-    /// sync.
+    /// The sender's term when it sent the message. A message that waited for a disk sync may have an earlier term.
     #[prost(uint64, tag = "5")]
     pub sender_term: u64,
 }
@@ -204,7 +204,7 @@ pub struct ConfChangeSingle {
     pub node_id: u64,
 }
 
-/// A membership change of any number of steps; none at all leaves a joint configuration.
+/// A membership change of any number of steps. An empty change leaves a joint configuration.
 #[derive(Clone, PartialEq, Eq, ::prost::Message)]
 pub struct ConfChangeV2 {
     #[prost(enumeration = "ConfChangeTransition", tag = "1")]

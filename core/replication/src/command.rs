@@ -111,8 +111,7 @@ impl CommandHeader {
     }
 }
 
-/// One committed entry as state machines see it. Raft's own entries (a new leader's empty entry, membership changes)
-/// never reach apply.
+/// A committed entry for a state machine. A new leader's empty entry and membership changes never reach apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub index: LogIndex,
@@ -129,8 +128,7 @@ pub trait StateMachine: Default {
     /// Work that the state asks of the group's leader, such as running a timer or proposing another command.
     type Intent;
 
-    /// Applies the next entry. Every replica calls this in log order, also during recovery. Only the proposer uses the
-    /// responses.
+    /// Applies the next entry, on every replica in log order, also during recovery. Only the proposer uses responses.
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Self::Intent>);
 
     /// The intents that are still open. They follow from the state alone, so a new leader resumes them.
@@ -250,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_level_is_named_whatever_follows() {
+    fn a_newer_level_is_reported_whatever_bytes_follow() {
         let newer = FeatureLevel::ARTIFICIAL.0 + 1;
         assert_eq!(CommandHeader::decode(&[newer, 0]), Err(HeaderError::Level(newer)));
     }

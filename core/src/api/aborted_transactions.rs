@@ -59,8 +59,7 @@ impl AbortedTransactions {
         }
     }
 
-    /// Fills the lists. Returns `false` if a page is being read; its outcome goes to
-    /// [`AbortedTransactions::page_read`].
+    /// Fills the lists. Returns `false` if a page is being read; the result goes to [`Self::page_read`].
     pub(super) fn fill(&mut self, broker: &mut Broker, request: RequestId, answers: &mut [FetchPartitionData]) -> bool {
         while let Some(Part { part, view, offsets, pages }) = self.parts.last_mut() {
             let answer = &mut answers[*part as usize];

@@ -147,7 +147,7 @@ impl Access<'_> {
         (outcome != Outcome::Refused).then_some(())
     }
 
-    /// Changes to users and ACLs are checked even in rehearsal mode, or a client could grant itself lasting access.
+    /// Changes to users and ACLs are checked even in migration mode, or a client could grant itself lasting access.
     fn is_enforced(self, config: &SecurityConfig) -> bool {
         config.mode == Mode::On
             || matches!(self.context.api, ApiKey::CreateAcls | ApiKey::DeleteAcls | ApiKey::AlterUserScramCredentials)

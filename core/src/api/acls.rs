@@ -1,5 +1,5 @@
 //! DescribeAcls, CreateAcls and DeleteAcls (KIP-140). Without a cluster key each responds with SECURITY_DISABLED, as
-//! Kafka does without an authorizer: MirrorMaker 2 and administration tools take that for "no rules here".
+//! Kafka does without an authorizer: MirrorMaker 2 and administration tools treat that as "no ACLs".
 
 use std::collections::BTreeSet;
 

@@ -50,8 +50,7 @@ waits_for! {
     }
 }
 
-/// Waits for enough nodes first: in a new cluster some may not have registered yet, and clients do not retry
-/// INVALID_REPLICATION_FACTOR.
+/// First waits for a new cluster's nodes to register, because clients do not retry INVALID_REPLICATION_FACTOR.
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: CreateTopicsRequest) -> Progress {
     let give_up = context.deadline(request.timeout_ms);
     if now.monotonic < give_up && lacks_nodes(broker, &request) {
@@ -138,15 +137,13 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 let command =
                     topics::plan_topic(broker, placer, &topic.name, &demand, configs, context.client.owner())?;
                 let checked = topics::check_topic(broker, &command);
-                // Refuse a user over its share locally, to spare the controller. It may have to retry after a recent
-                // deletion.
+                // Refuse a user over its share here, to spare the controller. A recent deletion may need a retry.
                 if request.validate_only
                     || checked.as_ref().is_err_and(|error| error.code == ErrorCode::PolicyViolation)
                 {
                     return checked;
                 }
-                // Existing topics cost no quota: applications create theirs at every start. The controller still
-                // decides.
+                // Existing topics cost no quota: clients create theirs at every start. The controller still decides.
                 let created = checked.map_or(0, |()| command.partitions.len());
                 charge_mutations(broker, now, context, created, &mut pending.response.throttle_time_ms)?;
                 topics::create_topic(broker, now, command, waiter)

@@ -1,6 +1,5 @@
-//! DeleteTopics: deletes topics by name or id. By the time of the response, this node no longer serves the topic; all
-//! nodes delete its files later. This node's image may be stale, so names are resolved after a linearizable metadata
-//! read.
+//! DeleteTopics: deletes topics by name or id. This node stops serving the topic before it responds; all nodes delete
+//! its files later. This node's image may be stale, so names are resolved after a linearizable metadata read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -166,8 +165,7 @@ fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse { responses: request.topics.into_iter().map(result).collect(), ..Default::default() }
 }
 
-/// Returns the topic's id and partition count, if the client may delete it. Fills the fields of `result` that the
-/// client may see.
+/// The topic's id and partition count, if the client may delete it. Fills the fields of `result` that it may see.
 fn find(
     broker: &Broker,
     context: &RequestContext,

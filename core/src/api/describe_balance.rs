@@ -1,7 +1,6 @@
 //! DescribeBalance: the nodes, the moves under way and the balancer's plan.
 //!
-//! Only the controller has the nodes' load reports. Every other node responds with NOT_CONTROLLER and the controller's
-//! id.
+//! Only the controller has the load reports. Other nodes respond with NOT_CONTROLLER and the controller's id.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,5 @@
-//! DescribeConfigs: topics from the metadata, brokers from this node's own configuration; groups, client metrics and
-//! loggers have none. As in [`super::metadata`], a topic is reported as unknown only if it did not exist when the
-//! request arrived.
+//! DescribeConfigs: topics from the metadata, brokers from this node's config; groups, client metrics and loggers have
+//! none. As in [`super::metadata`], a topic is reported as unknown only if it did not exist when the request arrived.
 
 use std::collections::BTreeSet;
 

@@ -41,8 +41,7 @@ use crate::{
 const FETCH_UNREADABLE_MAX: usize = 1000;
 /// The delay before a partition error is sent to a client again. Matches Kafka's retry.backoff.ms.
 const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
-/// A waiting fetch that names a rack is evaluated at least this often, because no event says that a follower has become
-/// stale.
+/// A waiting fetch with a rack is evaluated at least this often, because no event signals a stale follower.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A fetch that waits for records, or for the disk.
@@ -98,8 +97,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         Err(error_code) => return done(context, &FetchResponse { error_code, ..Default::default() }),
     };
     if session == Session::None {
-        // Without a session, earlier errors are unknown. Like Kafka, assume that the client knows which topics are
-        // missing.
+        // Without a session, earlier errors are unknown. Like Kafka, assume the client knows of missing topics.
         for target in &mut targets {
             let error = target.group(broker.image()).err();
             target.last_sent = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
@@ -151,8 +149,7 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             if outstanding > 1 {
                 pending.phase = Phase::Reading(outstanding - 1);
             } else if pending.is_starved(broker, now) {
-                // The memory budget fit no whole batch. Wait for room, or the client's retry would repeat the useless
-                // read.
+                // No whole batch fit the memory budget. Wait for room, or a retry would repeat the useless read.
                 pending.phase = Phase::Polling;
                 pending.watch(broker, context);
                 broker.waits.set_deadline(context.id, pending.next_check(now));
@@ -270,8 +267,7 @@ impl Pending {
             return;
         }
         self.phase = Phase::Polling;
-        // Drop the records: no budget counts them, and the client controls the wait. The next evaluation finds them
-        // again.
+        // Drop the records: no budget counts them, and the client controls the wait. They are read again later.
         self.answers.iter_mut().for_each(|answer| answer.records = None);
         if !sum.room.at_least_one {
             broker.response_budget.starve(context.id);
@@ -290,8 +286,7 @@ impl Pending {
         }
     }
 
-    /// Reads the partitions in order, within the byte limits. The first with records returns at least one batch,
-    /// however large (KIP-74).
+    /// Reads partitions in order, within the byte limits. The response's first batch may exceed them (KIP-74).
     fn evaluate(&mut self, broker: &mut Broker, now: Now, context: &RequestContext) -> Evaluated {
         let work = super::work::of_partitions(self.targets.len());
         broker.clients.add_work(work);
@@ -391,8 +386,7 @@ impl Pending {
                             sum.reads += 1;
                         }
                         ReadStart::Empty => {}
-                        // A snapshot has moved the start of the follower's log beyond the log start offset in its
-                        // state.
+                        // A snapshot moved the start of the follower's log beyond the log start offset in its state.
                         ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {
                             answer.error_code = ErrorCode::NotLeaderOrFollower;
                         }

@@ -24,7 +24,6 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// Only this many keys get an error message: a key may take one byte and its message a hundred.
 const ERROR_MESSAGES_MAX: usize = 100;
 
-/// Why no coordinator was found.
 type LookupError = (ErrorCode, &'static str);
 
 #[derive(Debug)]

@@ -158,8 +158,7 @@ fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
     if let Some(before) = replaced
         && leader == member
     {
-        // A restarted static leader must not reassign. Versions before 9 cannot say so, so name its old id as the
-        // leader.
+        // A restarted static leader must not reassign. Versions before 9 cannot say so, so name its old id as leader.
         if context.version >= 9 {
             skip_assignment = true;
         } else {

@@ -136,7 +136,6 @@ fn decode<M: Message>(request: &mut Request) -> Result<M, CloseReason> {
     (request.body.comparison_bytes() <= REQUEST_COMPARISON_BYTES_MAX).then_some(body).ok_or(CloseReason::TooLarge)
 }
 
-/// Encodes the response frame.
 fn respond<M: Message>(context: &RequestContext, body: &M) -> Reply {
     respond_in_version(context, body, context.version)
 }

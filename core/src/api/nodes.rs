@@ -1,7 +1,6 @@
 //! AlterNodes and UnregisterBroker: an operator cordons, maintains or removes nodes.
 //!
-//! Invariant: neither drops a replica. Both only record an intent, and the controller removes a node once it has no
-//! replicas.
+//! Invariant: neither drops a replica. Both record an intent, and the controller removes the node once it is empty.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,7 +25,7 @@ use crate::{
     waits::ControllerError,
 };
 
-/// UnregisterBroker waits this long for the removal, and looks at the image at this interval.
+/// UnregisterBroker waits this long for the removal, and checks for it every `REMOVAL_CHECK`.
 const REMOVAL_WAIT: Duration = Duration::from_secs(15);
 const REMOVAL_CHECK: Duration = Duration::from_millis(100);
 
@@ -95,7 +94,7 @@ fn propose(
     broker.cluster.controller_client_mut().call(now.monotonic, command, waiter)
 }
 
-/// Kafka unregisters a broker that has the only copy of a partition. Kauri refuses until the node has no replica.
+/// Refuses while the node has replicas. Kafka would unregister even a broker with the only copy of a partition.
 pub(super) fn unregister(
     broker: &mut Broker,
     now: Now,

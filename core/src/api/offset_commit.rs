@@ -1,5 +1,4 @@
-//! OffsetCommit: stores the offsets of a group member or a standalone consumer. Responds when a majority has synced
-//! them.
+//! OffsetCommit: stores the offsets of a group member or standalone consumer. Responds once a majority has synced them.
 
 use kauri_protocol::{
     error::ErrorCode,

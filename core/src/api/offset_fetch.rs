@@ -107,8 +107,7 @@ impl GroupFetch {
     /// assumes that nothing was committed. librdkafka (version 7 and later) retries only partitions with
     /// UNSTABLE_OFFSET_COMMIT, and would never consume the others.
     fn fail(&mut self, version: i16, error: ErrorCode) {
-        // Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here. After NOT_COORDINATOR they find the coordinator and
-        // retry.
+        // Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here, but look up and retry after NOT_COORDINATOR.
         let error = if error == ErrorCode::CoordinatorNotAvailable { ErrorCode::NotCoordinator } else { error };
         self.response.error_code = error;
         let error_code = if version >= UNSTABLE_FROM && error != ErrorCode::GroupAuthorizationFailed {
@@ -132,8 +131,7 @@ impl GroupFetch {
             .collect();
     }
 
-    /// With `require_stable`, a partition that an open transaction has sent an offset for gets an error that clients
-    /// retry.
+    /// With `require_stable`, a partition with an offset pending in an open transaction gets a retriable error.
     fn fill(
         &mut self,
         broker: &Broker,

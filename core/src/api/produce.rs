@@ -1,6 +1,5 @@
-//! Produce: runs the stateless checks on each batch, proposes it to the partition's group, and responds when it is
-//! applied. acks=1 and acks=all both mean synced on a majority. acks=0 gets no response, so a failure closes the
-//! connection.
+//! Produce: runs the stateless checks on each batch, proposes it to its partition, and responds when it is applied.
+//! acks=1 and acks=all both mean synced on a majority. acks=0 gets no response, so a failure closes the connection.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -29,8 +28,7 @@ use crate::{
 
 /// The first version that names topics by id (KIP-516).
 const TOPIC_IDS_FROM: i16 = 13;
-/// The minimum timeout for acks=1 or a missing timeout. Kafka uses it only for acks=all, so other clients may send any
-/// value.
+/// The minimum timeout for acks=1 or an unset one. Kafka uses it only for acks=all, so clients may send any value.
 const UNSET_TIMEOUT_MS: i32 = 5_000;
 
 /// The response under construction, and its pending parts.

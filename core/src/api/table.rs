@@ -34,7 +34,6 @@ pub enum AfterDisconnect {
 
 macro_rules! table {
     ($($api:ident: $module:ident::$handler:ident, [$($operation:ident $resource:ident),*], $budget:ident, $fate:ident;)*) => {
-        /// The row of an API.
         pub fn row(api: ApiKey) -> &'static Row {
             match api {
                 $(ApiKey::$api => const { &Row {

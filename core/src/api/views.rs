@@ -1,4 +1,4 @@
-//! Views of partitions and nodes for handlers, combined from several owners.
+//! Views of partitions and nodes for handlers, combined from several components.
 
 use std::collections::BTreeSet;
 
@@ -89,8 +89,7 @@ pub(super) fn outage_after_stop(broker: &Broker, stopping: &BTreeSet<NodeId>) ->
         .get(&GroupId::METADATA)
         .map(|replica| replica.group.membership().voters.iter().filter_map(|voter| replica.node_of(*voter)).collect());
     let facts = Facts {
-        // Use gossip only: until a new leader announces itself, `leader_of` reports all replicas as in sync, even
-        // learners.
+        // Use gossip only: until a new leader announces itself, `leader_of` reports even learners as in sync.
         in_sync: &|group| {
             broker.cluster.leaders().leader(group).map(|leader| leader.in_sync.clone()).unwrap_or_default()
         },
@@ -124,7 +123,7 @@ pub(super) fn response_room(broker: &Broker) -> Room {
     broker.response_budget.room(broker.storage.reads().fetch_bytes())
 }
 
-/// Decides who serves a consumer in `rack`. A refusal is followed by [`FollowerFetch::send_back`].
+/// Decides which replica serves a consumer in `rack`. A refusal is followed by [`FollowerFetch::send_back`].
 pub(super) fn route_fetch(
     broker: &mut Broker,
     now: Now,

@@ -1,5 +1,4 @@
-//! WriteTxnMarkers: an operator aborts a transaction that a partition shows as open (`kafka-transactions abort`,
-//! KIP-664).
+//! WriteTxnMarkers: an operator aborts a transaction that is open in a partition (`kafka-transactions abort`, KIP-664).
 //!
 //! The coordinator aborts the whole transaction, as after a timeout, unless it has decided already. Kafka writes a
 //! marker to this partition only, and lets the others commit. Only a coordinator can commit.

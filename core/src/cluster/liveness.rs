@@ -26,8 +26,7 @@ pub(super) const LISTED_AFTER_DOWN: Duration = Duration::from_secs(30);
 pub(crate) struct Liveness {
     /// Nodes with a pending liveness command. A refused command, as during a leader transfer, is proposed again.
     proposed: BTreeSet<NodeId>,
-    /// Unreachable nodes, and since when. Every node tracks this, so that a controller change does not restart the
-    /// timer.
+    /// Unreachable nodes, and since when. Every node tracks this, so the timer survives a controller change.
     missed: BTreeMap<NodeId, Monotonic>,
     /// Nodes that the metadata marks as down, and when this node first saw that.
     went_down: BTreeMap<NodeId, Monotonic>,

@@ -1,8 +1,7 @@
 //! Handles the loss of this node's connections to a majority.
 //!
-//! The other nodes may elect new leaders, so local leaders step down long before Raft's CheckQuorum would make them,
-//! and their clients look for the new ones. Liveness in the metadata cannot be updated either, so clients get this
-//! node's own observations.
+//! Other nodes may elect new leaders, so local leaders step down long before Raft's CheckQuorum, and their clients look
+//! for the new ones. Liveness in the metadata cannot be updated, so clients get this node's own observations.
 //!
 //! Invariant: nothing here affects safety. A leader that steps down needlessly costs an election.
 
@@ -60,8 +59,7 @@ impl LostMajority {
         let is_for = |since: Monotonic, least: Duration| is_alone && now.since(since) >= least;
         let missed = self.down_since.iter().filter(|(_, since)| is_for(**since, CONNECT_MAX));
         self.missed = missed.map(|(node, _)| *node).collect();
-        // Unlist only nodes that refuse connections. Silence may mean that this node is cut off, and clients need the
-        // others.
+        // Unlist only nodes that refuse connections. Silence may mean that this node itself is cut off.
         let refuses = |node: &NodeId| peers.refuses_since(*node).is_some_and(|since| is_for(since, LISTED_AFTER_DOWN));
         self.gone = self.missed.iter().copied().filter(refuses).collect();
     }

@@ -161,7 +161,7 @@ impl Cluster {
         self.joining.on_hello(from, hello);
     }
 
-    /// Starts the calls to the controller that are due, and returns what the broker has to do for them.
+    /// Starts the calls to the controller that are due, and returns the actions for the broker.
     pub(crate) fn poll_controller_client(&mut self, host: &mut Host<'_>, now: Now) -> Vec<Action> {
         let is_busy = self.controller_client.start_due(
             now.monotonic,
@@ -205,7 +205,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// The partitions with a move under way.
     pub(crate) fn moving_partitions(&self) -> impl Iterator<Item = &Partition> {
         self.moving.iter().filter_map(|group| self.image.partition_of_group(*group))
     }

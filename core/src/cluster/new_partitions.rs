@@ -4,8 +4,8 @@
 //! leaders when it creates partitions; here they are elected, which takes some milliseconds. So CreateTopics responds,
 //! and Metadata shows the partitions, only when each has a serving leader on a node that counts as up.
 //!
-//! Invariant: a partition is hidden only from the image that first shows it until it had a leader, and never for longer
-//! than [`HIDDEN_MAX`]. Afterwards it stays visible, whatever becomes of its leaders. A node that starts hides nothing.
+//! Invariant: a new partition is hidden only until its first leader, and at most for [`HIDDEN_MAX`]. It then stays
+//! visible, even without a leader. A starting node hides nothing.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -58,8 +58,7 @@ impl NewPartitions {
     }
 
     /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear
-    /// together: with any other count, producers would hash keys to the wrong partitions until their next metadata
-    /// refresh.
+    /// together: otherwise producers would hash keys to the wrong partitions until their next metadata refresh.
     pub(super) fn shown_of(&self, topic: &Topic) -> usize {
         let partitions = &topic.partitions;
         if self.hidden.is_empty() {

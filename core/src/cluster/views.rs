@@ -17,14 +17,12 @@ use crate::{
     replicas::{Partition, Replica, Replicas, is_electable},
 };
 
-/// A partition's leader and its epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub(crate) node: NodeId,
     pub(crate) epoch: LeaderEpoch,
 }
 
-/// A partition's leader, its epoch and the in-sync replicas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KnownLeader {
     pub(crate) node: NodeId,
@@ -194,9 +192,8 @@ impl Cluster {
         self.image.is_live(node) && !self.lost_majority.is_missed(node)
     }
 
-    /// The registered nodes that are up or recently went down, in id order. The grace period is for librdkafka, which
-    /// pauses if a node disappears in the same response that moves its leaders. Without a majority, this node's own
-    /// observations apply too.
+    /// Registered nodes that are up or recently down, in id order. The grace period is for librdkafka, which pauses if
+    /// a node vanishes in the response that moves its leaders. Without a majority, local observations apply too.
     pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
             (node.is_live() || self.liveness.is_lately_down(node.id))
@@ -232,8 +229,7 @@ impl Cluster {
         resting.map(|node| node.id).chain(replicas.full_nodes()).collect()
     }
 
-    /// Whether the group has a serving leader, as far as this node knows. Gossip outlives its sender, so the leader
-    /// must also be up.
+    /// Whether the group has a known serving leader. Gossip outlives its sender, so the leader must also be up.
     pub(crate) fn is_served(&self, network: &Network, replicas: &Replicas, id: GroupId) -> bool {
         match self.leader_of(replicas, id) {
             Some(leader) if leader.node == self.node => replicas.get(&id).is_some_and(Replica::is_serving),

@@ -222,8 +222,7 @@ impl Controller {
             node.intent == NodeIntent::Leaving
                 && !node.voter
                 && !group.membership().is_voter(node.metadata_replica)
-                // Wait for the membership change, so that the removal's entry carries its commit index to the voters'
-                // disks.
+                // Wait for the membership change: the removal's entry then carries its commit index to voters' disks.
                 && !group.is_changing()
                 && load.is_none_or(|load| load.replicas.is_empty() && !load.is_deleting)
                 && host.cluster.image().replicas_on(node.id) == 0

@@ -1,9 +1,8 @@
 //! Measures the traffic of partitions for the balancer.
 //!
-//! Each node counts the bytes that it takes from producers and serves to consumers, and sends them to the controller.
-//! The controller adds them up by partition, so a rate does not depend on who leads. Invariant: a rate is the median of
-//! the slices of a window, so neither a burst nor a lost report changes it. Nothing is saved: a new controller measures
-//! again.
+//! Each node reports its produced and fetched bytes to the controller, which sums them by partition, so a rate does not
+//! depend on the leader. Invariant: a rate is the median of a window's time slices, so neither a burst nor a lost
+//! report changes it. Nothing is persisted: a new controller measures again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,7 +22,6 @@ use crate::{
 const VERSION: u8 = 1;
 const SLICES: usize = 5;
 const REPORTS_PER_WINDOW: u32 = 120;
-/// The most counts in one message.
 const COUNTS_MAX: usize = 4096;
 /// The cap on a rate, in bytes per second, so that the sum over all partitions cannot overflow.
 const RATE_MAX: u64 = 1 << 36;

@@ -51,7 +51,7 @@ impl Host<'_> {
 }
 
 impl Coordinators {
-    /// `incarnation` differs between all processes of a node.
+    /// `incarnation` is unique to this process of the node.
     pub(crate) fn new(now: Now, config: &NodeConfig, incarnation: u64) -> Self {
         Self {
             runtime: Runtime::default(),
@@ -141,7 +141,7 @@ impl Coordinators {
         self.wake_coordinator_requests(waits);
     }
 
-    /// A marker that a coordinator on `node` sent is applied, or its proposal has failed.
+    /// Responds to the coordinator on `node` after its marker was applied or its proposal failed.
     pub(crate) fn on_marker_result(&mut self, node: NodeId, call: u64, result: Result<(), ErrorCode>) {
         self.transactions.respond(node, call, result.map(|()| Reply::Done));
     }

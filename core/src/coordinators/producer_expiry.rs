@@ -32,7 +32,7 @@ pub(super) struct ProducerExpiry {
     at: Monotonic,
     /// The last group that was checked in this round.
     passed: Option<GroupId>,
-    /// When leaders next ask about the transactions that they have inherited, if rounds are rarer than that.
+    /// The next check of transactions inherited from earlier leaders. Used if expiry rounds are less frequent.
     inherited_at: Monotonic,
 }
 

@@ -1,11 +1,10 @@
 //! Leaders bring the membership of their groups to the target in the metadata.
 //!
-//! A replica of the target is added as a learner, which is empty and fetches a snapshot. When it has caught up, one
-//! joint change makes it a voter and removes the one that it replaces. Every step follows from the applied membership
-//! and the image, so any leader can continue. At the end of a move the leader reports to the controller, and only then
-//! are replicas deleted.
+//! A target replica is added as an empty learner and fetches a snapshot. Once it has caught up, one joint change
+//! promotes it and removes the voter that it replaces. Every step follows from the applied membership and the image, so
+//! any leader can continue. Replicas are deleted only after the leader reports the move's end to the controller.
 //!
-//! Invariants: a group never has fewer voters than the smaller one of its old and new number. Each change carries the
+//! Invariants: a group never has fewer voters than the smaller of its old and new voter counts. Each change carries the
 //! number of its target, and a leader whose image has an older target does nothing. A leader never removes itself. A
 //! move drops a voter only after the replicas that stay have verified their segments.
 
@@ -162,8 +161,7 @@ impl Target {
     }
 }
 
-/// The replicas that must be intact before a change: the in-sync voters after it, if it drops a voter that still has
-/// its data.
+/// The replicas to verify before a change that drops a voter with data: the in-sync voters after the change.
 fn to_verify(group: GroupView<'_>, steps: &[MembershipStep]) -> Vec<ReplicaId> {
     let GroupView { own, membership, is_in_sync, is_lost, .. } = group;
     let is_dropped = |voter: &ReplicaId| steps.contains(&MembershipStep::Remove(*voter));
@@ -183,8 +181,7 @@ pub(super) fn has_changes_pending(image: &MetadataImage, id: GroupId, replica: &
 }
 
 impl Leadership {
-    /// Takes the next membership step in each led group whose target has changed since its creation. Called
-    /// periodically.
+    /// Takes the next membership step in each led group whose target changed since creation. Called periodically.
     pub(crate) fn reconcile_memberships(&mut self, host: &mut Host<'_>, now: Now) {
         let led = host.replicas.active().filter(|(_, replica)| replica.has_moved && replica.is_serving());
         let (mut proposed, mut reports) = (0, Vec::new());
@@ -250,8 +247,7 @@ impl Leadership {
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
         let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
         let next = match target.next(view)? {
-            // A report causes deletions, so the voters must first know that the change is committed. Any further entry
-            // ensures that.
+            // A report causes deletions, so voters must first learn of the change's commit, from any later entry.
             Next::Report(_) if !group.is_membership_known() => {
                 (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
             }

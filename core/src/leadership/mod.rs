@@ -80,7 +80,7 @@ pub(crate) struct Host<'a> {
 }
 
 impl Leadership {
-    /// Called periodically.
+    /// Moves leaderships that another node should have. Called periodically.
     pub(crate) fn review_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let before = now.monotonic - FULL_LEADER_MAX;
         if host.replicas.has_full_disk() && host.replicas.backpressure().full_since() <= before {
@@ -91,7 +91,7 @@ impl Leadership {
         self.prefer_leaders(host, now);
     }
 
-    /// The replica's role has changed, or it is removed.
+    /// Forgets the leader transfer attempts of a replica that changed its role or was removed.
     pub(crate) fn forget_offers(&mut self, id: GroupId) {
         self.preferred.remove(&id);
         self.handing_over.remove(&id);
@@ -115,8 +115,7 @@ impl Leadership {
             };
             let offers = self.preferred.entry(*id).or_default();
             let since = *offers.able_since.get_or_insert(now.monotonic);
-            // A transfer blocks proposals, so back off exponentially if the target fails to take over, as with a hung
-            // disk.
+            // A transfer blocks proposals, so back off exponentially if the target fails, as with a hung disk.
             let doubled = host.config.preferred_leader_after * (1 << offers.count.min(16));
             let pause = doubled.min(PREFERRED_LEADER_AFTER_MAX);
             // Skip a target that has not responded recently, such as a quarantined replica.
@@ -193,8 +192,7 @@ impl Leadership {
     }
 }
 
-/// The preferred replica of a group led here, if it is on another node and could take over now. `unfit`: see
-/// [`Cluster::unfit_leaders`].
+/// The preferred replica, if it is on another node and could take over now. `unfit`: see [`Cluster::unfit_leaders`].
 fn able_successor(peers: &Peers, unfit: &BTreeSet<NodeId>, own: NodeId, replica: &Replica) -> Option<ReplicaId> {
     let voters = &replica.group.membership().voters;
     let preferred = replica.places.ranked().find(|(member, _)| voters.contains(member));

@@ -14,7 +14,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// The node exits after this long even if transfers are incomplete. No data is lost by that.
+/// The node exits after this long even if transfers are incomplete. This loses no data.
 const HAND_OVER_MAX: Duration = Duration::from_secs(3);
 
 impl Leadership {
@@ -64,8 +64,7 @@ impl Leadership {
         }
     }
 
-    /// Transfers the groups selected by `is_meant` to nodes selected by `is_able`. Returns whether any transferable
-    /// group is still led here.
+    /// Transfers the `is_meant` groups to `is_able` nodes. Returns whether any transferable group is still led here.
     fn hand_over(
         &mut self,
         host: &mut Host<'_>,

@@ -1,6 +1,6 @@
 //! The links to other nodes.
 //!
-//! [`Network`] owns the peers and the messages that wait for a link. It decodes no message and calls no other owner.
+//! [`Network`] owns the peers and the messages queued for a link. It decodes no message and calls no other component.
 
 mod closed_links;
 mod outbox;

@@ -4,7 +4,7 @@ use crate::{codec::CodecError, replication::peer::ControlKind};
 
 macro_rules! peer_messages {
     ($($name:ident = $number:expr,)*) => {
-        /// [`crate::broker`] routes each kind to the owner that decodes it.
+        /// [`crate::broker`] routes each kind to the component that decodes it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u16)]
         pub(crate) enum PeerMessage {

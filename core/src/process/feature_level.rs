@@ -1,8 +1,8 @@
 //! The feature level at which this node writes entries and frames.
 //!
 //! Invariants: the level only grows, and only on proof that the cluster has finalized it; no group here has a higher
-//! one; the identity file names it before the WAL or a checkpoint holds anything of it, so an older build refuses the
-//! directory as a whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
+//! one; the identity file names it before the WAL or a checkpoint holds data of that level, so an older build refuses
+//! the directory as a whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
 
 use slog::info;
 
@@ -10,12 +10,11 @@ use super::Process;
 use crate::{config::NodeConfig, ids::FeatureLevel, io::Exit, metadata::Refusal, network::Network};
 
 impl Process {
-    /// Adopts a level that the metadata or a peer's frame shows as finalized. Returns false if this build is too old
-    /// and must exit.
+    /// Adopts a finalized level from the metadata or a peer's frame. Returns false if this build is too old and exits.
     pub(crate) fn follow_level(&mut self, config: &NodeConfig, network: &mut Network, level: FeatureLevel) -> bool {
         if level > config.newest_level {
             sometimes!(BuildTooOld);
-            // Unlike `exit`, this stops the rest of the turn: this build cannot write a state of that level.
+            // Unlike `end`, this stops the rest of the turn: this build cannot write a state of that level.
             self.distrust(Exit::Refused(Refusal::UnknownLevel(level).to_string()));
             return false;
         }

@@ -1,7 +1,7 @@
-//! This process of the node: its identity on disk, and whether and why it ends.
+//! The node's process: its identity on disk, and whether and why it exits.
 //!
-//! Invariants: the first reason to end is the one that counts. A distrusted process writes only its identity file, and
-//! ends when that is durable.
+//! Invariants: the first exit reason wins. After [`Process::distrust`], the process writes only its identity file, and
+//! exits once that is durable.
 
 mod feature_level;
 
@@ -23,7 +23,7 @@ pub(crate) struct Process {
     keeper: IdentityKeeper,
     mint: Stream,
     notices: Vec<Notice>,
-    /// When a requested stop ends the process at the latest.
+    /// The deadline of a requested shutdown.
     stop_by: Option<Monotonic>,
     /// The metadata replica was removed, so all state that this process derived from its image is invalid.
     must_restart: bool,
@@ -91,7 +91,7 @@ impl Process {
         self.keeper.poll(effects, ids);
     }
 
-    /// The identity file has the cluster's id now.
+    /// Adopts the cluster id once the identity file has it.
     pub(crate) fn on_cluster_formed(&mut self, network: &mut Network) {
         self.identity = self.keeper.identity().expect("it was durable since the start").clone();
         let cluster = self.identity.cluster.expect("it was just set");
@@ -112,7 +112,7 @@ impl Process {
         self.keeper.forget_previous_files();
     }
 
-    /// Ends a turn: tells the driver of notices and of the exit.
+    /// Passes the notices and any exit to the driver at the end of a turn.
     pub(crate) fn report_to_driver(&mut self, effects: &mut Effects) {
         effects.notices.append(&mut self.notices);
         if let Some(exit) = &self.exit {

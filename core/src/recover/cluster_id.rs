@@ -33,8 +33,7 @@ pub fn set_cluster_id(
         if changed.first().is_some_and(|first| first.formation != formation) {
             return Err(SetClusterIdError::OtherCluster(number));
         }
-        // Clear `home`: the metadata still has the original's addresses, even if the copy's own addresses are
-        // unchanged.
+        // Clear `home`: the metadata still has the original's addresses, even if the copy's own are unchanged.
         changed.push(Identity { cluster: Some(cluster), formation, home: None, ..identity.clone() });
     }
     for (number, identity) in changed.iter().enumerate() {

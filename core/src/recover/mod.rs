@@ -74,7 +74,7 @@ pub enum Unfit {
 #[derive(Debug)]
 pub struct Plan {
     pub directories: Vec<DirectoryPlan>,
-    /// In the order of their ids: the metadata group, if it is here, comes first.
+    /// The plans in group id order, so the metadata group comes first if present.
     pub groups: Vec<GroupPlan>,
     /// Partitions of which no directory has a copy.
     pub absent: Vec<GroupId>,
@@ -176,8 +176,7 @@ impl Plan {
         if plan.groups.iter().any(|group| group.is_rolled_back) { Self::restored(given) } else { Ok(plan) }
     }
 
-    /// Plans for directories that were restored from disk snapshots. [`Plan::new`] does so too if their contents prove
-    /// that.
+    /// Plans for directories restored from disk snapshots. [`Plan::new`] does so too if their contents prove a restore.
     ///
     /// # Errors
     ///
@@ -236,7 +235,6 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Whether there is anything to carry out.
     pub fn is_needed(&self) -> bool {
         self.alone().next().is_some() || !self.held.is_empty()
     }
@@ -265,7 +263,6 @@ impl Plan {
     }
 }
 
-/// The decisions for all groups.
 struct Decided {
     image: MetadataImage,
     places: BTreeMap<(GroupId, ReplicaId), NodeId>,
@@ -420,8 +417,7 @@ fn copy(directory: usize, belongs: bool, group: &SurveyedGroup) -> Copy<'_> {
 ///
 /// # Errors
 ///
-/// A directory's disk fails, or its node would not start. Finished groups stay recovered, and another run continues
-/// with the rest.
+/// A disk fails, or a node would not start. Finished groups stay recovered, and another run continues with the rest.
 pub fn carry_out(
     plan: &Plan,
     directories: &[Directory],

@@ -68,7 +68,7 @@ pub struct GroupPlan {
     /// The highest index known to be committed.
     pub commit: LogIndex,
     pub verdict: Verdict,
-    /// The copies cannot be those of a cluster that has just stopped: some disks went back in time.
+    /// The copies cannot come from a cluster that simply stopped: some disks were rolled back.
     pub is_rolled_back: bool,
 }
 
@@ -211,8 +211,7 @@ fn finding(copy: &Copy<'_>, copies: &[Copy<'_>]) -> CopyFinding {
     }
 }
 
-/// Whether copies have committed different entries, or could elect a leader that lacks an entry which `newest` has
-/// committed.
+/// Whether copies committed different entries, or could elect a leader that lacks an entry committed by `newest`.
 fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
     let whole = copies.iter().filter(|copy| copy.belongs && !copy.is_cut && copy.knows_voters());
     let committed = (newest.term_of(newest.commit()), newest.commit());
@@ -292,15 +291,13 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         });
         match best {
             Some((copy, usable)) => {
-                // After an interrupted restore the followers are not members, so consider all copies that were not
-                // removed.
+                // After an interrupted restore the followers are not members, so consider all but removed copies.
                 let others: Vec<&Copy<'_>> = if is_restore {
                     copies.iter().filter(|other| !copy.start.removed.contains(&other.start.replica)).collect()
                 } else {
                     others
                 };
-                // A diverged copy can stay: the leader detects it, and its node preserves the files and gets a new
-                // replica.
+                // A diverged copy can stay: the leader detects it, and its node keeps the files and gets a new replica.
                 let has_diverged = |other: &Copy<'_>| {
                     is_restore && other.can_start() && other.differs_from(copy, other.commit().min(usable.end))
                 };
@@ -340,8 +337,7 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
         copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
-    // Demote multiple followers too: they are added one by one, and each treats members missing from its snapshot as
-    // removed.
+    // Demote multiple followers too: they join one by one, and treat members not in their snapshot as removed.
     let is_one_of_several =
         |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_voters();
     let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));

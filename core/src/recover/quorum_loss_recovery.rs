@@ -1,9 +1,8 @@
 //! Makes a replica the sole voter of a group that has permanently lost its majority.
 //!
-//! Runs on the result of start-up, not on a running node. It applies the log up to the planned end, flushes the
-//! batches, and appends a hard state and a switch record with one voter, in one WAL write per group. The new state has
-//! its own index in a new term. No log has an entry there, so every future follower gets a snapshot with the new
-//! membership.
+//! Runs offline, on the result of start-up. Applies the log up to the planned end, flushes the batches, and appends a
+//! hard state and a switch record with one voter, in one WAL write per group. The new state has its own index in a new
+//! term. No log has an entry there, so every future follower gets a snapshot with the new membership.
 //!
 //! The other copies still have the old membership. If they could elect a leader among themselves, they become learners.
 //!
@@ -82,7 +81,6 @@ pub enum RebuildError {
     Apply(Exit),
 }
 
-/// The result of [`QuorumLossRecovery::poll`].
 #[derive(Debug)]
 pub(crate) enum RecoveryStep {
     /// Waits for disk operations or a timer.
@@ -125,8 +123,7 @@ enum Stage {
 }
 
 impl QuorumLossRecovery {
-    /// `retried` lists quarantined groups. Each gets a quarantine record with an empty build, so that the next start
-    /// retries.
+    /// `retried` lists quarantined groups. Each gets a quarantine record without a build, so the next start retries.
     pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
         let mut last_write = None;
         for group in retried {
@@ -154,7 +151,7 @@ impl QuorumLossRecovery {
         let membership = Membership { assignment, ..Membership::new([voter], [replica.group.replica()]) };
         let position = (applied, replica.group.log().log_term(applied));
         let history = replica.group.log().history(applied);
-        // The switch forgets the vote, which is safe only in a new term.
+        // The switch record clears the vote, which is safe only in a new term.
         let (term, removed) = (Term(replica.group.term().0 + 1), replica.group.removed().clone());
         self.demoted.push_back((group, NewState { position, history, term, membership, removed }));
     }
@@ -232,8 +229,7 @@ impl QuorumLossRecovery {
                     }
                     let Start { wal, ids, .. } = &mut self.start;
                     wal.poll(now, effects, ids, &mut Vec::new());
-                    // Wait for one more write, so that later damage to the last record is not mistaken for a torn
-                    // write.
+                    // Wait for one more write, so later damage to the last record is not mistaken for a torn write.
                     if self.last_write.is_none_or(|last| wal.durable() > last) {
                         return Ok(RecoveryStep::Done(std::mem::take(&mut self.done)));
                     }
@@ -268,8 +264,7 @@ impl QuorumLossRecovery {
         }
     }
 
-    /// Writes a partition's applied batches if more than `unsynced_max` bytes of them wait. Returns whether to wait for
-    /// the disk.
+    /// Flushes a partition's applied batches if they exceed `unsynced_max` bytes. Returns whether to wait for the disk.
     fn flush(&mut self, now: Now, group: GroupId, unsynced_max: u64, effects: &mut Effects) -> Result<bool, Exit> {
         let Start { replicas, ids, writer, .. } = &mut self.start;
         let log = replicas.get_mut(&group).and_then(HasLog::log);

@@ -37,7 +37,6 @@ pub(crate) struct Repairs {
     /// Groups with an entry that no other replica has either.
     lost: BTreeSet<GroupId>,
     last_request: u64,
-    /// Responses to send.
     responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
@@ -46,7 +45,6 @@ pub(crate) struct Repairs {
 }
 
 impl Repairs {
-    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.asking.remove(&group);
         self.lost.remove(&group);
@@ -87,7 +85,7 @@ impl Repair {
 
     /// Whether the number of pending repair requests is below its limit.
     fn may_request_more(&self, replicas: &Replicas) -> bool {
-        // A paused replica takes no response.
+        // Do not count paused replicas, which ignore responses.
         let runs = |id| replicas.get(id).is_some_and(|replica| !replica.is_paused());
         self.repairs.asking.iter().filter(|(id, asking)| asking.is_waiting() && runs(*id)).count() < REPAIR_REQUESTS_MAX
     }

@@ -54,7 +54,7 @@ pub(crate) struct Host<'a> {
 }
 
 impl Repair {
-    /// Returns false if the operation belongs to another owner.
+    /// Returns false if the operation belongs to another component.
     pub(crate) fn on_disk_result(
         &mut self,
         host: &mut Host<'_>,
@@ -78,13 +78,12 @@ impl Repair {
         earliest(self.transfers.next_deadline(storage.moves()), self.entry_repair_deadline(replicas))
     }
 
-    /// The replicas that were paused for good since the last call. The broker fails the requests that wait for them.
+    /// The replicas that were permanently paused since the last call. The broker fails the requests that wait for them.
     pub(crate) fn take_stopped(&mut self) -> Vec<GroupId> {
         self.stopped.iter().for_each(|id| self.transfers.forget(*id));
         std::mem::take(&mut self.stopped)
     }
 
-    /// Forgets a replica that has been removed.
     pub(crate) fn forget(&mut self, id: GroupId) {
         self.transfers.forget(id);
         self.repairs.forget(id);

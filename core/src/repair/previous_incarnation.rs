@@ -1,8 +1,7 @@
 //! Ends an incarnation that has lost acknowledgements, and removes the files of previous ones.
 //!
-//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files are deleted when a leader
-//! contacts the new replica, which proves a majority without the old one. The rest is deleted when all replicas of this
-//! node vote again.
+//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files go once a leader contacts
+//! the new replica, which proves a majority without the old one. The rest go once all local replicas vote again.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -77,8 +76,7 @@ impl Repair {
             && own.all(|partition| votes(&partition.group))
     }
 
-    /// Records in the identity file whether any group needs this node for a majority. Start-up uses that if the WAL is
-    /// unreadable.
+    /// Records in the identity file whether any majority needs this node. Start-up uses that if the WAL is unreadable.
     pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
         let goes_on = |replica: &Replica| has_majority_without(replica.group.membership(), replica.group.replica());
         // The membership of a group changes only while it is active.

@@ -1,8 +1,7 @@
 //! Quarantines replicas that reach an entry which this build cannot apply.
 //!
-//! Such a replica is held before that entry: it does not tick, vote, append or propose. A WAL record keeps it
-//! quarantined across restarts of the same build. The rest of the node keeps running. Waiting requests fail as if
-//! leadership had been lost.
+//! Such a replica stops before that entry: it does not tick, vote, append or propose. A WAL record keeps the quarantine
+//! across restarts of the same build. Other replicas keep running. Waiting requests fail as if leadership were lost.
 //!
 //! A panic leaves the state machine unusable, so it is rebuilt while the group is suspended: from the newest checkpoint
 //! or snapshot, plus the entries applied since. Checkpoints then include the group with all its unapplied entries, so

@@ -20,8 +20,7 @@ pub(crate) struct Backpressure {
     unwritten_appends: u64,
     /// The memory held by the Raft entries of all groups, at the last count.
     entry_bytes: usize,
-    /// Bytes proposed but not applied, over all groups. Counted only while the WAL slows producers down, because the
-    /// count visits every group.
+    /// Bytes proposed but not applied in all groups. Counting visits each, so it runs only while producers are slowed.
     unapplied: Option<usize>,
 }
 
@@ -99,8 +98,7 @@ fn is_slow(fill: Fill) -> bool {
     fill.0 > WAL_SLOW_FROM
 }
 
-/// Scales a proposal budget by the WAL's fill: all of it up to 70 %, shrinking linearly to a small minimum at 95 %, and
-/// zero when the WAL is full.
+/// Scales a proposal budget by WAL usage: whole up to 70 %, falling linearly to a minimum at 95 %, and zero when full.
 fn allowed(fill: Fill, budget: usize) -> usize {
     let rest = budget / WAL_SLOW_REST_PART;
     match fill.0 {

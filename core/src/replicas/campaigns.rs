@@ -23,7 +23,6 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// The election campaigns of this node's leaderless groups.
 #[derive(Debug)]
 pub(crate) struct Campaigns {
     /// Groups that may have a campaign. Finished campaigns are removed at the next scan.
@@ -92,8 +91,7 @@ impl Replicas {
             let electorate = electorate(network, replica);
             let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
             if replica.group.role() == Role::Candidate {
-                // A leader transfer has started an election. Count it as the first attempt, or a new one would discard
-                // its votes.
+                // Count a leader transfer's election as the first attempt, or a new one would discard its votes.
                 campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
             }
             self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
@@ -153,7 +151,7 @@ impl Replicas {
         campaigns.at = next;
     }
 
-    /// Updates the campaign and the leader gossip after a group's term, role or leader changed.
+    /// Updates the campaign after a group's term, role or leader changed.
     pub(super) fn follow_leader(
         &mut self,
         network: &Network,
@@ -249,8 +247,7 @@ impl VoterView {
 fn electorate(peers: &Peers, replica: &Replica) -> VoterView {
     let membership = replica.group.membership();
     let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
-    // The preferred leader campaigns first. Unassigned voters have lost their disks, or are newer than this node's
-    // metadata.
+    // The preferred leader campaigns first. Unassigned voters lost their disks, or are newer than the local metadata.
     let (placed, voters) = (&replica.places, &membership.voters);
     let ranked = placed.ranked().map(|(member, _)| member).filter(|member| membership.is_voter(*member));
     let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());

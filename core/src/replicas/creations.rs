@@ -53,8 +53,7 @@ impl Creations {
 }
 
 impl Replicas {
-    /// Creates pending replicas, up to the limit per turn. `has_traces`: whether an earlier replica of a group still
-    /// has files or reads.
+    /// Creates pending replicas, up to the turn's limit. `has_traces`: a group's earlier replica has files or reads.
     pub(crate) fn create(
         &mut self,
         config: &NodeConfig,
@@ -76,8 +75,7 @@ impl Replicas {
             {
                 continue;
             }
-            // Wait for the previous replica: both use the same file names, and recovery needs its removal to be durable
-            // first.
+            // Wait for the previous replica: it has the same file names, and recovery needs its removal durable first.
             if has_traces(group) || self.is_ending(group) {
                 self.creations.deferred.insert(group);
                 continue;

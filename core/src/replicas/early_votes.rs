@@ -1,11 +1,9 @@
 //! Vote requests for replicas that this node has not created yet.
 //!
-//! The first replica of a new topic campaigns at once, often before the other nodes have applied the topic. They keep
-//! its request until their replica exists. Otherwise the next replica in rank would be elected, and hand over a moment
-//! later.
+//! A new topic's first replica campaigns at once, often before other nodes have applied the topic. They keep its
+//! request until their replica exists. Otherwise the next replica in rank would be elected, only to hand over.
 //!
-//! Invariant: there is at most one request for each group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is
-//! safe.
+//! Invariant: there is at most one request per group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is safe.
 
 use std::collections::BTreeMap;
 

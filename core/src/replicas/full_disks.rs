@@ -1,10 +1,9 @@
 //! Tracks which nodes have full disks.
 //!
-//! If a leader appends batches that its full followers cannot store, nothing after them commits, not even the deletions
-//! that would free space. So nodes announce a full disk, leaders refuse batches unless a majority has room, and
-//! followers keep a reserve for batches in flight ([`Wal::takes_appends`](crate::log::wal::Wal::takes_appends)). If the
-//! group still gets stuck, the leader yields to a replica without those batches, if one is electable; with two voters
-//! none is.
+//! If a leader appends batches that its full followers cannot store, nothing after them commits, not even deletions
+//! that free space. So nodes announce a full disk, leaders refuse batches unless a majority has room, and followers
+//! keep a reserve for batches in flight ([`Wal::takes_appends`](crate::log::wal::Wal::takes_appends)). A leader that
+//! still gets stuck yields to a replica without those batches, if one is electable; with two voters none is.
 //!
 //! Invariant: nothing here affects safety. The known status of another node may be stale.
 
@@ -75,8 +74,7 @@ impl Replicas {
         self.full_disks.others.clone()
     }
 
-    /// Whether a majority of the group is up and has disk space. Always true while no disk is full, because nodes that
-    /// are down may return soon.
+    /// Whether a majority is up and has disk space. Always true while no disk is full: down nodes may return soon.
     pub(crate) fn majority_has_room(&self, network: &Network, replica: &Replica) -> bool {
         if self.full_disks.others.is_empty() && !self.has_full_disk() {
             return true;
@@ -100,8 +98,7 @@ impl Replicas {
         self.full_disks.segments_full = is_full;
     }
 
-    /// Why a group that this node leads has no room for a batch. A refusal also holds back the producer's later
-    /// batches.
+    /// Why a group led here has no room for a batch. The producer's later batches in flight are then refused too.
     pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
         let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
         let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {

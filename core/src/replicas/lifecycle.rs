@@ -80,8 +80,7 @@ impl Replicas {
     ) -> BTreeSet<GroupId> {
         let mut deleted: BTreeSet<GroupId> = delta.deletions().collect();
         if earlier.version() == ImageVersion(0) || image.has_deletions_since(earlier) {
-            // A topic created and deleted between two images is in no delta, but WAL replay may have restored its
-            // replica.
+            // A topic created and deleted between two images is in no delta, but WAL replay may restore its replica.
             deleted.extend(self.replicas.keys().filter(|group| image.is_deleted(**group)));
         }
         deleted

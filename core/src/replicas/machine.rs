@@ -141,8 +141,7 @@ impl Machine {
             for batch in out.batches.drain(..) {
                 partition.log.append(now.monotonic, batch).map_err(|damage| ApplyFailure::Exit(damage.into()))?;
             }
-            // Compare with the applied offset: after a snapshot transfer, the log may hold batches that are not applied
-            // yet.
+            // Compare with the applied offset: after a snapshot transfer, the log may hold unapplied batches.
             assert_eq!(partition.state.next_offset(), partition.log.applied_offset(), "state and storage go together");
             partition.log.advance_log_start(partition.state.log_start());
         }
@@ -164,7 +163,7 @@ impl Machine {
         }
     }
 
-    /// The encoded image of a partition's log, for a checkpoint or a switch.
+    /// The encoded image of a partition's log, for a checkpoint or a switch record.
     pub(crate) fn log_image(&mut self) -> Option<Vec<Bytes>> {
         let mut slices = Vec::new();
         self.partition_mut()?.log.image().encode(&mut slices);
@@ -182,7 +181,6 @@ fn output_of<M: StateMachine>(state: &mut M, entry: &Entry) -> OutputOf<M> {
     out
 }
 
-/// The message of a panic.
 fn panic_message(panic: &(dyn Any + Send)) -> String {
     let literal = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     literal.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "it says nothing".to_owned())
@@ -205,7 +203,6 @@ pub(crate) struct PoisonEntry {
     pub(crate) what: String,
 }
 
-/// Why an entry is not applied.
 #[derive(Debug)]
 pub(crate) enum ApplyFailure {
     PoisonEntry(PoisonEntry),

@@ -1,7 +1,7 @@
 //! The Raft groups of this node, their state machines, and the write-ahead log that they share.
 //!
 //! Only [`Replicas`] changes a Raft group: no `&mut Replica` leaves this directory, and each method that gives a group
-//! work also schedules it. Other owners may read every replica, and borrow its state machine or its partition's log.
+//! work also schedules it. Other components may read every replica, and borrow its state machine or partition log.
 //!
 //! Invariants: the records of a group reach the WAL in the order in which the group produced them, and a group learns
 //! of durability only from the WAL. Groups are visited in the order of their ids.
@@ -178,7 +178,7 @@ impl Replicas {
         Some(&self.replicas.get(&group)?.partition()?.state)
     }
 
-    /// The applied state of a partition.
+    /// The applied state of a coordinator's partition.
     pub(crate) fn coordinator<C: Coordinator>(&self, partition: GroupId) -> Option<&C> {
         self.replicas.get(&partition)?.machine.coordinator()?.of()
     }

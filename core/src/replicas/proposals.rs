@@ -1,9 +1,8 @@
 //! Queues of commands that wait to be proposed.
 //!
-//! Also counts the bytes that all local leaders have queued, or proposed but not applied. Above
-//! [`limits::SHARD_PROPOSED_BYTES_MAX`](crate::limits::SHARD_PROPOSED_BYTES_MAX) no Produce request starts, so clients
-//! wait. A leader that cannot commit steps down and releases its share, so it delays other groups by at most an
-//! election timeout.
+//! Also counts the bytes that local leaders have queued, or proposed but not applied. Above
+//! [`SHARD_PROPOSED_BYTES_MAX`](crate::limits::SHARD_PROPOSED_BYTES_MAX) no Produce request starts. A leader that
+//! cannot commit steps down and releases its share, so it delays other groups by at most an election timeout.
 //!
 //! Invariant: a queue's byte count is the sum of its proposals, and the total is the sum of each group's last report.
 
@@ -14,7 +13,6 @@ use bytes::Bytes;
 use super::replica::ProposalOrigin;
 use crate::{command::TransactionTag, ids::GroupId, limits::SHARD_PROPOSED_BYTES_MAX};
 
-/// A command to be proposed.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) kind: u8,
@@ -60,7 +58,6 @@ impl ProposalQueue {
         self.bytes
     }
 
-    /// Removes and returns the first `count` proposals.
     pub(super) fn take(&mut self, count: usize) -> impl Iterator<Item = Proposal> {
         let taken: VecDeque<Proposal> = self.proposals.drain(..count).collect();
         self.bytes -= taken.iter().map(|proposal| proposal.data.len()).sum::<usize>();
@@ -82,7 +79,7 @@ impl ProposalQueue {
     }
 }
 
-/// The bytes that the groups that this node leads have queued, or proposed and not applied.
+/// The bytes that local leaders have queued, or proposed but not applied.
 #[derive(Debug, Default)]
 pub(crate) struct ProposedBytes {
     pub(super) by_group: BTreeMap<GroupId, usize>,

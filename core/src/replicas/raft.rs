@@ -28,8 +28,7 @@ use crate::{
 
 /// Ticks between heartbeats while a follower has unacknowledged entries, because a message may have been lost.
 const UNACKNOWLEDGED_HEARTBEAT_TICKS: u64 = 3;
-/// This many groups with neighbouring ids send heartbeats in the same tick, to share frames. More would make a turn too
-/// long.
+/// This many groups with adjacent ids send heartbeats in one tick, to share frames. More would make a turn too long.
 const HEARTBEAT_GROUPS: u64 = 64;
 /// The most payload bytes handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
@@ -68,8 +67,7 @@ impl Replicas {
         true
     }
 
-    /// Handles a Raft message from a peer. Returns whether it came from a leader. `is_crowded`: there is no memory for
-    /// more batches.
+    /// Handles a peer's Raft message. Returns whether a leader sent it. `is_crowded`: no memory for more batches.
     pub(crate) fn step(
         &mut self,
         image: &MetadataImage,
@@ -107,8 +105,7 @@ impl Replicas {
             debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
                 "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());
             sometimes!(AppendDropped);
-            // Accept the prefix that fits, since the whole message may never fit. The response tells the leader where
-            // the log ends.
+            // Accept the prefix that fits, since the whole may never fit. The response gives the leader the log's end.
             message.entries.truncate(taken);
         }
         if let Err(refused) = replica.group.step(message) {
@@ -141,13 +138,13 @@ impl Replicas {
         self.follow_leader(network, process, now, id, leader, leads);
     }
 
-    /// Called before the marked groups are advanced.
+    /// Updates the proposal budget. Called before the scheduled groups are advanced.
     pub(crate) fn begin_round(&mut self) {
         let unapplied = self.replicas.values().map(|replica| replica.group.unapplied_bytes());
         self.backpressure.begin_proposing(self.wal.fill(), unapplied);
     }
 
-    /// Called when no group is marked any more.
+    /// Called after all scheduled groups were advanced.
     pub(crate) fn end_round(&mut self) {
         self.backpressure.appends_written();
     }
@@ -249,7 +246,7 @@ impl Replicas {
         self.change(id, |group| group.fetched_partly(first, payloads));
     }
 
-    /// Returns false if this replica does not lead, or `to` is no other voter.
+    /// Returns false if this replica does not lead, or `to` is not another voter.
     pub(crate) fn transfer_leader(&mut self, id: GroupId, to: ReplicaId) -> bool {
         self.change(id, |group| group.transfer_leader(to).is_ok()) == Some(true)
     }
@@ -297,7 +294,7 @@ impl Replicas {
         self.membership_changes += 1;
     }
 
-    /// Evicts cached Raft entries until all groups fit into the budget, and at least `beyond` bytes.
+    /// Evicts at least `beyond` bytes of cached Raft entries, and enough for all groups to fit into the budget.
     pub(crate) fn evict_entries(&mut self, config: &NodeConfig, beyond: usize) {
         let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
         self.backpressure.set_entry_bytes(cached);
@@ -305,8 +302,7 @@ impl Replicas {
         if excess == 0 {
             return;
         }
-        // Evict from the largest caches first: those groups are busy, and their followers get entries from memory
-        // anyway.
+        // Evict from the largest caches first: those groups are busy, and their followers read from memory anyway.
         let mut holders: Vec<_> =
             self.replicas.iter().map(|(id, replica)| (replica.group.cached_bytes(), *id)).collect();
         holders.sort_unstable_by(|a, b| b.cmp(a));
@@ -355,8 +351,7 @@ fn first_with_data(replica: &Replica, message: &RaftMessage) -> Option<usize> {
     message.entries.iter().position(|entry| holds_data(replica, entry))
 }
 
-/// Whether an entry holds client data. Deletions and membership changes are small, and are accepted even on a full
-/// disk.
+/// Whether an entry holds client data. Deletions and membership changes are small, and accepted even on a full disk.
 fn holds_data(replica: &Replica, entry: &RaftEntry) -> bool {
     let header = CommandHeader::decode(&entry.context);
     is_command(entry)

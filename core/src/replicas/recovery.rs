@@ -191,14 +191,14 @@ impl Replicas {
         write
     }
 
-    /// Checkpoints wait for a held replica while it is suspended.
+    /// Suspends or resumes a quarantined replica. Checkpoints wait while it is suspended.
     pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
         self.replicas.get_mut(&id).expect("the caller looked it up").suspended = is_suspended;
         // The image was not read while the replica was suspended.
         self.image_moved |= id == GroupId::METADATA && !is_suspended;
     }
 
-    /// Brings an entry of a held replica into memory.
+    /// Brings an entry of a quarantined replica into memory.
     pub(crate) fn supply(&mut self, id: GroupId, index: LogIndex, payload: Payload) {
         let group = &mut self.replicas.get_mut(&id).expect("the caller looked it up").group;
         group.supply(index, group.log().log_term(index), payload);
@@ -209,7 +209,7 @@ impl Replicas {
         !std::mem::replace(&mut self.replicas.get_mut(&id).expect("the caller looked it up").has_diverged, true)
     }
 
-    /// Makes a replica that is paused for good a follower without a leader.
+    /// Turns a permanently paused replica into a follower without a leader.
     pub(crate) fn leave_group(&mut self, id: GroupId) -> Option<RoleChange> {
         let replica = self.replicas.get_mut(&id).expect("the caller paused it");
         replica.campaign = None;

@@ -1,8 +1,7 @@
 //! One replica on this node: its Raft group, its state machine, and its pending proposals.
 //!
-//! Invariant: a waiter gets exactly one result: the response of its own entry (same replica, term and token), or an
-//! error when this replica's term or role changes. Proposals beyond the group's byte budget wait in a queue; all queues
-//! share a further budget.
+//! Invariant: a waiter gets exactly one result: its own entry's response (same replica, term and token), or an error
+//! when the term or role changes. Proposals beyond the group's byte budget are queued; all queues share another budget.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +30,6 @@ const PROPOSAL_ENTRIES_MAX: usize = 1024;
 
 /// A Raft group member on this node, with its state machine and proposals.
 pub struct Replica {
-    /// This node's id.
     node: NodeId,
     pub(crate) group: Group,
     pub(crate) creation: GroupCreation,
@@ -58,10 +56,8 @@ pub struct Replica {
     pub(crate) confirming: BTreeMap<ReadToken, Waiter>,
     /// Runs while no leader is known.
     pub(super) campaign: Option<Campaign>,
-    /// The term in which this replica, as leader, applied its own first entry. It serves only while that term is
-    /// current.
+    /// The term in which this replica, as leader, applied its own first entry. It serves only in that term.
     pub(super) served_term: Option<Term>,
-    /// When this replica became the leader.
     pub(crate) led_since: Option<Monotonic>,
     /// The version of the last configuration that this leadership proposed.
     pub(super) configured: Option<ImageVersion>,
@@ -203,7 +199,7 @@ impl Replica {
             for proposal in self.queue.iter().take(PROPOSAL_ENTRIES_MAX) {
                 let max = if is_batch(proposal) { producers_max } else { GROUP_PROPOSED_BYTES_MAX };
                 let with_it = bytes + proposal.data.len() + CommandHeader::BYTES_MAX;
-                // At least one: a group with room takes a command that is larger than the budget.
+                // Always take one command if the group has room, even if it exceeds the budget.
                 let fits = if count == 0 { bytes < max } else { with_it <= max };
                 if !fits {
                     break;
@@ -284,8 +280,7 @@ impl Replica {
         proposed.chain(self.queue.take_all().map(|proposal| (proposal.owner, true))).collect()
     }
 
-    /// Takes the origins of commands that were refused or whose leadership ended, each with `true` if it was never
-    /// proposed.
+    /// Takes the origins of commands that were refused or whose leadership ended, each with `true` if never proposed.
     pub(super) fn take_failed(&mut self) -> Vec<(ProposalOrigin, bool)> {
         let leads = self.group.is_leader();
         let term = self.group.term();

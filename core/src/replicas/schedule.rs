@@ -142,8 +142,7 @@ impl Replicas {
         }
     }
 
-    /// Wakes the groups that depend on a node that went down or came up. A restarted node has forgotten their
-    /// hibernation.
+    /// Wakes the groups that depend on a node that went down or came up. A restarted node forgets their hibernation.
     pub(crate) fn wake_groups_of(&mut self, node: NodeId) {
         for (id, replica) in &mut self.replicas {
             let is_follower = || replica.group.is_leader() && replica.places.ranked().any(|(_, at)| at == node);
@@ -167,7 +166,7 @@ impl Replicas {
         self.schedule.resume_apply();
     }
 
-    /// Whether the replica leads, or other owners may not have been told yet that it does not. For assertions.
+    /// Whether the replica leads, or other components may still assume so. For assertions.
     pub(crate) fn may_lead(&self, id: GroupId) -> bool {
         self.replicas
             .get(&id)

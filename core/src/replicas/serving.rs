@@ -25,8 +25,7 @@ use crate::{
 };
 
 impl Replicas {
-    /// A new leader serves once its own first entry, and so everything before it, is applied. Returns whether it begins
-    /// now.
+    /// Starts serving once the new leader has applied its own first entry. Returns whether it starts now.
     pub(crate) fn try_serve(
         &mut self,
         image: &MetadataImage,
@@ -53,13 +52,12 @@ impl Replicas {
         true
     }
 
-    /// The coordinator has confirmed the producer's open transaction, or it has none.
+    /// Clears an inherited transaction after the coordinator confirmed it, or the producer has none open.
     pub(crate) fn forget_inherited(&mut self, group: GroupId, producer: ProducerId) {
         self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer);
     }
 
-    /// Proposes the entries that a new leader needs before it serves. Returns false if it is not ready; call again
-    /// after apply.
+    /// Proposes the entries that a new leader needs to serve. Returns false if not ready; call again after apply.
     fn prepare_leader(
         &mut self,
         image: &MetadataImage,
@@ -84,7 +82,7 @@ impl Replicas {
                 }
                 false
             }
-            // The metadata group needs no distinct entry: after a full stop, the nodes' registrations provide one.
+            // After a full stop, commit an entry that no lost history has. In the metadata group, registrations do so.
             Machine::Coordinator(_) | Machine::Partition(_) if replica.group.needs_distinct_entry() => {
                 if replica.group.applied() == replica.group.last_index() {
                     // Use a no-op command that is accepted even on a full disk.

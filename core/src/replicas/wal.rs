@@ -75,7 +75,7 @@ impl Replicas {
         });
     }
 
-    /// Appends where a partition's log begins. `None`: its replica is gone.
+    /// Appends a record of the partition's new log start. Returns `None` if its replica was removed.
     pub(crate) fn record_trim(
         &mut self,
         group: GroupId,
@@ -137,8 +137,7 @@ impl Replicas {
         }
     }
 
-    /// Releases the WAL before `wal`. Unapplied entries in released files are read from the newest checkpoint from now
-    /// on, which has `carried`.
+    /// Releases the WAL before `wal`. `carried` locates its unapplied entries in the newest checkpoint.
     pub(crate) fn release_files(
         &mut self,
         wal: FileSequence,

@@ -5,9 +5,9 @@
 //! once, or stops redirecting to that follower for a while. A consumer can provoke a refusal with its offset, so a
 //! refusal affects only consumers of the same user.
 //!
-//! Invariant: a follower serves only applied records, and calls an offset out of range only below its log start. Clocks
-//! and reports bound only how stale it is. State exists only for partitions that were fetched with a rack lately, or
-//! redirected in the current term.
+//! Invariant: a follower serves only applied records, and reports an offset as out of range only below its log start.
+//! Clocks and reports bound only how stale it is. State exists only for partitions that were fetched with a rack
+//! lately, or redirected in the current term.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -57,18 +57,16 @@ pub(crate) struct Position {
     /// The leader epoch known to the consumer.
     pub(crate) epoch: LeaderEpoch,
     pub(crate) offset: Offset,
-    /// The user whose share the request takes, if any.
+    /// The consumer's user, if any, for the per-user limits.
     pub(crate) user: Option<UserId>,
 }
 
 /// How this node handles a fetch of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
-    /// Read as the leader.
     Leader,
     /// As the leader, redirect the consumer to this follower.
     Redirect(NodeId),
-    /// Read as a follower.
     Follower,
     /// As a follower, wait until the offset is applied.
     Behind,
@@ -208,7 +206,6 @@ impl FollowerFetch {
         is_known.then_some(leader.node)
     }
 
-    /// Updates the metrics for one partition of a response.
     pub(crate) fn count_fetch(&mut self, route: Route, record_bytes: usize) {
         match route {
             Route::Leader | Route::Behind => {}
@@ -280,8 +277,7 @@ impl FollowerFetch {
         });
     }
 
-    /// Chooses an in-sync follower in the rack that has responded to this leader, and has not sent this user back
-    /// lately.
+    /// Chooses an in-sync follower in the rack that has responded to this leader and not refused this user lately.
     pub(crate) fn redirect(
         &mut self,
         network: &Network,
@@ -339,9 +335,8 @@ impl FollowerFetch {
         Some((view, if is_behind { Route::Behind } else { Route::Follower }))
     }
 
-    /// The leader's node, if the replica is a voter and in touch with the newest leader that this node knows. A
-    /// hibernating follower gets no messages from its leader, so the failure detector and the gossip stand in for
-    /// heartbeats.
+    /// The leader's node, if the replica is a voter and in contact with the newest known leader. A hibernating follower
+    /// gets no messages from its leader, so the failure detector and gossip replace heartbeats.
     fn current_leader(
         &self,
         config: &NodeConfig,

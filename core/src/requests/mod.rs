@@ -1,6 +1,6 @@
 //! Client state that outlives a request: logins, quotas, fetch sessions, redirects and memory budgets.
 //!
-//! These owners do not call each other, and nothing in them is durable. Handlers borrow them from the broker.
+//! These components do not call each other, and nothing in them is durable. Handlers borrow them from the broker.
 
 mod decompression_budget;
 mod fetch_sessions;
@@ -36,7 +36,6 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    /// Logs that this node closed a client connection.
     pub(crate) fn client_closed(&mut self, logger: &Logger, connection: ConnectionId, reason: CloseReason) {
         if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
             // Too noisy: clients reconnect until they are served, and the audit log has the failed logins.

@@ -1,13 +1,11 @@
 //! Limits the memory of responses: unsent bytes, partial responses and pending reads.
 //!
 //! A fetch takes at most a quarter of the free memory, so that a few slow readers cannot use it all. When none is free,
-//! a reserve serves small batches; larger fetches wait until memory is freed. Clients that read nothing meanwhile are
-//! disconnected.
+//! a reserve serves small batches and larger fetches wait. Clients that read nothing meanwhile are disconnected.
 //!
 //! A user's own responses count twice against it, so that it leaves half of the memory to other users.
 //!
-//! Invariant: usage never exceeds the limit plus the reserve plus one batch; a response's first batch may exceed the
-//! free memory.
+//! Invariant: usage stays within limit plus reserve plus one batch; a response's first batch may exceed free memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +25,7 @@ const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct ResponseBudget {
     bytes_max: usize,
-    /// The most partitions in the waiting fetches of logged-in users. A user beyond its share gets its responses at
-    /// once.
+    /// The most partitions in the waiting fetches of logged-in users. A user over its share gets responses at once.
     partitions_max: usize,
     /// The user of the current request.
     user: Option<UserId>,
@@ -45,7 +42,6 @@ pub(crate) struct ResponseBudget {
     starved: BTreeMap<Option<UserId>, BTreeSet<RequestId>>,
 }
 
-/// Usage per request and per user.
 #[derive(Debug, Default)]
 struct Usage {
     by_request: BTreeMap<RequestId, (Option<UserId>, usize)>,
@@ -130,13 +126,11 @@ impl ResponseBudget {
         self.starved.entry(self.user).or_default().insert(request);
     }
 
-    /// Whether any request waits for memory.
     pub(crate) fn has_starved(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    /// Takes the waiting requests that now have room. Changes the current user, so call [`ResponseBudget::serve`]
-    /// afterwards.
+    /// Takes the waiting requests that now have room. Changes the current user, so call [`Self::serve`] afterwards.
     pub(super) fn take_starved(
         &mut self,
         read_bytes: usize,

@@ -1,9 +1,8 @@
 //! Brings consumers back from a follower whose node is down.
 //!
 //! Such a follower cannot send them back, and franz-go leaves it only when the partition has a new leader epoch. So a
-//! leader that has redirected consumers there hands its leadership over. Owns the redirects of the current terms.
-//! Invariant: a partition without a redirect to that node keeps its leader. Does not help a partition that has no other
-//! voter left.
+//! leader that has redirected consumers there transfers leadership. Owns the redirects of the current terms. Invariant:
+//! a partition without a redirect to that node keeps its leader. Does not help a partition without another voter.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,8 +23,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Redirects(BTreeMap<NodeId, BTreeMap<GroupId, Redirect>>);
 
-/// A redirect to a follower. It holds for the whole term, because a paused consumer stays with its follower without any
-/// fetch.
+/// A redirect to a follower. It lasts the whole term, because a paused consumer stays there without fetching.
 #[derive(Debug)]
 struct Redirect {
     term: Term,
@@ -47,7 +45,7 @@ impl Redirects {
 }
 
 impl FollowerFetch {
-    /// Called periodically.
+    /// Transfers leadership where consumers were redirected to a node that is now down. Called periodically.
     pub(crate) fn recall_stranded(
         &mut self,
         config: &NodeConfig,

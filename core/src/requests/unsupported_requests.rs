@@ -1,8 +1,7 @@
 //! Warnings about requests for an API, or a version of one, that this broker lacks. Their connections are closed, as in
 //! Kafka, and many clients report only that the broker went away.
 //!
-//! Invariant: each API and version causes one warning, up to a total limit, because clients repeat such requests
-//! forever.
+//! Invariant: each API and version causes one warning, up to a total limit, because clients retry forever.
 
 use std::collections::BTreeSet;
 

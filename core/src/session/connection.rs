@@ -200,7 +200,6 @@ impl Connection {
         (!(self.waiting.is_empty() && self.started.is_empty() && self.unsent.is_taken()), self.heard)
     }
 
-    /// Records that the client sent a request.
     pub(super) fn heard(&mut self, now: Monotonic) {
         self.heard = now;
     }
@@ -275,7 +274,6 @@ impl Connection {
         Some(api.map_or(Budget::Responses, self.budget_of))
     }
 
-    /// Whether a waiting request may start.
     pub(super) fn can_start(&self) -> bool {
         !self.waiting.is_empty()
             && !self.closing

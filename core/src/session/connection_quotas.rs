@@ -27,7 +27,6 @@ pub(super) struct ConnectionQuotas {
 pub struct SurplusReport {
     /// Connections closed since the last report.
     pub closed: u64,
-    /// The number of open connections.
     pub connections: usize,
     /// The address with the most connections.
     pub address: IpAddr,

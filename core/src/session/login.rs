@@ -107,7 +107,7 @@ impl Session {
         Self { user: user.into(), mechanism: None, until: None, credential: None }
     }
 
-    /// Whether its credential was removed, even if the name has a new one by now.
+    /// Whether the session's credential was removed, even if the user has a new one by now.
     pub(crate) fn is_revoked(&self, state: &SecurityState) -> bool {
         let is_gone = |(hash, since)| state.credential(&self.user, hash).is_none_or(|known| known.since != since);
         self.credential.is_some_and(is_gone) && !planted!(SessionOutlivesUser)
@@ -278,7 +278,7 @@ impl Authenticator {
 }
 
 impl Client {
-    /// A connection that has logged in with SASL stays that user, with that mechanism (KIP-368).
+    /// Whether re-authentication may yield `next`. A SASL connection keeps its user and mechanism (KIP-368).
     pub(crate) fn may_become(&self, next: &Session) -> bool {
         let before = self.login.session.as_ref().filter(|session| session.mechanism.is_some());
         before.is_none_or(|before| (&before.user, before.mechanism) == (&next.user, next.mechanism))

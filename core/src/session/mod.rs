@@ -69,7 +69,7 @@ pub struct Sessions {
     none_idle_until: Monotonic,
     unsent: UnsentBytes,
     work: Work,
-    /// Connections whose user has had its share of a turn.
+    /// Connections whose user has used up its work budget for the turn.
     await_turn: Queues,
     /// When the last turn was.
     turn: Monotonic,
@@ -265,8 +265,7 @@ impl Sessions {
         (id, reason)
     }
 
-    /// Delays a request that has not started, and all later ones of its connection. [`Sessions::next_request`] returns
-    /// it at `until`.
+    /// Delays an unstarted request and later ones of its connection. [`Self::next_request`] returns it at `until`.
     pub fn throttle(&mut self, request: Request, until: Monotonic) {
         let id = request.context.id.connection;
         self.connections.get_mut(&id).expect("the request has just come from it").is_throttled = true;
@@ -319,13 +318,11 @@ impl Sessions {
         }
     }
 
-    /// Handles a credit report from the driver.
     pub fn credit(&mut self, now: Now, id: ConnectionId, report: CreditReport) {
         self.admission.report(now.monotonic, id, report);
     }
 
-    /// Gives the driver credit for requests that could start. `throttled_until` tells when a client's quota allows an
-    /// API again.
+    /// Grants read credit for requests that could start. `throttled_until`: when a client's quota allows an API again.
     pub fn admit(
         &mut self,
         now: Now,
@@ -379,15 +376,13 @@ impl Sessions {
             if connection.is_taken() {
                 self.stalls.remove(id);
             } else if self.await_response_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
-                // A partial write resets the stall timer only if no request waits for the memory, or a trickle could
-                // hold it forever.
+                // A partial write resets the timer only if no request needs the memory, so trickling cannot hold it.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);
         }
     }
 
-    /// Stores the reply to a request.
     pub fn reply(&mut self, id: RequestId, reply: Reply) {
         if let Some(connection) = self.connections.get_mut(&id.connection) {
             let before = connection.held_bytes();
@@ -464,9 +459,8 @@ impl Sessions {
         Some(id)
     }
 
-    /// Sends the ready responses; [`Sessions::admit`] returns their credit. Returns the connections that a reply
-    /// closed, whose later requests get no response. They count until the driver reports them closed, since their last
-    /// responses may take long.
+    /// Sends the ready responses; [`Self::admit`] returns their credit. Returns the connections that a reply closed;
+    /// their later requests get no response. They count until the driver reports the close, since sending may be slow.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         self.turn = now.monotonic;
         effects.client_logins.append(&mut self.logins);
@@ -518,8 +512,7 @@ impl Sessions {
         crowded.map(|(since, id)| (since + CLIENT_STALL_CROWDED_MAX, id)).into_iter().chain(any).min()
     }
 
-    /// When [`Sessions::close_stalled`] has something to do, or a request is due that waits for a quota or for its
-    /// user's turn.
+    /// When [`Self::close_stalled`] has work, or a request that waits for a quota or its user's turn is due.
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let login = self.unauthenticated.values().next().copied();
         let throttled = self.throttled.keys().next().map(|(until, ..)| *until);

@@ -27,7 +27,6 @@ pub struct Request {
 /// Everything about a request but its body. It does not keep the request's frame in memory.
 #[derive(Clone, Debug)]
 pub struct RequestContext {
-    /// Identifies the request and its connection.
     pub id: RequestId,
     pub api: ApiKey,
     pub version: i16,
@@ -63,8 +62,7 @@ impl Client {
         self.login.session.as_ref().map(|session| UserId::of(&session.user))
     }
 
-    /// The user whose share a request takes. `None` without a login, and for the administrator, who may exceed the
-    /// shares.
+    /// The user that per-user limits charge. `None` without a login, and for the administrator, who is exempt.
     pub fn owner(&self) -> Option<UserId> {
         self.user_id().filter(|_| self.user() != ADMIN)
     }

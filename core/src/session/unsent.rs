@@ -1,7 +1,6 @@
 //! The responses of one connection that are not yet written to its socket.
 //!
-//! Invariant: a response counts in full until its last byte is written, because any slice keeps its whole allocation
-//! alive.
+//! Invariant: a response counts in full until its last byte is written, since any slice keeps its allocation alive.
 
 use std::collections::VecDeque;
 

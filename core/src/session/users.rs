@@ -47,8 +47,7 @@ impl UnsentBytes {
         self.counted_for(user) < self.budget + RESPONSE_RESERVE_BYTES
     }
 
-    /// Whether the user alone holds all the memory. Then not even its Produce requests start: their responses can be
-    /// large too.
+    /// Whether the user alone holds all the memory. Then even its Produce requests wait: their responses can be large.
     pub(super) fn has_all(&self, user: Option<UserId>) -> bool {
         self.shares.of(user) >= self.budget
     }

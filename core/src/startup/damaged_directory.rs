@@ -1,8 +1,7 @@
 //! Decides whether a start that finds unexplained damage may abandon the directory's contents.
 //!
-//! A node that may have lost votes or acknowledgements must never use its old id. It first reads everything again, in
-//! case a read error was transient. Then it begins a new incarnation: its files move to `previous/`, and other nodes
-//! refill it.
+//! A node that may have lost votes or acknowledgements must never use its old id. It first rereads everything, in case
+//! an error was transient. Then it begins a new incarnation: its files move to `previous/`, and other nodes refill it.
 //!
 //! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files
 //! of a newer build, a failed write and a single failed read never cause that either.

@@ -271,8 +271,7 @@ impl Found {
         // Keep the old log's entries after the snapshot, as the original switch did.
         let before = self.groups.remove(&group).expect("a group that is not here was handled above");
         found.start.keep_suffix(&before.start.log, before.start.hard_state.commit);
-        // Keep the old write number, so that later records of this write count too: start-up may merge several writes
-        // into one.
+        // Keep the old write number, so that later records of this write count too: start-up may merge writes.
         self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });
         Ok(())
     }

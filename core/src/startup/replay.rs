@@ -48,7 +48,6 @@ impl HasLog for (FoundGroup, Machine) {
     }
 }
 
-/// The result of the replay.
 pub(super) struct Replayed {
     pub(super) wal: Wal,
     pub(super) replicas: BTreeMap<GroupId, Replica>,

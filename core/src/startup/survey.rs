@@ -33,8 +33,7 @@ use crate::{
     replication::group::{GroupStart, Payload},
 };
 
-/// A read-only scan of a data directory. [`Survey::poll`] must be called after any number of calls of
-/// [`Survey::handle`].
+/// A read-only scan of a data directory. [`Survey::poll`] must follow any number of calls of [`Survey::handle`].
 pub(crate) struct Survey {
     wal: WalConfig,
     has_wal: bool,
@@ -52,7 +51,7 @@ enum Stage {
     Done,
 }
 
-/// One replica as a start would find it.
+/// One replica as start-up would find it.
 #[derive(Debug)]
 pub(crate) struct SurveyedGroup {
     pub(crate) creation: GroupCreation,

@@ -1,6 +1,6 @@
-//! Markers that nothing outside of this node can delay: for the simulator's checks. Never for decisions.
+//! Transaction markers that only this node can delay, for the simulator's checks. Never used for decisions.
 //!
-//! Reads the replicated states and the Raft groups, and nothing of the code that sends markers.
+//! Reads only the replicated states and the Raft groups, independently of the code that sends markers.
 
 use crate::{
     broker::Broker,
@@ -20,8 +20,7 @@ pub struct AwaitedMarker {
     pub number: u64,
 }
 
-/// The pending markers whose coordinator and partition this node leads, if the partition takes proposals and has
-/// applied its whole log.
+/// Pending markers whose coordinator and partition are led here, if the partition takes proposals and is fully applied.
 pub(crate) fn awaited_markers(broker: &Broker) -> Vec<AwaitedMarker> {
     let mut awaited = Vec::new();
     for (id, replica) in broker.replicas.iter() {
@@ -39,7 +38,7 @@ pub(crate) fn awaited_markers(broker: &Broker) -> Vec<AwaitedMarker> {
     awaited
 }
 
-/// The term in which this node leads the coordinator, if that has decided the transaction and not completed it.
+/// The term in which this node leads the coordinator, if the transaction is decided but not complete.
 fn term_if_decided(broker: &Broker, coordinator: GroupId, producer: ProducerId, number: u64) -> Option<Term> {
     let term = broker.replicas.led_term(coordinator).filter(|_| broker.coordinators.runtime().leads(coordinator))?;
     let is_it = |phase| matches!(phase, Phase::Ending(it) if (it.producer.id, it.number) == (producer, number));

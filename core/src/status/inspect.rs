@@ -12,7 +12,6 @@ use crate::{
     storage::{RepairCounts, ScrubCounts},
 };
 
-/// The internal state of one node.
 #[derive(Clone, Debug)]
 pub struct Inspection {
     pub node: NodeId,
@@ -71,7 +70,6 @@ pub struct Outstanding {
     pub requests: usize,
     /// Requests that watch a partition.
     pub watched: usize,
-    /// Requests with a time limit.
     pub deadlines: usize,
     /// Calls to the metadata group.
     pub calls: usize,
@@ -79,7 +77,6 @@ pub struct Outstanding {
     pub commands: usize,
     /// Pending read index requests, for partitions and for the metadata.
     pub confirmations: usize,
-    /// Reads from the disk.
     pub reads: usize,
     /// Requests that wait for producer ids.
     pub producer_ids: usize,
@@ -98,7 +95,6 @@ pub enum Depth {
     Deep,
 }
 
-/// The internal state of one replica.
 #[derive(Clone, Debug)]
 pub struct GroupInspection {
     pub group: GroupId,

@@ -1,7 +1,6 @@
-//! Collects the metrics of a node: see [`crate::metrics`]. A counter lives in the part that counts it.
+//! Collects the metrics of a node: see [`crate::metrics`]. Each component keeps its own counters.
 //!
-//! Only the leader reports a partition, and only the coordinator reports a consumer group, so that sums over all nodes
-//! count nothing twice.
+//! Only the leader reports a partition, and only the coordinator a consumer group, so sums count nothing twice.
 
 use std::borrow::Cow;
 

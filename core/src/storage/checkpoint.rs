@@ -33,8 +33,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// WAL growth after which a checkpoint is due once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at
-/// start-up.
+/// WAL growth that triggers a checkpoint once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at start-up.
 const CHECKPOINT_GROWTH_BYTES: u64 = 64 << 20;
 /// The image of a state machine above this size gets a file of its own.
 const IMAGE_INLINE_BYTES_MAX: usize = 1 << 20;
@@ -109,7 +108,6 @@ pub(crate) struct Checkpoints {
     found_images: Vec<FileName>,
     /// Obsolete checkpoints found at start-up. Each is deleted once no log refers to its entries.
     held: BTreeSet<CheckpointNumber>,
-    /// Files that are no longer needed.
     obsolete: Vec<FileName>,
     removals: BTreeMap<OperationId, FileName>,
 }
@@ -193,7 +191,6 @@ impl Checkpoints {
         capture.into_iter().flat_map(|capture| &capture.needs)
     }
 
-    /// A reader for the newest checkpoint.
     pub(crate) fn reader_of_newest(&self) -> Option<Reader> {
         self.newest().map(|number| Reader::new(self.key, number))
     }
@@ -227,8 +224,7 @@ impl Storage {
         self.checkpoints.wanted = true;
     }
 
-    /// Requests the shutdown checkpoint, unless one is in progress or nothing has changed. Returns the number to wait
-    /// for.
+    /// Requests the shutdown checkpoint, unless one is in progress or nothing changed. Returns the number to wait for.
     pub(crate) fn begin_last_checkpoint(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
         let checkpoints = &mut self.checkpoints;
         let begun = CheckpointNumber(checkpoints.next.0 - 1);

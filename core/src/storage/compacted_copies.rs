@@ -40,7 +40,6 @@ pub(super) struct CompactedCopies {
     /// Copies in progress. At most [`TRANSFERS_MAX`] receive data; the others look for a source.
     copies: BTreeMap<GroupId, Copy>,
     last_number: u64,
-    /// Responses to send.
     responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
@@ -114,7 +113,6 @@ impl CompactedCopies {
         }
     }
 
-    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.wanted.remove(&group);
         self.copies.remove(&group);

@@ -1,8 +1,7 @@
 //! Compacts the partitions of topics that keep the newest record of each key.
 //!
-//! The leader of a partition proposes the target offset in a command, and each replica then runs a pass over its own
-//! log. Partitions get a thread in the order in which they became due. The computation runs in jobs, so it delays no
-//! request.
+//! A partition's leader proposes the target offset in a command, and each replica then runs a pass over its own log.
+//! Partitions get a thread in the order they became due. The computation runs in jobs, so it delays no request.
 //!
 //! Invariant: a pass removes only records that the command allows, and a leader proposes the next compaction only after
 //! finishing the last. A replica that lacks records copies the compacted file instead of compacting.
@@ -26,7 +25,7 @@ use crate::{
 
 /// The backoff range after a pass hit damage or a full disk.
 const PAUSES: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(300);
-/// An unused throttle accumulates for this long, so that the time of a step does not lower the rate.
+/// Unused I/O budget accumulates for this long, so that the duration of a step does not lower the rate.
 const CREDIT: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -116,7 +115,6 @@ impl Compactions {
         self.want(group);
     }
 
-    /// Drops the state of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.due.remove(group);
         self.passes.remove(&group);
@@ -172,7 +170,6 @@ impl Compactions {
     }
 }
 
-/// The partition of a pass.
 fn partition_of<'a>(host: &'a mut Host<'_>, group: GroupId) -> &'a mut Partition {
     host.replicas.partition_mut(group).expect("a group that goes is forgotten")
 }

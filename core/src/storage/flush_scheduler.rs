@@ -40,8 +40,7 @@ pub(super) struct FlushScheduler {
     /// The current memory limit. It exceeds the budget for a while after a large replay.
     memory_max: usize,
     unsynced: u64,
-    /// The used part of [`SEGMENTS_UNSYNCED_SHARED`]. It may exceed that limit, because segments rolled by size count
-    /// too.
+    /// The used part of [`SEGMENTS_UNSYNCED_SHARED`]. It may exceed that, because segments rolled by size count too.
     extra_segments: usize,
     writing: usize,
     /// Logs that the last scan chose to flush and that have not started yet.
@@ -111,7 +110,6 @@ impl FlushScheduler {
         self.budget
     }
 
-    /// Records that batches were appended to a log.
     pub(super) fn appended(&mut self, group: GroupId, at: Monotonic) {
         self.logs.entry(group).or_default().appended = at;
         self.touched.insert(group);
@@ -226,7 +224,6 @@ impl FlushScheduler {
         self.logs.keys().copied()
     }
 
-    /// The unsynced bytes of each log.
     pub(super) fn unsynced_each(&self) -> impl Iterator<Item = (GroupId, u64)> {
         self.logs.iter().map(|(group, live)| (*group, live.unsynced))
     }
@@ -236,7 +233,6 @@ impl FlushScheduler {
         self.memory
     }
 
-    /// Whether the logs exceed their memory limit.
     pub(super) fn is_full(&self) -> bool {
         self.memory > self.memory_max
     }

@@ -1,7 +1,7 @@
 //! Frames that are kept alive by the batches in them.
 //!
 //! A batch of 32 KiB or more is never copied: it is a slice of its frame and keeps the whole frame in memory. Other
-//! budgets count only the slice, so large frames are also counted here in full, until this handle is their last. When
+//! budgets count only the slice, so large frames are also counted here in full, until nothing else refers to them. When
 //! they exceed the tail and entry budgets together, all applied batches are flushed and dropped from memory.
 //!
 //! Invariant: an uncounted frame is smaller than the smallest shared batch, so no slice keeps it alive for long.

@@ -18,8 +18,7 @@ pub(super) struct IndexCache {
 }
 
 impl IndexCache {
-    /// Called in every turn with the bytes of side files that were read. Needs no deadline: nothing grows on an idle
-    /// node.
+    /// Called each turn with the bytes read from side files. Needs no deadline: nothing grows on an idle node.
     pub(super) fn poll(&mut self, host: &mut Host<'_>, now: Monotonic, loaded_bytes: usize) {
         let budget = host.config.resources.segment_index_bytes;
         self.loaded_bytes += loaded_bytes;

@@ -2,10 +2,9 @@
 //!
 //! [`Storage`] owns the schedules, budgets and open operations of that work, and no code outside this directory sees
 //! them. It reaches the rest of the node through a [`Host`] and reports [`StorageEvent`]s. The bytes of one log are a
-//! [`PartitionLog`], which lies beside the partition's state so that apply changes both at once.
+//! [`PartitionLog`], which is stored with the partition's state so that apply changes both at once.
 //!
-//! Start-up and `kauri recover` have no peers or clients. They use the parts that need none: [`OpeningLogs`] and
-//! [`LogWriter`].
+//! Start-up and `kauri recover` have no peers or clients, and use only [`OpeningLogs`] and [`LogWriter`].
 //!
 //! Invariant: code that changes a [`PartitionLog`] notifies [`Storage`] in the same turn. Storage knows no Kafka API
 //! and proposes nothing.
@@ -77,7 +76,7 @@ use crate::{
     waits::ReadOutcome,
 };
 
-/// See the module head.
+/// The schedules, budgets and pending operations of checkpoints and partition logs.
 pub struct Storage {
     checkpoints: Checkpoints,
     moves: MoveBudgets,
@@ -163,7 +162,7 @@ pub(crate) struct LogCounts {
 }
 
 impl Storage {
-    /// Takes over from start-up.
+    /// Creates the storage of a running node from the results of start-up.
     pub(crate) fn new(
         now: Monotonic,
         config: &NodeConfig,
@@ -260,7 +259,6 @@ impl Storage {
         self.compaction_applied(host, group);
     }
 
-    /// Records that batches were appended to a log.
     pub(crate) fn appended(&mut self, now: Monotonic, group: GroupId) {
         self.writer.scheduler.appended(group, now);
     }
@@ -289,7 +287,7 @@ impl Storage {
         self.writer.scheduler.want(group);
     }
 
-    /// Removes the files of a replica once `write`, which records its end, is durable.
+    /// Removes the files of a replica once `write`, which records its removal, is durable.
     pub(crate) fn remove(&mut self, group: GroupId, replica: Replica, write: WriteNumber) {
         self.checkpoints.replica_removed(group, replica.group.replica());
         self.writer.scheduler.touch(group);
@@ -327,7 +325,7 @@ impl Storage {
         self.reads.start(id, action, Purpose::Repair { read, asked: Box::new(asked) });
     }
 
-    /// Issues a read with those of this turn. The caller takes its result.
+    /// Queues a read for this turn. The caller handles its result.
     pub(crate) fn issue(&mut self, operation: DiskOperation) {
         self.reads.issue(operation);
     }

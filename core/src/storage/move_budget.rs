@@ -22,8 +22,7 @@ const WINDOW: Duration = Duration::from_secs(5);
 const RATE_STEP: u64 = 8 << 20;
 /// Unused budget accumulates for this long, so that the round trip of a request does not lower the rate.
 const CREDIT: Duration = Duration::from_millis(100);
-/// The rate grows if it has delayed moves for this long in a window. A node may serve moves for only a part of the
-/// time.
+/// The rate grows if it has delayed moves for this long in a window. A node may serve moves only part of the time.
 const DELAY_TO_GROW: Duration = Duration::from_millis(500);
 /// WAL writes count as slow above 1.5 times their usual duration plus this margin.
 const WRITE_SLACK: Duration = Duration::from_millis(5);

@@ -1,7 +1,6 @@
 //! The files of all partitions, opened a bounded number at a time.
 //!
-//! Invariant: a completion goes to the one log that asked for it, so that a start costs the same per partition however
-//! many there are.
+//! Invariant: a completion goes directly to its log, so the start-up cost per partition is constant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +11,7 @@ use crate::{
     time::Monotonic,
 };
 
-/// Partitions whose files a start opens at the same time: enough to keep the disk's threads busy, and few descriptors.
+/// Partitions that start-up opens concurrently: enough to keep the I/O threads busy, with few file descriptors.
 const STARTUP_LOGS_MAX: usize = 64;
 
 #[derive(Default)]

@@ -1,8 +1,7 @@
 //! Disk reads on behalf of requests and groups.
 //!
 //! Invariant: every read plan is given back to its log, even if the bytes are no longer needed, because an open plan
-//! keeps its file from being deleted. The number of reads under way for clients is bounded by the requests that wait
-//! for them.
+//! keeps its file from being deleted. Pending reads for clients are bounded by the requests that wait for them.
 
 use std::collections::BTreeMap;
 
@@ -128,7 +127,6 @@ pub(super) enum Purpose {
         node: NodeId,
         request: compacted::PeerRequest,
     },
-    /// A read by the scrubber.
     Scrub {
         group: GroupId,
         plan: ScrubPlan,
@@ -178,7 +176,6 @@ impl Reads {
         self.open.contains_key(&operation)
     }
 
-    /// The number of pending reads.
     pub(super) fn len(&self) -> usize {
         self.open.len() + self.entries.len()
     }
@@ -624,8 +621,7 @@ fn resolve(batches: &Batches, log_start: Offset, goal: i64) -> Result<Result<Fou
     for batch in RecordBatches::new(bytes) {
         let batch: BatchView = batch.map_err(|_| ErrorCode::CorruptMessage)?;
         let leader_epoch = LeaderEpoch(batch.header().partition_leader_epoch);
-        // If the records are too large or malformed, return the batch's first offset: the client reads extra, but
-        // misses nothing.
+        // For oversized or malformed records, return the batch's first offset: clients read extra but miss nothing.
         let first_of_batch = Found {
             offset: Offset(batch.header().base_offset).max(log_start),
             timestamp: Wall(batch.header().max_timestamp),

@@ -16,7 +16,6 @@ use crate::{
     time::{Monotonic, Now, Wall},
 };
 
-/// The time of the next retention check.
 #[derive(Debug)]
 pub(super) struct RetentionClock {
     at: Monotonic,

@@ -1,9 +1,8 @@
 //! The scrubber: slowly reads all segments and the newest checkpoint with its images, to find damage early.
 //!
-//! It issues one read at a time, at a configured rate, and slows down while the node is busy. Checkpoints store its
-//! position. Damaged segments are marked for repair; a damaged checkpoint is replaced at once. The digest of each
-//! intact closed segment is compared with the other replicas. Invariant: intact replicas that differ are only reported,
-//! never overwritten.
+//! It reads serially at a configured rate, and slows down while the node is busy. Checkpoints store its position.
+//! Damaged segments are marked for repair; a damaged checkpoint is replaced at once. Replicas compare the digest of
+//! each intact closed segment. Invariant: intact replicas that differ are only reported, never overwritten.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -65,8 +64,7 @@ pub(super) struct Scrub {
     begin_at: Monotonic,
     /// The round began where an earlier process stopped, so a whole one follows at once.
     is_resumed: bool,
-    /// The partition being scrubbed, and its end offset at the start. The bound is needed because it may grow faster
-    /// than it is read.
+    /// The partition being scrubbed, and its initial end offset as a bound, since it may grow faster than it is read.
     end: Option<(GroupId, Offset)>,
     /// Whether the next scrub read was already postponed once in favour of clients and peers.
     has_yielded: bool,

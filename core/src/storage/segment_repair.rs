@@ -52,8 +52,7 @@ pub struct RepairCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentRepairs {
-    /// Groups with unrepaired damage, and the position at which each resumes, so that one failure does not block later
-    /// chunks.
+    /// Groups with unrepaired damage, and where each resumes, so that one failure does not block later chunks.
     damaged: BTreeMap<GroupId, u64>,
     /// The order in which the damaged groups are repaired.
     queue: WorkQueue,
@@ -61,7 +60,6 @@ pub(super) struct SegmentRepairs {
     /// The earliest time for the next repair.
     begin_at: Monotonic,
     last_number: u64,
-    /// Responses to send.
     responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
@@ -165,14 +163,12 @@ impl SegmentRepairs {
         self.queue.push(group);
     }
 
-    /// Drops all repair state of a group.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.damaged.remove(&group);
         self.queue.remove(group);
         self.job.take_if(|job| job.group == group);
     }
 
-    /// Allocates a request number.
     pub(super) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -421,8 +417,7 @@ impl Storage {
             fetching.drop_received();
             return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.request_next(host, now) };
         }
-        // Accept a single verified copy if no other member has one: a member that is catching up may depend on this
-        // repair.
+        // Accept a single verified copy if no other member has one: a lagging member may depend on this repair.
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;

@@ -1,7 +1,7 @@
 //! Limits the small segments of a node, so that `segment.ms` and the timestamps of producers cannot use up its inodes.
 //!
-//! Invariant: while the node has fewer than [`SEGMENTS_SMALL_SHARED`], every log rolls its segments as configured.
-//! Beyond that, each log that has some gets an equal part of that number, and rolls further segments only by size.
+//! Invariant: below [`SEGMENTS_SMALL_SHARED`] small segments, every log rolls as configured. Beyond that, the logs with
+//! small segments share that number equally, and roll further segments only by size.
 
 use std::time::Duration;
 
@@ -9,8 +9,7 @@ use slog::{Logger, warn};
 
 use crate::time::Monotonic;
 
-/// Additional small segments that all partitions of a shard share. Beyond this, the partitions with the most stop
-/// rolling by age.
+/// Additional small segments that a shard's partitions share. Beyond this, those with the most stop rolling by age.
 const SEGMENTS_SMALL_SHARED: usize = 50_000;
 const COUNT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -22,8 +21,7 @@ pub(super) struct SmallSegments {
 }
 
 impl SmallSegments {
-    /// Called periodically with [`extra_small_segments`](crate::log::segment::PartitionLog::extra_small_segments) of
-    /// all logs.
+    /// Updates the limit from each log's `extra_small_segments`. Called periodically.
     pub(super) fn count(&mut self, now: Monotonic, of_logs: impl Iterator<Item = usize>, logger: &Logger) {
         if now < self.count_at {
             return;

@@ -31,8 +31,7 @@ const REPEAT: Duration = Duration::from_millis(500);
 const RESPONSE_VALID: Duration = Duration::from_secs(2);
 /// Both sides forget a verification that was not needed for this long. A pass survives an election.
 const EXPIRY: Duration = Duration::from_secs(20);
-/// Reads pause for as long as they took, leaving half of the disk's time to clients. Timers are too coarse for shorter
-/// pauses.
+/// Reads pause as long as they took, leaving clients half the disk's time. Timers are too coarse for shorter pauses.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_millis(100);
 
@@ -157,8 +156,8 @@ impl Verifications {
 }
 
 impl Storage {
-    /// Whether these replicas of a group that `leader` leads here are intact. If that is not known, they are requested
-    /// to verify themselves, and each response causes a [`StorageEvent::Verified`].
+    /// Whether these replicas of a group led here are known to be intact. If not, requests their verification; each
+    /// response causes a [`StorageEvent::Verified`].
     pub(crate) fn are_verified(
         &mut self,
         now: Monotonic,

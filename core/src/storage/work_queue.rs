@@ -1,7 +1,6 @@
 //! The order in which partitions get their turn at one kind of background work.
 //!
-//! Invariant: first come, first served. A partition whose work failed backs off exponentially, without delaying the
-//! others.
+//! Invariant: first come, first served. A partition whose work failed backs off exponentially, without delaying others.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 

@@ -94,8 +94,7 @@ impl Storage {
         earliest(look, waits_for_pace.then_some(self.writer.pace.allowed_at()))
     }
 
-    /// Starts flushes: first those that a checkpoint or snapshot transfer waits for, then those chosen by the last
-    /// scan.
+    /// Starts flushes: first those that a checkpoint or snapshot transfer waits for, then those from the last scan.
     fn begin_writes(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         if self.writer.scheduler.waits_for_room(now.monotonic) {
             return;

@@ -65,8 +65,7 @@ impl LogWriter {
         self.scheduler.wake(group);
     }
 
-    /// Runs `append`, which may add batches to the log. Bounds the number of unsynced segments, over all logs, that
-    /// were rolled by age.
+    /// Runs `append`, which may add batches to the log. Bounds the total of unsynced segments rolled by age.
     pub(crate) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
         self.scheduler.appending(holder, append)
     }
@@ -111,7 +110,7 @@ impl LogWriter {
         log.handle(operation, result).map(drop)
     }
 
-    /// Passes a result to its log. Ignores operations of others.
+    /// Passes a result to its log. Ignores other operations.
     pub(crate) fn handle(
         &mut self,
         groups: &mut BTreeMap<GroupId, impl HasLog>,

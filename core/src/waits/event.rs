@@ -16,32 +16,51 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A proposed batch was applied, or will not be as far as this node knows.
-    Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
+    Appended {
+        part: u32,
+        outcome: Result<AppendOutcome, ErrorCode>,
+    },
     /// The partition's high watermark, read after a majority confirmed the leader (ReadIndex).
-    Confirmed { part: u32, result: Result<Offset, ErrorCode> },
-    /// A disk read has completed.
-    Read { part: u32, outcome: ReadOutcome },
+    Confirmed {
+        part: u32,
+        result: Result<Offset, ErrorCode>,
+    },
+    Read {
+        part: u32,
+        outcome: ReadOutcome,
+    },
     /// A controller call has ended. If the command was applied, this node's image includes it.
-    Controller { part: u32, outcome: Result<MetadataOutcome, ControllerError> },
+    Controller {
+        part: u32,
+        outcome: Result<MetadataOutcome, ControllerError>,
+    },
     /// This node's image includes everything committed before the read was requested.
     MetadataConfirmed,
     /// All reachable nodes have caught up with this node's image.
-    AppliedEverywhere { unreachable: Vec<NodeId> },
+    AppliedEverywhere {
+        unreachable: Vec<NodeId>,
+    },
     /// The driver has verified a password or a token.
-    Verified { result: Verified },
+    Verified {
+        result: Verified,
+    },
     /// Producer ids arrived.
     ProducerIds,
     /// A coordinator's reply to a command, or an error.
-    Coordinator { part: u32, outcome: Result<AnyReply, ErrorCode> },
+    Coordinator {
+        part: u32,
+        outcome: Result<AnyReply, ErrorCode>,
+    },
     /// The coordinator has decided a transaction that a client wanted aborted.
-    Aborted { part: u32, result: Result<(), ErrorCode> },
+    Aborted {
+        part: u32,
+        result: Result<(), ErrorCode>,
+    },
     /// A watched partition's high watermark or leader has changed.
     Woken,
-    /// The request's deadline has passed.
     Deadline,
 }
 
-/// The result of a disk read.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
     Records(Batches),

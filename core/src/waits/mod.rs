@@ -39,8 +39,7 @@ impl Waits {
         self.watch.add(group, request);
     }
 
-    /// The group's high watermark or leader has changed. Its watchers get one [`Event::Woken`] at the next
-    /// [`Self::poll`].
+    /// Signals a new high watermark or leader. The group's watchers get one [`Event::Woken`] at the next poll.
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.watch.wake(group);
     }
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queued_event_asks_for_a_turn_at_once() {
+    fn a_queued_event_makes_the_next_turn_due_at_once() {
         let mut waits = Waits::default();
         waits.set_deadline(request(1), Monotonic(50));
         waits.watch(GroupId(7), request(1));

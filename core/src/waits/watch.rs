@@ -1,7 +1,6 @@
 //! Tracks which requests to wake when a partition's high watermark or leader changes.
 //!
-//! Invariant: a request is registered at most once per group and woken at most once per turn, however many of its
-//! partitions changed.
+//! Invariant: a request is registered at most once per group, and woken at most once per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +43,6 @@ impl Watch {
         self.woken.extend(self.by_request.keys());
     }
 
-    /// The number of watching requests.
     pub(super) fn len(&self) -> usize {
         self.by_request.len()
     }

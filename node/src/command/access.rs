@@ -1,7 +1,6 @@
 //! How client commands authenticate: TLS, logins, or the cluster key of the local node.
 //!
-//! Invariant: secrets come from files, never from flag values. A command that is given or finds any credential uses
-//! TLS.
+//! Invariant: secrets come from files, never from flag values. Any credential, given or found, enables TLS.
 
 use std::{
     env,
@@ -177,8 +176,7 @@ impl Access {
     }
 }
 
-/// Finds the cluster key. The local node's key is skipped if it is unreadable, because the user is then not its
-/// operator.
+/// Finds the cluster key. Skips the local node's key if it is unreadable: the user is then not its operator.
 pub(super) fn find_cluster_key() -> Option<PathBuf> {
     env::var_os(KEY_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from).or_else(|| {
         let path = PathBuf::from(node_setting(Key::ClusterKey).unwrap_or_else(|| NODE_KEY.to_owned()));

@@ -1,4 +1,4 @@
-//! `kauri acl`: rules that say who may do what.
+//! `kauri acl`: adds, removes and lists ACLs.
 //!
 //! Invariant: `remove` with the flags of an `allow` or a `deny` removes exactly the rules that command added. The
 //! broker validates the rules.

@@ -190,8 +190,7 @@ pub(super) struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    /// The next batch, or `None` once all partitions are read to their ends. Waits indefinitely while at least one
-    /// partition responds.
+    /// The next batch, or `None` once all partitions are at their ends. Keeps waiting while any partition responds.
     pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
         let check = if self.ends.is_some() { END_CHECK } else { STALL_CHECK };
         loop {

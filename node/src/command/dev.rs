@@ -197,7 +197,7 @@ fn refuse_server_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Any free ports: an address in a node's configuration overrides the one that the cluster remembers.
+/// Binds arbitrary free ports. A node's configured peer address overrides the one stored in the cluster.
 fn peer_listeners(nodes: u16) -> Result<Vec<TcpListener>, Failure> {
     (0..nodes).map(|_| TcpListener::bind((HOST, 0)).map_err(Failure::System)).collect()
 }

@@ -1,7 +1,7 @@
 //! `kauri doctor`: why partitions cannot be written, what holds their consumers back, and what to do.
 //!
-//! Combines what the replicas on all nodes report: [`ClusterView::findings`]. Invariant: a partition counts as writable only
-//! if its leader says so itself, has a majority of working voters, and applies what it has appended. Changes nothing.
+//! [`ClusterView::findings`] combines the reports of all replicas. Invariant: a partition counts as writable only if
+//! its leader confirms it, has a majority of working voters, and applies its appended entries. Changes nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(250);
 /// How long the command rechecks a partition that seems unavailable. An election or a write takes less.
 const ELECTION: Duration = Duration::from_secs(4);
 
-/// A node that is down for less is probably restarting.
+/// A node that has been down for less than this is probably restarting.
 const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
 /// An upgrade that has not been finalized is reported after this time.
 const LONG_UNFINALIZED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -179,7 +179,6 @@ impl Doctor {
     }
 }
 
-/// Topic and partition.
 type TopicPartition = (String, i32);
 
 #[derive(Debug, Default)]
@@ -659,7 +658,7 @@ mod tests {
     }
 
     #[test]
-    fn differing_histories_name_recover_or_the_offsets_that_were_given_up() {
+    fn diverged_histories_suggest_recover_or_list_the_abandoned_offsets() {
         let stopped =
             only_cause(&seen([UP, UP, NodeView::Down], None, &[], |node, it| it.has_conflict = node == 2)).unwrap();
         assert_eq!(stopped, Cause::HistoriesDiffer { down: vec![3] });
@@ -681,7 +680,7 @@ mod tests {
     const LOST: VoterReport = VoterReport { node_id: -1, is_up: false, is_in_sync: false, is_lost: true };
 
     #[test]
-    fn recover_is_named_only_if_no_node_can_help() {
+    fn recover_is_suggested_only_if_no_node_can_help() {
         let lost = |nodes, from: usize| only_cause(&seen(nodes, None, &[], |_, it| it.voters[from..].fill(LOST)));
         assert_eq!(lost([UP, UP, UP], 1), Some(Cause::MajorityLost));
         assert!(Cause::MajorityLost.advice().contains("kauri recover"));
@@ -716,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_is_named_when_it_is_not_finalized_for_a_week() {
+    fn an_upgrade_left_unfinalized_for_a_week_is_reported() {
         let findings = |days: u64| {
             let balance = Balance {
                 controller: 1,
@@ -780,7 +779,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_is_behind_stops_nothing() {
+    fn a_lagging_replica_does_not_stop_its_partition() {
         let found = cause([UP, UP, NodeView::Down], Some(1), &[1, 2]).unwrap();
         assert_eq!(found, Cause::NotInSync { nodes: vec![3] });
         assert!(!found.stops());

@@ -1,7 +1,6 @@
 //! Records as lines of text: what `kauri produce` reads and `kauri consume` prints.
 //!
-//! Invariant: `produce --json` reads the output of `consume --json` back as the same key, value and headers, for any
-//! bytes.
+//! Invariant: any key, value and headers round-trip from `consume --json` to `produce --json`.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
@@ -19,7 +18,6 @@ pub(crate) struct Line {
     pub(crate) timestamp: Option<i64>,
 }
 
-/// Where a record was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) partition: i32,

@@ -1,8 +1,7 @@
 //! `kauri node maintenance`: prepares nodes for a stop.
 //!
-//! Invariant: it exits with 0 only if every group keeps a majority without these nodes and without the others in
-//! maintenance, unless the operator passes `--allow-unavailable`. Does not stop anything, and does not decide: it sends
-//! CheckStop.
+//! Invariant: without `--allow-unavailable`, it exits with 0 only if every Raft group keeps a majority without these
+//! nodes and others in maintenance. The broker decides that (CheckStop). The command stops no node.
 
 use clap::Args;
 use kauri_client::{
@@ -33,7 +32,7 @@ const NAMED_MAX: usize = 5;
                   stop would cost a majority. It waits up to --timeout for other replicas that are down or behind."
 )]
 pub(super) struct Maintenance {
-    /// Accept that partitions without another majority are unavailable while the nodes are stopped
+    /// Accept that partitions lose their majority and are unavailable while the nodes are stopped
     #[arg(long)]
     allow_unavailable: bool,
     #[command(flatten)]

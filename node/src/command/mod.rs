@@ -3,8 +3,7 @@
 //! Invariant: a command ends with an exit code and, unless it is zero, with one sentence on standard error that says
 //! what to change. Results go to standard output, everything else to standard error.
 //!
-//! Exit codes: 0 success, 1 it failed, 2 the command line or the configuration is wrong, 3 refused, because going on
-//! would endanger data.
+//! Exit codes: 0 success, 1 failure, 2 wrong command line or configuration, 3 refused to protect data.
 #![allow(clippy::result_large_err, reason = "a command fails at most once")]
 
 mod access;

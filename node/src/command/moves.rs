@@ -77,7 +77,7 @@ pub(super) fn moves_table(moves: &[Move], rows: usize) -> String {
     text + &obstacles(moves).into_values().collect::<String>()
 }
 
-/// A line for each obstacle, by its text.
+/// Maps each distinct obstacle to its line of output.
 fn obstacles(moves: &[Move]) -> BTreeMap<String, String> {
     let mut blocked: BTreeMap<&str, (&Move, usize)> = BTreeMap::new();
     for (obstacle, it) in moves.iter().filter_map(|it| Some((it.obstacle.as_deref()?, it))) {

@@ -1,7 +1,6 @@
 //! `kauri node`: lists nodes, and cordons, activates, removes and replaces them. [`super::maintenance`] drains them.
 //!
-//! Invariant: a command only records an intent in the metadata and then watches. The cluster does the work, so it goes
-//! on when the command ends.
+//! Invariant: a command only records an intent in the metadata and watches. The cluster continues without it.
 
 use std::collections::BTreeSet;
 

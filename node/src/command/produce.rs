@@ -21,7 +21,7 @@ use super::{
     lines::{Line, name_and_value},
 };
 
-/// Records that wait for their results.
+/// The maximum number of records that await their results.
 const WAITING_MAX: usize = 50_000;
 /// How many groups of lines are read ahead from standard input.
 const GROUPS_MAX: usize = 16;

@@ -96,8 +96,7 @@ fn with_factor(
         let leaving = moving.get(&(topic.name.clone(), *index)).map_or(&[][..], |it| &it.removing);
         let mut target: Vec<i32> = partition.replicas.iter().copied().filter(|node| !leaving.contains(node)).collect();
         if target.len() == factor {
-            // Reassigning to the same nodes stops the partition from regaining replicas that a removal took. A running
-            // move is left alone.
+            // Reassign to the same nodes, so that replicas lost in a removal are not restored. Skip running moves.
             if !moving.contains_key(&(topic.name.clone(), *index)) {
                 targets.push((*index, target));
             }

@@ -276,7 +276,6 @@ pub(crate) fn listen(flag: &'static str, endpoint: &Endpoint) -> Result<TcpListe
     })
 }
 
-/// A seed for a node's randomness, from the system.
 pub(crate) fn seed() -> Result<u64, Failure> {
     random_seed().map_err(Failure::System)
 }

@@ -172,8 +172,7 @@ impl Server {
     }
 }
 
-/// Without a cluster key, whoever reaches the peer port can replace a node, and whoever reaches the client port can
-/// delete every topic.
+/// Without a cluster key, anyone can replace a node through the peer port, or delete topics through the client port.
 fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     if settings.security.is_some() || settings.insecure {
         return Ok(());
@@ -186,8 +185,8 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     }
 }
 
-/// A single node that other machines can reach may have lost its disk after its cluster grew, so it waits to be
-/// dialled.
+/// Delays forming a new cluster on a single node that other machines can reach. It may have lost its disk after its
+/// cluster grew, and then its old peers will dial it.
 fn delay_formation_if_alone(config: &mut NodeConfig) {
     if let [own] = &config.peers[..]
         && is_beyond_loopback(&own.address.parse().expect("addresses of nodes were parsed"))

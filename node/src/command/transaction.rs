@@ -148,8 +148,7 @@ async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<Transac
     Ok((all, silent))
 }
 
-/// The transactions that have been running for at least `seconds`, oldest first. Skips coordinators that do not
-/// respond.
+/// The transactions running for at least `seconds`, oldest first. Skips coordinators that do not respond.
 pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<TransactionDescription>, Failure> {
     let (admin, mut old) = (cluster.admin()?, Vec::new());
     for listed in list(cluster, &RUNNING).await?.0 {

@@ -96,7 +96,7 @@ fn newest_level(balance: &Balance) -> i16 {
     balance.nodes.values().map(|node| node.newest_level).fold(balance.feature_level, i16::max)
 }
 
-/// The nodes that do not know the newest level of any node.
+/// The nodes that do not support the newest feature level in the cluster.
 fn outdated(balance: &Balance) -> Vec<i32> {
     let newest = newest_level(balance);
     balance.nodes.iter().filter(|(_, node)| node.newest_level < newest).map(|(id, _)| *id).collect()

@@ -210,7 +210,7 @@ fn bare(name: &str) -> &str {
     name.strip_prefix(USER_PREFIX).unwrap_or(name)
 }
 
-/// The name without `User:`, unless it is the built-in user or stands for all users.
+/// Strips `User:` from the name. Refuses the built-in administrator, `*` and an empty name.
 fn changeable(name: &str) -> Result<&str, Failure> {
     match bare(name) {
         ADMIN => Err(Failure::AdminIsBuiltIn),

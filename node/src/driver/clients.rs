@@ -1,7 +1,7 @@
 //! Client connections: accepts them, splits their bytes into frames, and writes the core's responses.
 //!
-//! Invariant: a socket is read only as far as the core has given credit. A connection that the core closes ends after
-//! everything sent before was written, and one that it aborts at once.
+//! Invariant: a socket is read only as far as the core has given credit. A close by the core first writes all queued
+//! bytes; an abort ends the connection at once.
 //!
 //! Does not parse frames, except that the splitter allows larger frames for Produce requests.
 
@@ -261,7 +261,7 @@ async fn read_frames(
             credit.deliver(frame.len());
             tell(events, Input::ClientFrame { connection, frame });
         }
-        // In this order, a recall sees all credit that was given before it.
+        // Read `recalled` before `added`, so that a recall sees all credit that was granted before it.
         let recalled = grants.recalled.swap(0, SeqCst);
         credit.add(grants.added.swap(0, SeqCst));
         for report in [credit.recall(recalled, &frames), credit.exhausted(&frames)].into_iter().flatten() {

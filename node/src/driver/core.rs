@@ -1,7 +1,6 @@
 //! The interface that the driver needs from a core.
 //!
-//! The product's only core is the shard of `kauri_core`; the trait exists so that the driver's own tests can script a
-//! core's effects.
+//! Production uses only the shard of `kauri_core`. The trait lets the driver's tests script a core's effects.
 
 use kauri_core::{
     io::{Effects, Input, Urgency},

@@ -29,7 +29,7 @@ use super::{
     node::{NodeEnd, NodeState},
 };
 
-/// Everything the core's effects reach.
+/// The resources that the core's effects act on.
 pub(crate) struct World {
     pub(crate) events: Events,
     pub(crate) disk: DiskQueues,
@@ -145,8 +145,7 @@ impl World {
         }
     }
 
-    /// Empties `effects`. Effects on closed connections and links are dropped: the event that reports the close is
-    /// already queued.
+    /// Drains `effects`. Drops those for closed connections and links, whose close events are already queued.
     fn carry_out(&mut self, effects: &mut Effects, inbox: &mut Inbox) -> Option<NodeEnd> {
         if let Some(exit) = effects.exit.take() {
             return Some(NodeEnd::Exit(exit));

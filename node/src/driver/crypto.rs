@@ -1,9 +1,7 @@
-//! The thread for cryptography that unauthenticated clients can cause: TLS handshakes, PBKDF2 and the signatures of
-//! tokens.
+//! The thread for cryptography that unauthenticated clients can trigger: TLS handshakes, PBKDF2, token signatures.
 //!
-//! Invariant: a flood of these takes at most this thread and its helpers, and none that serves peers or clients. A
-//! listener has a bounded number of handshakes under way, and the network that has most of them loses its oldest to a
-//! new one.
+//! Invariant: a flood occupies only this thread and its helpers, never one that serves peers or clients. Each listener
+//! bounds its pending handshakes: at the limit, it drops the oldest one of the network with the most.
 
 use std::{
     collections::{BTreeMap, VecDeque},

@@ -1,8 +1,7 @@
 //! Carries out single disk operations below one data directory.
 //!
-//! Invariant: an operation always ends with a [`DiskOutput`] or a [`DiskError`], never with a panic; and a file with
-//! writes that were not synced yet stays open, because the kernel reports a failed write-back only to descriptors that
-//! were open when it failed.
+//! Invariant: every operation returns a [`DiskOutput`] or a [`DiskError`] and never panics. A file with unsynced writes
+//! stays open, because the kernel reports a failed write-back only to descriptors open at that time.
 //!
 //! Any number of threads may carry out operations concurrently. The core is responsible for their order.
 
@@ -112,7 +111,7 @@ impl Disk {
         self.write(file, offset, &slices).map(|()| DiskOutput::Done).map_err(|error| disk_error(&error))
     }
 
-    /// Syncs the file if it has a slice of unsynced bytes. Returns the size of the next slice. See [`Pacing`].
+    /// Syncs the file once its unsynced bytes reach the slice size, and returns that size. See [`Pacing`].
     #[expect(clippy::disallowed_methods, reason = "a disk thread may block; its pause follows the time of its sync")]
     fn pace(&self, file: FileName, write_bytes: u64) -> io::Result<u64> {
         let began = Instant::now();
@@ -127,8 +126,7 @@ impl Disk {
     fn write_in_slices(&self, file: FileName, mut offset: u64, mut rest: VecDeque<Bytes>) -> io::Result<()> {
         let write_bytes = rest.iter().map(|piece| piece.len() as u64).sum();
         loop {
-            // After a failed sync earlier writes may be lost: the core must not see a full disk and just repeat this
-            // one.
+            // A failed sync may lose earlier writes. Report EIO: after ENOSPC the core would just retry this one.
             let slice_bytes = self.pace(file, write_bytes).map_err(|_| Errno::IO)?;
             let end = (offset + slice_bytes).next_multiple_of(lost_page::PAGE);
             self.write(file, offset, &take_front(&mut rest, end - offset))?;
@@ -593,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_set_aside_and_restored_however_often_that_is_repeated() {
+    fn setting_files_aside_and_restoring_them_is_idempotent() {
         let disk = Fixture::new();
         let run = |moving: Move| moving.actions().into_iter().for_each(|action| disk.done(action));
         disk.write(WAL, 0, &[b"old"]);

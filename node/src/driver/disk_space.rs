@@ -14,7 +14,7 @@ use super::{
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// Reports when the core has recovered, and then each change. A file system that has no size is not reported.
+/// Reports the disk space after recovery and on every change. Skips a file system without a size.
 pub(super) async fn report(directory: PathBuf, mut state: watch::Receiver<NodeState>, events: Events) {
     if state.wait_for(|state| state.recovered).await.is_err() {
         return;

@@ -64,7 +64,6 @@ impl DiskQueues {
     }
 }
 
-/// The disk threads and their queues.
 pub(crate) struct Started {
     pub(crate) queues: DiskQueues,
     pub(crate) threads: Vec<JoinHandle<()>>,

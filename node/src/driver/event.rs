@@ -1,7 +1,6 @@
 //! Events that a node's threads and tasks send to the core's thread.
 //!
-//! Invariant: the end of every connection and link is reported exactly once. [`SendOnDrop`] ensures that even if a task
-//! is aborted or panics.
+//! Invariant: [`SendOnDrop`] reports each connection's and link's end exactly once, even after an abort or a panic.
 
 use std::{net::IpAddr, sync::mpsc};
 
@@ -19,7 +18,7 @@ use super::{
     links::{Link, LinkFrame},
 };
 
-/// The queue into the core's thread. Unbounded: see the invariant of [`super`].
+/// The queue into the core's thread. The channel is unbounded, because the core limits each source of events.
 pub(crate) type Events = mpsc::Sender<Event>;
 
 pub(crate) enum Event {

@@ -9,8 +9,8 @@ use kauri_core::{io::Input, time::Monotonic};
 
 use super::{clock::Clock, event::Event};
 
-/// Client events per turn. Each may be a slow request, an echo may wait for two turns, and peers consider this node
-/// down after half a second.
+/// Client events per turn. Each may be a slow request, a heartbeat reply may wait for two turns, and peers consider
+/// this node down after half a second.
 const CLIENT_EVENTS_PER_TURN_MAX: usize = 256;
 /// Other events per turn, so that the effects of early events do not wait for an empty queue.
 const EVENTS_PER_TURN_MAX: usize = 4096;

@@ -27,8 +27,7 @@ pub(super) trait Bytes {
 pub(super) struct LostPages(Mutex<()>);
 
 impl LostPages {
-    /// Runs `change` on the range `changed`. If it fails on an unreadable page at an edge of the range, zeroes that
-    /// page and retries.
+    /// Runs `change` on `changed`. If an unreadable page at either edge makes it fail, zeroes that page and retries.
     pub(super) fn change<T>(
         &self,
         file: &impl Bytes,

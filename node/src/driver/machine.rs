@@ -24,8 +24,7 @@ pub(crate) fn share_of_machine(nodes: usize) -> Machine {
     }
 }
 
-/// A quarter of the machine's memory, and at most half of the cgroup's. The rest is for the page cache and socket
-/// buffers.
+/// A quarter of the machine's memory, at most half of the cgroup's. The rest is for page cache and socket buffers.
 fn default_memory(read: impl Fn(&Path) -> Option<String>) -> usize {
     let physical = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;

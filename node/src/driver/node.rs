@@ -42,13 +42,11 @@ use super::{
 };
 use crate::security::NodeSecurity;
 
-/// Links with peers have a thread of their own. Heartbeats are a few bytes, and must not wait behind thousands of
-/// clients.
+/// Peer links have their own thread, so that heartbeats do not wait behind thousands of clients.
 const LINK_THREADS: usize = 1;
 /// Threads beside each worker, for work that blocks: host names and PBKDF2.
 const BLOCKING_THREADS: usize = 2;
-/// Connections that wait to be accepted: all clients of a failed node come at once. The kernel cuts it to
-/// net.core.somaxconn.
+/// Large, because all clients of a failed node connect at once. The kernel caps it at net.core.somaxconn.
 const LISTEN_BACKLOG: u32 = 65_535;
 /// How long clients of a stopped node get to read their remaining responses.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(1500);

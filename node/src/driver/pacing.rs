@@ -11,11 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// About a millisecond of a slow SSD.
+/// A slow SSD writes this much in about a millisecond.
 pub(super) const SLICE_BYTES_MIN: u64 = 256 << 10;
 /// The slice size while the WAL is idle.
 const SLICE_BYTES_MAX: u64 = 8 << 20;
-/// Very large writes mean a backlog, as when a replica catches up.
+/// Very large writes get larger slices, because they indicate a backlog, as when a replica catches up.
 const SLICES_PER_WRITE_MAX: u64 = 12;
 const PAUSE_MAX: Duration = Duration::from_millis(5);
 const WAL_IDLE_AFTER: Duration = Duration::from_secs(1);
@@ -41,8 +41,7 @@ impl Pacing {
     }
 }
 
-/// How long to leave the device to the WAL after a slice whose sync took `took`. Larger slices mean a backlog, and get
-/// no pause.
+/// The pause for the WAL after a slice whose sync took `took`. Larger slices mean a backlog, and get none.
 pub(super) fn pause(slice_bytes: u64, took: Duration) -> Duration {
     if slice_bytes == SLICE_BYTES_MIN { took.min(PAUSE_MAX) } else { Duration::ZERO }
 }
@@ -53,7 +52,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "pacing takes real instants")]
-    fn slices_are_small_only_beside_small_wal_writes() {
+    fn slices_are_small_only_while_wal_writes_are_small() {
         let (pacing, now) = (Pacing::default(), Instant::now());
         assert_eq!(pacing.slice_bytes(now, 0), SLICE_BYTES_MAX);
         pacing.wal_wrote(now, 4096);

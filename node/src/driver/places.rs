@@ -28,7 +28,6 @@ impl ConnectionSlots {
         Self { free: Arc::new(Semaphore::new(count as usize)), count }
     }
 
-    /// Waits for a free slot.
     pub(crate) async fn take(&self) -> ConnectionSlot {
         Arc::clone(&self.free).acquire_owned().await.expect("the places are never closed")
     }

@@ -22,7 +22,6 @@ pub(crate) fn allow_many_files(logger: &Logger) {
     }
 }
 
-/// A seed for a node's randomness.
 pub(crate) fn random_seed() -> io::Result<u64> {
     let mut seed = [0; 8];
     let count = getrandom(&mut seed, GetRandomFlags::empty())?;

@@ -28,8 +28,7 @@ use tokio::{
 
 use crate::security::Socket;
 
-/// The most slices in one system call. A fetch response has two per partition, and each connection holds an array of
-/// this size.
+/// Slices per system call. A fetch response has two per partition; each connection holds an array of this size.
 const SLICES_MAX: usize = 128;
 
 /// Copying more would take the core's thread longer than waking the socket's task does.

@@ -8,8 +8,7 @@ use std::{
 
 use super::event::{Event, Events};
 
-/// Runs `body` on a thread of its own. A panic in it ends the node: the core would wait forever for the thread's
-/// results.
+/// Runs `body` on a new thread. A panic ends the node, because the core would wait forever for its results.
 pub(crate) fn spawn(name: String, events: Events, body: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     Builder::new().name(name.clone()).spawn(move || {
         // Unwind safety does not matter, because the node ends.

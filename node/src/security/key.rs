@@ -25,8 +25,7 @@ use tokio_rustls::rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
 };
 
-/// A client that names this server gets the cluster's own certificate, and must present one that the cluster key has
-/// signed.
+/// A client that names this server gets the cluster's certificate, and must present one signed by the cluster key.
 pub const ADMIN_SERVER_NAME: &str = "admin.kauri.internal";
 
 const SECRET_BYTES_MAX: u64 = 1 << 20;
@@ -73,13 +72,13 @@ impl ClusterKey {
         admin_password(&self.0[0])
     }
 
-    /// The bearer token for `/metrics` of every line.
+    /// One bearer token for `/metrics` per key.
     pub fn metrics_tokens(&self) -> Vec<Secret> {
         let token = |key: &Secret| kauri_protocol::sasl::scram::printable(key.derive("metrics token", &[]).expose());
         self.0.iter().map(|key| Secret::new(token(key))).collect()
     }
 
-    /// The CA of every line, for the trust stores of clients.
+    /// The CA certificates of all keys, for the trust stores of clients.
     pub fn ca_pem(&self) -> String {
         self.0.iter().map(|key| authority(key).pem()).collect()
     }
@@ -174,7 +173,7 @@ impl rcgen::SigningKey for AuthorityKey {
     }
 }
 
-/// The content of a file without its final newline. Its group may read it, as with the secrets that Kubernetes mounts.
+/// Reads a file without its final newline. The file may be group-readable, like secrets that Kubernetes mounts.
 pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
     let unreadable = |error| SecretError::Unreadable { path: path.to_owned(), error };
     let file = File::open(path).map_err(unreadable)?;

@@ -1,6 +1,6 @@
 //! The cryptography of a node: the cluster key, TLS for peers and clients, and the signatures of OAuth tokens.
 //!
-//! Invariant: it reports who the other end has proven to be, and decides nothing about what that user may do.
+//! Invariant: this module only authenticates the other end, and makes no authorization decisions.
 
 mod certificates;
 mod key;

@@ -64,8 +64,7 @@ fn escape(text: &str) -> String {
     escaped.collect()
 }
 
-/// `RULE:pattern/replacement/` with `L` or `U` after it to change the case, or `DEFAULT`, separated by commas
-/// (KIP-371).
+/// Comma-separated rules (KIP-371): `DEFAULT`, or `RULE:pattern/replacement/` with an optional case `L` or `U`.
 #[derive(Clone, Debug)]
 pub struct MappingRules(Vec<Rule>);
 

@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plaintext_is_taken_only_while_the_cluster_migrates() {
+    async fn plaintext_is_accepted_only_while_the_cluster_migrates() {
         for mode in [Mode::Migrate, Mode::On] {
             let node = node(1, mode, &[&ClusterKey::new_line()]);
             let [(mut peer, from_peer), (mut client, from_client)] = [sockets().await, sockets().await];

@@ -1,8 +1,6 @@
-//! Finds values that were written for another program: Kafka's lists, and what a shell or a template should have
-//! expanded.
+//! Detects values meant for another program: Kafka's lists, and unexpanded shell or template syntax.
 //!
-//! Invariant: such values are refused. Almost any text is a valid path or name, so the node would otherwise start with
-//! an unintended one.
+//! Invariant: such values are refused. Otherwise the node would start with an unintended but valid path or name.
 
 use super::Key;
 

@@ -1,8 +1,8 @@
 //! Where a server's configuration comes from: a file, then the environment, then flags, each overriding the one
 //! before.
 //!
-//! Invariant: every mistake is one sentence that names where it was made, and nothing unknown is passed over: a
-//! misspelt key would otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
+//! Invariant: every error is one sentence that names its source. Unknown keys are errors, because a misspelt key would
+//! otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
 
 mod environment;
 mod file;

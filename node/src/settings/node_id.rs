@@ -36,8 +36,7 @@ pub(super) fn known_id(data_directory: &Path, address: &Endpoint, peers: &[PeerC
     stored.or_else(|| peers.iter().find(|peer| peer.address == address.to_string()).map(|peer| peer.node))
 }
 
-/// The id of a new node with this peer address. Uses SHA-256, because `codec::hash` collides often on numbered host
-/// names.
+/// Derives a new node's id from its peer address by SHA-256: `codec::hash` collides often on numbered hosts.
 pub(super) fn derived_id(address: &Endpoint) -> NodeId {
     let hash = digest(&SHA256, address.to_string().as_bytes());
     let hash = u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-256 has 32 bytes"));

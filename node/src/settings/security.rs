@@ -108,7 +108,7 @@ impl SecuritySettings {
         }))
     }
 
-    /// Reads the files. `node` gets the core's part, and the driver's is returned.
+    /// Reads the files, stores the core's settings in `node`, and returns the driver's.
     pub fn load(&self, node: &mut NodeConfig) -> Result<NodeSecurity, SettingsError> {
         let unusable =
             |key: Key, reason: &dyn ToString| SettingsError::Unusable { key: key.name(), reason: reason.to_string() };

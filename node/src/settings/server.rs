@@ -167,7 +167,7 @@ impl ServerSettings {
 
 const ENDPOINT: &str = "HOST:PORT";
 const DIALLED: &str = "a HOST:PORT that can be connected to";
-/// A node that joins listens for peers this far above its port for clients, unless it is told a port.
+/// A joining node's default peer port is its client port plus this offset.
 const PEER_PORT_OFFSET: u16 = 100;
 
 pub(super) struct Values(Layer);
@@ -181,7 +181,7 @@ impl Values {
         self.0.values.contains_key(&key)
     }
 
-    /// An optional value with a syntax of its own.
+    /// An optional value with a custom parser.
     pub(super) fn with<T>(
         &self,
         key: Key,
@@ -293,13 +293,13 @@ impl Values {
         Ok(self.all(key, expected)?.pop())
     }
 
-    /// The value, or else the default in the key's row.
+    /// The value, or else the default from the settings table.
     fn required<T: Parse>(&self, key: Key, expected: &str) -> Result<T, SettingsError> {
         let default = || T::parse(&key.setting().default_value()?);
         self.optional(key, expected)?.or_else(default).ok_or_else(|| missing(key))
     }
 
-    /// An optional value within the range in the key's row.
+    /// An optional value, checked against its range in the settings table.
     pub(super) fn checked<T: Parse>(&self, key: Key) -> Result<Option<T>, SettingsError> {
         self.with(key, &key.setting().expected(), |text| T::parse(&key.setting().canonical(text)?))
     }

@@ -1,7 +1,6 @@
 //! Pauses a node's core, and cuts it off from its peers.
 //!
-//! Invariant: a cut buffers link traffic in order and delivers it on healing, as TCP does, so an open link never has a
-//! gap.
+//! Invariant: like TCP, a cut buffers link traffic and delivers it in order on healing, so open links have no gaps.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 

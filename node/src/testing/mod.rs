@@ -114,7 +114,7 @@ impl Cluster {
     /// after a fault it returns the successor. A node is healthy unless it is killed, paused or cut off.
     ///
     /// # Errors
-    /// At once if no healthy node knows the topic or the partition, and after 30 s without such a leader.
+    /// Fails at once if no healthy node knows the topic or the partition, and after 30 s without an agreed leader.
     pub async fn leader(&self, topic: &str, partition: i32) -> Result<i32, Error> {
         let agreed = async {
             loop {
@@ -156,8 +156,7 @@ impl Cluster {
         timeout(WAIT_TIMEOUT, member.wait_for(|state| state.recovered)).await.map_err(|_| Error::NotReady)?
     }
 
-    /// Stops a node as SIGSTOP does: its connections stay open, and it responds to no client and no peer. Does nothing
-    /// if the node is down.
+    /// Stops a node as SIGSTOP does: its connections stay open, but it never responds. Does nothing if it is down.
     pub fn pause(&self, node: i32) {
         self.member(node).set_faults("the test pauses the node", |faults| faults.is_paused = true);
     }

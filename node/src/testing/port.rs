@@ -1,7 +1,6 @@
 //! A loopback port that stays reserved while its node is down.
 //!
-//! Invariant: the system gives the port to no other socket that asks for a free one, so a node can always restart on
-//! it.
+//! Invariant: the system never hands the port out as a free one, so a node can always restart on it.
 
 use std::{
     io,
@@ -13,8 +12,7 @@ use tokio::net::TcpSocket;
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) address: SocketAddr,
-    /// It is bound and does not listen. Linux refuses connections to it, and lets a listener with SO_REUSEADDR share
-    /// the port.
+    /// Bound but not listening: Linux refuses connections, and lets a listener with SO_REUSEADDR share the port.
     _reservation: TcpSocket,
 }
 

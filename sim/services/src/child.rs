@@ -1,4 +1,4 @@
-//! Starts the test again in a child process for one run, and reads what it has printed.
+//! Re-executes the test in a child process for one run, and parses the child's output.
 //!
 //! A second run in one process would differ, because tokio mixes a global counter into its seeds and services have
 //! statics. Invariant: a child that does not print its hash has failed.
@@ -12,24 +12,24 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Only a child has this variable.
+/// Set only in child processes.
 pub(crate) const SEED_VARIABLE: &CStr = c"KAURI_SIM_CHILD_SEED";
 const PAGE_VARIABLE: &str = "KAURI_SIM_CHILD_PAGE";
 pub(crate) const FAULTS_VARIABLE: &str = "KAURI_SIM_FAULTS";
-/// Encloses a fact within the child's output.
+/// Delimits a [`Fact`] in the child's output.
 const SEPARATOR: &str = "\u{1e}kauri\u{1e}";
 
-/// What decides a run.
+/// The inputs that determine a run.
 #[derive(Clone)]
 pub(crate) struct Case {
     pub(crate) seed: u64,
-    /// Ascending positions in the seed's list of faults.
+    /// The enabled faults, as ascending indexes into the seed's fault list.
     pub(crate) faults: Vec<usize>,
-    /// Where to write the run's page.
+    /// Where to write the run's HTML timeline.
     pub(crate) page: Option<PathBuf>,
 }
 
-/// What a child tells its parent. All other output is the trace.
+/// A kind of message from a child process to its parent. All other output is the trace.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fact {
     Action,
@@ -44,12 +44,12 @@ pub(crate) struct Report {
     pub(crate) actions: Vec<String>,
     /// A headline, and details in further lines.
     pub(crate) failure: Option<String>,
-    /// Of all events of the world.
+    /// The hash of all simulated events.
     pub(crate) hash: Option<String>,
 }
 
 pub(crate) fn tell(fact: Fact, text: impl Display) {
-    // One write, and not to standard output, whose lock a blocked service may hold.
+    // Use a single write to stderr, because a blocked service may hold the stdout lock.
     let fact = format!("{SEPARATOR}{fact:?} {text}{SEPARATOR}");
     eprint!("{fact}");
 }
@@ -70,7 +70,7 @@ impl Case {
     }
 
     pub(crate) fn run(&self, test: &str) -> io::Result<Report> {
-        // With a pipe the child would block while this process waits for a processor, and alarm the watchdog.
+        // With a pipe, the child would block while this process is descheduled, and trigger the watchdog.
         let mut file = tempfile::tempfile()?;
         let mut command = Command::new(env::current_exe()?);
         command
@@ -78,7 +78,7 @@ impl Case {
             .env(&*SEED_VARIABLE.to_string_lossy(), self.seed.to_string())
             .env(FAULTS_VARIABLE, self.faults_text())
             .envs(self.page.iter().map(|path| (PAGE_VARIABLE, path)));
-        // A backtrace may take longer than the run, so only a replay has one.
+        // Capture backtraces only in a replay, because one may take longer than the whole run.
         if env::var_os(FAULTS_VARIABLE).is_none() {
             command.env("RUST_LIB_BACKTRACE", "0");
         }
@@ -115,12 +115,12 @@ impl Report {
         report
     }
 
-    /// Two runs fail in the same way if this is equal.
+    /// The failure's first line. Runs with equal headlines count as the same failure.
     pub(crate) fn headline(&self) -> Option<&str> {
         self.failure.as_deref()?.lines().next()
     }
 
-    /// The actions, then the result. Two runs of one case have the same.
+    /// The run's actions, then its result. A deterministic case always yields the same sequence.
     pub(crate) fn course(&self) -> impl Iterator<Item = &str> {
         let result = self.headline().or(self.hash.as_deref());
         self.actions.iter().map(String::as_str).chain(result)

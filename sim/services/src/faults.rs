@@ -1,7 +1,7 @@
-//! The faults of a seed: those of the cluster and those of instances, in one list.
+//! Generates a seed's list of cluster faults and service instance faults.
 //!
-//! Invariant: the list depends only on the seed, the duration and the instances, so positions in it name a shrunk run.
-//! Every fault is over by the end of the duration.
+//! Invariant: the list depends only on the seed, the duration and the instances, so indexes into it identify a shrunk
+//! run. Every fault ends within the duration.
 
 use std::fmt;
 
@@ -11,11 +11,11 @@ use kauri_sim::{
     time::{Instant, Span},
 };
 
-/// A crash comes after this time even if its instance has not sent enough requests.
+/// A pending crash fires after this time, even if its instance has not sent enough requests to trigger it.
 pub(crate) const CRASH_WITHIN: Span = Span::seconds(3);
 /// The longest pauses and cuts exceed the SDK's default session timeout of 15 seconds.
 const LASTING_MILLISECONDS: [(u64, u64); 3] = [(0, 2_000), (2_000, 10_000), (16_000, 30_000)];
-/// Between two faults of instances.
+/// The mean time between instance faults.
 const MEAN_GAP: Span = Span::seconds(6);
 const KINDS: [Kind; 6] = [Kind::Crash, Kind::Crash, Kind::Pause, Kind::Outage, Kind::Cut, Kind::LostResponses];
 
@@ -26,16 +26,16 @@ pub(crate) struct TimedFault {
 
 pub(crate) enum Fault {
     Cluster(plan::Fault),
-    /// The world breaks the network of an instance; the text describes that without numbers of sites.
+    /// A network fault of an instance, with a description that omits the simulator's site numbers.
     Network(String, plan::Fault),
     Instance(&'static str, InstanceFault),
 }
 
 #[derive(Clone, Copy)]
 pub(crate) enum InstanceFault {
-    /// As SIGKILL, right after so many more requests or outside calls.
+    /// Like SIGKILL, right after `requests` more requests or outside calls.
     Crash { requests: usize, down: Span },
-    /// As SIGSTOP.
+    /// Like SIGSTOP.
     Pause { lasting: Span },
     /// Outside calls are slow, and some fail.
     Outage { lasting: Span },
@@ -50,12 +50,11 @@ enum Kind {
     LostResponses,
 }
 
-/// The cluster of a seed without its faults, and all faults sorted by time.
+/// Returns a seed's cluster plan without faults, and all its faults sorted by time.
 pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Plan, Vec<TimedFault>) {
     let mut plan = Plan { chaos: duration, ..Plan::draw_for_services(seed) };
     let mut rng = Rng::new(seed, "faults of services", 0, 0);
-    // Under all faults of a plan a consumer group hardly gets to work, and a service that does nothing makes no
-    // mistake.
+    // Keep only a sample of the faults: with all of them, consumer groups do too little work to expose bugs.
     let one_in = *rng.pick(&[1, 4, 8, 16, 64]);
     let mut faults = Vec::new();
     for plan::TimedFault { at, fault } in plan.faults.drain(..) {
@@ -63,7 +62,7 @@ pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Pl
             faults.push(TimedFault { at: Instant(at.0), fault: Fault::Cluster(fault) });
         }
     }
-    // A seed leaves some kinds out, because one can hide another: a crash clears what a pause has made stale.
+    // Each seed omits some kinds, because one can mask another: a crash clears state that a pause made stale.
     let kinds = [(); 3].map(|()| *rng.pick(&KINDS));
     let mut at = rng.exponential(MEAN_GAP);
     while at + CRASH_WITHIN < duration {

@@ -1,6 +1,6 @@
-//! The instance whose code is running, for the SDK, outside state and the C functions, which get no argument for it.
+//! Thread-local context of the running instance, for the SDK, outside calls and the replaced libc functions.
 //!
-//! Invariant: a machine takes what its instance has started before another instance runs.
+//! Invariant: a machine collects its instance's new drivers and calls before another instance runs.
 
 use std::cell::{Cell, RefCell};
 
@@ -12,14 +12,14 @@ use kauri_sim::{time::Instant, world::clock::true_wall};
 
 use crate::{outside::Call, watchdog};
 
-/// An instance runs at an instant of virtual time.
+/// The running instance and the current virtual time.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Turn {
     pub(crate) instance: &'static str,
     pub(crate) now: Instant,
 }
 
-/// What an instance has started, and its machine carries out.
+/// The SDK drivers and outside calls that an instance has started, for its machine to run.
 #[derive(Default)]
 pub(crate) struct Started {
     pub(crate) drivers: Vec<Driver>,
@@ -50,7 +50,7 @@ pub(crate) fn take_started() -> Started {
     STARTED.take()
 }
 
-/// Runs the destructors of a process that has ended. They have no effect, because in production they would not run.
+/// Drops a killed process. Its destructors have no effect, because in production they would not run.
 pub(crate) fn kill(drop_process: impl FnOnce()) {
     IS_KILLED.set(true);
     drop(std::panic::catch_unwind(std::panic::AssertUnwindSafe(drop_process)));
@@ -62,7 +62,7 @@ pub(crate) fn is_killed() -> bool {
     IS_KILLED.get()
 }
 
-/// Takes the place of tokio in the SDK.
+/// Replaces tokio as the SDK's runtime.
 pub(crate) struct Sdk;
 
 impl Host for Sdk {

@@ -1,6 +1,6 @@
-//! What happens in a run: events of brokers and services, the actions of instances, and the first failure.
+//! Records a run's broker and service events, the actions of instances, and the first failure.
 //!
-//! Invariant: everything is printed at once, in order with the services' own output, so a run that hangs has a trace.
+//! Invariant: events are printed immediately, in order with the services' output, so even a hung run has a trace.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -49,7 +49,7 @@ pub(crate) fn close() -> Journal {
 }
 
 pub(crate) fn event(at: Instant, event: Event) {
-    // Only the page shows the progress of replicas.
+    // Replica progress appears only in the HTML timeline.
     if event.kind() != Kind::Replica {
         println!("{at} {event}");
     }
@@ -65,7 +65,7 @@ pub(crate) fn note(text: impl Display) {
     }
 }
 
-/// Records something that the running instance must do again in a second run.
+/// Records an action of the running instance. The determinism check compares the actions of two runs.
 pub(crate) fn action(text: impl Display) {
     if let Some(Turn { instance, now }) = host::turn() {
         child::tell(Fact::Action, format_args!("{now} {instance} {text}"));
@@ -81,7 +81,7 @@ pub(crate) fn last_service_error() -> Option<String> {
     JOURNAL.with_borrow(|journal| journal.last_error.clone())
 }
 
-/// Fails the run, unless it has failed already. Shrinking keeps the `headline`, so it names no instance and no time.
+/// Fails the run, unless it has failed already. Shrinking compares `headline`, so it must name no instance or time.
 pub(crate) fn fail(headline: impl Display, details: impl Display) {
     if has_failed() || host::is_killed() {
         return;
@@ -104,7 +104,7 @@ fn with_turn(text: impl Display) -> String {
     host::turn().map_or_else(|| text.to_string(), |Turn { instance, now }| format!("{now} {instance}: {text}"))
 }
 
-/// Notes the events of services from `DEBUG` on, and those of the SDK from `INFO` on. Spans are left out.
+/// Records `tracing` events: `DEBUG` and above for services, `INFO` and above for the SDK. Ignores spans.
 struct Tracing;
 
 impl Subscriber for Tracing {

@@ -22,7 +22,7 @@
 #[cfg(not(all(target_os = "linux", target_env = "gnu", target_pointer_width = "64")))]
 compile_error!("kauri-sim-services needs 64-bit Linux with glibc; on other systems run these tests in a container");
 
-// What a test uses.
+// The public API.
 mod outside;
 mod run;
 mod simulation;

@@ -1,7 +1,6 @@
-//! The machine of one instance, as a client of the world: it starts, pauses, kills and restarts the process.
+//! The simulated machine of one service instance. It starts, pauses, kills and restarts the process.
 //!
-//! Invariant: faults come between two steps, when every task is at an await point. What a process has sent before its
-//! end may still arrive.
+//! Invariant: faults strike only while every task is at an await point. A dead process's bytes may still arrive.
 
 use std::{collections::VecDeque, rc::Rc};
 

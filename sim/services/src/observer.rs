@@ -18,7 +18,7 @@ use crate::{Run, journal, process::Program};
 pub(crate) const NAME: &str = "test";
 /// Longer than any run, so that no input has an unknown outcome.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The services must be done at two looks this far apart. Work that follows a commit has that long to finish.
+/// Services must be done at two polls this far apart, which gives work that follows a commit time to finish.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Condition = Box<dyn Fn(&Run) -> bool>;
@@ -30,7 +30,6 @@ pub(crate) struct Observer {
     pub(crate) until: Option<Condition>,
 }
 
-/// How far the observer has come.
 #[derive(Default)]
 pub(crate) struct Progress {
     pub(crate) has_topics: Cell<bool>,
@@ -117,7 +116,7 @@ impl Observer {
         schedule
     }
 
-    /// The topics if the services are done, or else the reason why they are not.
+    /// Returns the topics' records if the services are done, or else the reason why they are not.
     async fn look(&self, kauri: &Client, progress: &Progress) -> Result<Run, Box<dyn std::error::Error>> {
         if let Some(is_done) = &self.until {
             return Ok(Some(read_topics(kauri).await?).filter(is_done).ok_or("the condition of `until` is false")?);
@@ -126,14 +125,14 @@ impl Observer {
             let advice = "a service that does neither needs `until`";
             return Err(format!("{instance} has not returned Ok and is in no consumer group; {advice}").into());
         }
-        // Offsets come first, so the topics hold all output of the committed records, also along a chain of services.
+        // Read offsets first, so that the topics hold all output for the committed input, even in a service chain.
         let groups = read_groups(kauri).await?;
         let run = read_topics(kauri).await?;
         for Group { name, is_rebalancing, topics, offsets } in &groups {
             if *is_rebalancing {
                 return Err(format!("group {name} is rebalancing").into());
             }
-            // Not the high watermarks: groups need not commit past transaction markers and aborted records.
+            // Compare with records, not high watermarks: groups need not commit past markers and aborted records.
             for record in topics.iter().flat_map(|topic| run.records(topic)) {
                 let (topic, partition, offset) = (&record.topic, record.partition, record.offset);
                 if offsets.get(&(topic.clone(), partition)).is_none_or(|next| *next <= offset) {

@@ -1,7 +1,6 @@
-//! State outside of Kauri, such as a database, and the calls that are on their way to it.
+//! Models state outside Kauri, such as a database, and the calls in flight to it.
 //!
-//! Invariant: a call takes effect once or not at all, whether or not its caller still waits. It fails only in an
-//! outage.
+//! Invariant: a call takes effect at most once, even if its caller stops waiting. It fails only in an outage.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +17,7 @@ use tokio::sync::oneshot;
 
 use crate::{host, journal};
 
-/// How long a call or its reply travels at least, usually at most, and at most in an outage.
+/// The one-way latency of a call or reply: its minimum, its normal maximum, and its maximum in an outage.
 const DELAY_MIN: Span = Span::milliseconds(1);
 const DELAY_MAX: Span = Span::milliseconds(20);
 const OUTAGE_DELAY_MAX: Span = Span::seconds(3);
@@ -51,7 +50,7 @@ impl<T> Outside<T> {
     /// Applies `effect` atomically, like a transaction in a remote database. The call and its reply take virtual time.
     ///
     /// # Errors
-    /// During an outage, before or after the effect.
+    /// Fails during an outage, either before or after the effect is applied.
     ///
     /// # Cancel safety
     /// Once polled, the call may take effect even if the future is dropped or the instance crashes.
@@ -75,7 +74,7 @@ impl<T> Outside<T> {
     /// Applies `effect` at once, like a write to a local disk.
     ///
     /// # Errors
-    /// In a destructor that runs because its instance has crashed. There is no effect then.
+    /// Fails without effect if called from a destructor of a crashed instance.
     #[track_caller]
     pub fn call_sync<R>(self, effect: impl FnOnce(&mut T) -> R) -> Result<R, Unavailable> {
         if host::is_killed() {
@@ -85,8 +84,8 @@ impl<T> Outside<T> {
         Ok(effect(&mut self.lock()))
     }
 
-    /// The value, for `check` and `until`. A service may hold it as long as nothing else uses the value, but then
-    /// its destructors can change the value after a crash.
+    /// Locks the value, for `check` and `until`. A service may hold the guard while nothing else uses the value, but
+    /// then its destructors can change the value after a crash.
     ///
     /// # Panics
     /// If an earlier guard is still alive.
@@ -112,7 +111,7 @@ impl fmt::Display for Unavailable {
 
 impl std::error::Error for Unavailable {}
 
-/// Applies the effect. The caller gets [`Unavailable`] if this or its reply is dropped.
+/// A pending effect. The caller gets [`Unavailable`] if the call or its reply is dropped.
 pub(crate) type Call = Box<dyn FnOnce() -> Reply>;
 type Reply = Box<dyn FnOnce()>;
 
@@ -133,7 +132,7 @@ impl Link {
         Self { rng, in_flight: BTreeMap::new(), outage_ends: Instant::default() }
     }
 
-    /// Until then messages are slow, and a third of them are lost.
+    /// Starts an outage, during which messages are slow and a third of them are lost.
     pub(crate) fn begin_outage(&mut self, until: Instant) {
         self.outage_ends = self.outage_ends.max(until);
     }

@@ -1,4 +1,4 @@
-//! One life of an instance: a tokio runtime that runs in steps.
+//! One incarnation of a service instance: a tokio runtime that runs in steps.
 //!
 //! Invariant: a step ends exactly when tokio would put its thread to sleep, and takes no virtual time.
 
@@ -12,7 +12,7 @@ use std::{
 use kauri_sim::time::Instant;
 use tokio::runtime::{Builder, Runtime};
 
-/// How a main function ends.
+/// The result of a service's main function.
 pub(crate) type Exit = Result<(), String>;
 type Main = Pin<Box<dyn Future<Output = Exit>>>;
 pub(crate) type Program = Box<dyn Fn() -> Main>;

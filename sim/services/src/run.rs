@@ -1,12 +1,12 @@
 //! The topics at the end of a run, as a check sees them.
 //!
-//! Invariant: it holds what a `read_committed` consumer has read, with every record acknowledged before it began.
+//! Invariant: they come from a `read_committed` read, which covers every record acknowledged before it began.
 
 use std::collections::BTreeMap;
 
 use kauri_client::Record;
 
-/// A message names so many wrong values.
+/// The maximum number of wrong values that a failure message lists.
 const SHOWN_MAX: usize = 5;
 
 /// The committed records of all topics. A topic that does not exist has none.
@@ -16,7 +16,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Sorted by partition and offset.
+    /// A topic's records, sorted by partition and offset.
     pub fn records(&self, topic: &str) -> &[Record] {
         self.topics.get(topic).map_or(&[], Vec::as_slice)
     }

@@ -22,28 +22,28 @@ use crate::{
 
 const SEEDS_VARIABLE: &str = "KAURI_SIM_SEEDS";
 const TWICE_VARIABLE: &str = "KAURI_SIM_TWICE";
-/// One of so many passing seeds runs twice, beginning with the first.
+/// One in this many passing seeds runs twice, starting with the first.
 const TWICE_EVERY: usize = 16;
-/// Runs at a time. It bounds the memory of a test.
+/// The maximum number of concurrent runs, which bounds a test's memory.
 const JOBS_MAX: usize = 8;
 const NONDETERMINISTIC: &str = "the run is not deterministic";
 const USUAL_CAUSES: &str = "The usual causes are files, the process id, memory addresses, the time during the test's setup, and \
                             random numbers from /dev/urandom or getrandom 0.2 (rand 0.8). Use rand 0.9 or later, and \
                             model files with Outside.";
 
-/// A seed that fails, with as few faults as shrinking has left. `Display` prints the whole report.
+/// A failing seed, with the faults that remain after shrinking. `Display` prints the whole report.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failure {
     pub seed: u64,
     pub message: String,
-    /// Each with its virtual time in seconds.
+    /// The remaining faults, each with its virtual time in seconds.
     pub faults: Vec<String>,
     /// The shell command that repeats the run.
     pub replay: String,
-    /// A text file with the events of brokers and services, and with what the services have printed.
+    /// A text file with the events of brokers and services, and the services' output.
     pub trace: PathBuf,
-    /// The run as a page for a browser, unless its process ended early.
+    /// The run's HTML timeline. `None` if its process exited early.
     pub page: Option<PathBuf>,
 }
 
@@ -109,7 +109,7 @@ impl Search {
 
     /// Runs the case again, and replaces the report's result if the two runs differ.
     fn check_determinism(&self, case: &Case, report: &mut Report) {
-        // The watchdog ends a run at no particular action.
+        // The watchdog fires at a nondeterministic point, so such runs cannot be compared.
         if report.headline() == Some(watchdog::HEADLINE) {
             return;
         }
@@ -128,7 +128,7 @@ impl Search {
             return (case, report);
         }
         let all = self.faults(case.seed);
-        // Most mistakes of a service need no fault of the cluster.
+        // Most service bugs need no cluster fault, so try without those first.
         let own = case.faults.iter().copied().filter(|position| !matches!(all[*position].fault, Fault::Cluster(_)));
         let mut candidates = vec![Vec::new(), own.collect()];
         let mut chunk = usize::MAX;
@@ -152,7 +152,7 @@ impl Search {
         }
     }
 
-    /// Writes the trace and the page of a case. `known` is the report of an earlier run of it.
+    /// Writes a case's trace and HTML timeline. `known` is the report of an earlier run of the case.
     fn record(&self, case: Case, known: Option<Report>) -> Option<Failure> {
         let program = env::current_exe().expect("the test has a program");
         // Cargo's test programs are target/PROFILE/deps/NAME-HASH.

@@ -1,4 +1,4 @@
-//! What a test declares: topics, input, services, and when a run ends.
+//! The builder of a test: its topics, input, services and end condition.
 //!
 //! Invariant: the test's process and each of its children build the same declaration, and only children run it.
 
@@ -9,7 +9,7 @@ use kauri_sim::time::Span;
 
 use crate::{Failure, Run, child::Case, observer::Observer, process::Program, search, world};
 
-/// The simulator draws faults of brokers for so long.
+/// The length of the period for which the simulator generates broker faults.
 const DURATION_MAX: Duration = Duration::from_secs(100);
 
 /// A test of services against a cluster of three nodes.
@@ -39,12 +39,12 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Such as `billing-0`. It stays the same after a restart, so it can be a transactional id.
+    /// The instance's name, such as `billing-0`. It survives restarts, so it can be a transactional id.
     pub fn name(self) -> &'static str {
         self.name
     }
 
-    /// Its number within the service, from 0.
+    /// The instance's index within its service, from 0.
     pub fn index(self) -> usize {
         self.index
     }
@@ -67,8 +67,7 @@ impl Simulation {
         }
     }
 
-    /// Creates a topic, from a name or a [`NewTopic`], before the services start. Other topics are created on first
-    /// use.
+    /// Creates a topic from a name or a [`NewTopic`] before the services start. Others are created on first use.
     pub fn topic(mut self, topic: impl Into<NewTopic>, partitions: i32) -> Self {
         self.observer.topics.push(topic.into().partitions(partitions));
         self
@@ -81,12 +80,10 @@ impl Simulation {
         self
     }
 
-    /// Runs `instances` processes of `main`, each on its own tokio runtime. Every address leads to the simulated
-    /// cluster.
+    /// Runs `instances` processes of `main`, each on its own tokio runtime. Any address reaches the simulated cluster.
     ///
-    /// An instance restarts after a crash, and a second after it returns an error. It ends for good when it returns
-    /// `Ok`. A panic in any task fails the run. All instances share statics and what `main` captures, also across
-    /// crashes.
+    /// An instance restarts after a crash, or one second after it returns an error; returning `Ok` ends it. A panic in
+    /// any task fails the run. All instances share statics and the captures of `main`, even across crashes.
     ///
     /// # Panics
     /// If another service has this name.
@@ -116,7 +113,7 @@ impl Simulation {
         Self { seeds, ..self }
     }
 
-    /// For how much virtual time input arrives and faults happen. The default is 60 seconds.
+    /// The virtual time during which input arrives and faults occur. The default is 60 seconds.
     ///
     /// # Panics
     /// If it is more than 100 seconds.
@@ -134,7 +131,7 @@ impl Simulation {
         self
     }
 
-    /// A run fails if an instance computes or blocks for so much real time without waiting. The default is 10 seconds.
+    /// The real time that an instance may compute or block without yielding before the run fails. Default: 10 seconds.
     pub fn blocking_max(self, blocking_max: Duration) -> Self {
         Self { blocking_max, ..self }
     }
@@ -150,7 +147,7 @@ impl Simulation {
         }
     }
 
-    /// As [`Simulation::check`], but returns the failure. Use it to prove that a check finds a planted mistake.
+    /// Like [`Simulation::check`], but returns the failure. Use it to prove that a check finds a planted bug.
     #[must_use]
     pub fn find_failure(self, check: impl FnOnce(&Run)) -> Option<Failure> {
         assert!(!self.instances.is_empty(), "the simulation has no instance; add one with `service`");

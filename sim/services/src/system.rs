@@ -1,6 +1,6 @@
 //! Replaces five functions of the C library. The linker prefers a program's own definitions.
 //!
-//! Invariant: outside of a run's process, each one does what the C library does. Each has the C function's contract.
+//! Invariant: each keeps the C function's contract, and behaves like the original outside a run's child process.
 #![allow(unsafe_code)]
 
 use std::{
@@ -20,8 +20,7 @@ thread_local! {
     static RANDOM_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Seeded from the start of the process, because `HashMap` and rand ask once for each thread, maybe in the test's
-/// setup.
+/// Seeded from process start, because `HashMap` and rand call this once per thread, possibly during test setup.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) -> isize {
     // SAFETY: the name is a C string. Unlike `std::env` this does not allocate, so an allocator may be the caller.
@@ -41,7 +40,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) ->
     length as isize
 }
 
-/// All clocks of an instance show the world's true wall time.
+/// Every clock of an instance returns the simulation's true wall time.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     let Some(turn) = host::turn() else {
@@ -54,7 +53,7 @@ unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::time
     0
 }
 
-/// tokio sleeps here until its next timer, when no task is ready. A timeout of zero is only a look for events.
+/// An idle tokio runtime sleeps here until its next timer. A zero timeout only polls for events.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn epoll_wait(
     epoll: c_int,

@@ -1,6 +1,6 @@
-//! Ends a run in which an instance never gives control back.
+//! Ends a run in which an instance never yields.
 //!
-//! Invariant: time in which the run only waits for a processor does not count, so a busy machine fails no test.
+//! Invariant: time spent waiting for a CPU does not count, so a busy machine fails no test.
 
 use std::{fs, sync::Mutex, thread, time::Duration};
 

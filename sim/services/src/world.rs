@@ -1,4 +1,4 @@
-//! One run, from the start of the cluster to the check. It takes a whole process.
+//! One run, from the start of the cluster to the check. Each run needs its own process.
 //!
 //! Invariant: a run passes only if the check was called and has returned.
 

@@ -1,4 +1,4 @@
-//! Ordinary mistakes of services. Each is found and shrinks to a few faults, and its correction passes.
+//! Common service bugs. Each must be found and shrunk to a few faults, and its fix must pass.
 
 #[expect(dead_code, reason = "its main function")]
 #[path = "../../template/main.rs"]
@@ -20,7 +20,7 @@ enum Version {
     Corrected,
 }
 
-/// Declares both tests of a mistake, with a part of the message that must report it.
+/// Declares the tests of a bug and of its fix. The failure message must contain `$symptom`.
 macro_rules! mistake {
     ($name:ident, $symptom:literal) => {
         mod $name {

@@ -35,7 +35,7 @@ fn assert_fails(simulation: Simulation, parts: &[&str]) -> Failure {
 }
 
 #[test]
-fn tasks_hash_maps_and_clocks_repeat_in_a_second_process() {
+fn tasks_hash_maps_and_clocks_are_deterministic_across_processes() {
     let main = async || {
         let builder = Client::builder("kafka.example.com:9093").tls(Tls::default());
         let kauri = builder.login(Login::scram("shop", Secret::new("secret"))).connect().await?;

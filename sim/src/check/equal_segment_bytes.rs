@@ -1,6 +1,5 @@
-//! A partition's segment files are byte for byte the same on all replicas, as far as each has written them. Segments
-//! before the log start may be incomplete and are skipped. A replica may discard a prefix of a segment that holds only
-//! deleted records.
+//! A partition's segment files are identical on all replicas, as far as each has written them. Segments before the log
+//! start may be incomplete and are skipped. A replica may discard a segment's prefix of deleted records.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +19,7 @@ const HEADER_BYTES: usize = 12;
 /// One node's copy of a segment.
 struct Copy {
     node: usize,
-    /// The prefix of the file that holds whole batches in order. The rest is preallocated, or was unsynced at a crash
-    /// and will be rewritten.
+    /// The file's prefix of whole, ordered batches. The rest is preallocated, or will be rewritten after a crash.
     batches: Bytes,
     /// The position of the first batch that was not discarded.
     kept_from: usize,

@@ -1,8 +1,7 @@
 //! A consumer never sees a partition's high watermark decrease, and reads nothing beyond it.
 //!
-//! A deposed leader may still serve committed records with its stale high watermark. Clients that track leader epochs
-//! never return to such a leader (KIP-320). For clients that send no epoch, only responses of the same node are
-//! compared.
+//! A deposed leader may still serve committed records with a stale high watermark. Clients that track leader epochs
+//! never return to it (KIP-320). For other clients, only responses of the same node are compared.
 //!
 //! A follower's high watermark is its applied offset, which may be lower after a restart. It must not exceed the
 //! committed offset: [`super::list_offsets_linearizable`] compares it with the leader's.

@@ -1,7 +1,6 @@
 //! The log of every partition, as all readers together saw it.
 //!
-//! Invariant: if two values were read at one offset, the first is kept; [`super::inconsistent_offsets`] reports the
-//! conflict.
+//! Invariant: the first value read at an offset is kept; [`super::inconsistent_offsets`] reports conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

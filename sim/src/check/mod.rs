@@ -64,8 +64,7 @@ const CHECKS: [Check; 14] = [
     commits_kept::check,
 ];
 
-/// Checks a history. An unread record counts as lost only if `is_read_to_the_end`: consumers read every partition
-/// fully.
+/// Checks a history. Unread records count as lost only if consumers read every partition to its end.
 pub fn history(history: &History, is_read_to_the_end: bool) -> Result<(), Failure> {
     let log = Log::of(history);
     if is_read_to_the_end {
@@ -152,7 +151,7 @@ mod story {
             self
         }
 
-        /// `found`: offset and time.
+        /// Records a timestamp search. `found` is the returned offset and timestamp.
         pub(super) fn searched(self, sought: SearchTarget, found: Option<(i64, i64)>) -> Self {
             let found =
                 found.map(|(offset, timestamp)| Found { offset: Offset(offset), timestamp, leader_epoch: None });

@@ -12,7 +12,6 @@ use crate::{
     time::Instant,
 };
 
-/// The record offsets of one partition.
 #[derive(Default)]
 pub(super) struct RecordOffsets<'a> {
     pub(super) known: BTreeMap<Offset, &'a Send>,

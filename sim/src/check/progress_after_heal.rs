@@ -1,5 +1,4 @@
-//! When all faults are over, everything works again within a time limit: every partition accepts a record, and every
-//! consumer reads to the end.
+//! Within a time limit after the last fault, every partition accepts a record and every consumer reads to the end.
 
 use crate::failure::Failure;
 

@@ -1,7 +1,7 @@
 //! A rollout can rely on the readiness of nodes.
 //!
-//! - `ready_keeps_majority`: at the first moment after a start at which all members are ready, every group has all its
-//!   voters, and they run. So the rollout can stop or wipe any node.
+//! - `ready_keeps_majority`: as soon as all members are ready after a start, all voters of every group exist and are
+//!   running. A rollout can then stop or wipe any node.
 //! - `ready_after_heal`: all members become ready after the chaos, however many of them were stopped at once.
 
 use kauri_core::{

@@ -1,5 +1,4 @@
-//! Recovery from quorum loss keeps, at the same offset, every record that clients had seen and that is durable on a
-//! surviving disk.
+//! Quorum loss recovery keeps, at its offset, every record that clients saw and that is durable on a surviving disk.
 
 use super::Log;
 use crate::{failure::Failure, history::History};

@@ -9,8 +9,7 @@ use kauri_core::ids::{GroupId, ReplicaId};
 
 use crate::{failure::Failure, world::core::Members};
 
-/// `nodes`: the memberships that each running node reports. `lost`: the replicas of wiped disks. `wanted`: each group's
-/// replication factor.
+/// `nodes`: each running node's memberships. `lost`: the replicas of wiped disks. `wanted`: replication factors.
 pub fn check(
     nodes: &[Vec<Members>],
     lost: &BTreeSet<(GroupId, ReplicaId)>,

@@ -1,8 +1,7 @@
 //! A removed replica sends its consumers back to the leader, even if it never learns of its removal.
 //!
-//! Otherwise they wait there for ever, without an error. Counts the periods in which a node serves as a follower
-//! although the newest metadata gives it no replica. Time without responses does not count, because faults may hold
-//! back any message.
+//! Otherwise they would silently wait forever. The check sums the time in which a node serves as a follower with no
+//! replica in the newest metadata. Time without responses does not count, because faults may delay any message.
 
 use std::collections::BTreeMap;
 

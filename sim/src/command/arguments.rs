@@ -49,12 +49,11 @@ fn swarm(text: &str) -> Result<(String, Swarm), UnknownKind> {
 }
 
 impl Media {
-    /// The plan of a seed.
     pub(super) fn draw(&self, seed: u64) -> Plan {
         self.media.as_ref().map_or_else(|| Plan::draw(seed), |(_, swarm)| Plan::draw_with(seed, swarm))
     }
 
-    /// The option as it was given, behind a space; or nothing.
+    /// The option for a replay command, with a leading space. Empty if it was not given.
     pub(super) fn words(&self) -> String {
         self.media.as_ref().map(|(text, _)| format!(" --media {text}")).unwrap_or_default()
     }
@@ -73,7 +72,7 @@ impl Mutant {
         self.name.as_deref().map_or(Ok(()), mutant::plant).map_err(|error| Failed::Usage(error.to_string()))
     }
 
-    /// The option as it was given, behind a space; or nothing.
+    /// The option for a replay command, with a leading space. Empty if it was not given.
     pub(super) fn words(&self) -> String {
         self.name.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default()
     }

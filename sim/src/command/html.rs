@@ -1,4 +1,4 @@
-//! `kauri-sim html`: a run as one page for a browser.
+//! `kauri-sim html`: renders a run as an HTML timeline.
 
 use kauri_core::ids::GroupId;
 use kauri_sim::{

@@ -51,7 +51,7 @@ struct FoundByPlan<'a> {
     failure: Failure,
 }
 
-/// One campaign against one bug.
+/// The search for one planted bug in one range of seeds.
 struct Search {
     bug: &'static str,
     first: u64,
@@ -215,7 +215,6 @@ impl Search {
     }
 }
 
-/// The mean and the 90th percentile.
 fn mean_and_p90(values: impl Iterator<Item = f64>) -> (f64, f64) {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);

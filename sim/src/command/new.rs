@@ -1,5 +1,4 @@
-//! `kauri-sim new`: writes a crate with a service, its simulated test and a CI workflow, from the files in
-//! `sim/template`.
+//! `kauri-sim new`: creates a crate with a service, its simulated test and a CI workflow from `sim/template`.
 //!
 //! Invariant: it writes into a new or empty directory only.
 

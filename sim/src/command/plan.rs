@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_an_object() {
+    fn a_plan_line_converts_to_a_json_object() {
         let line = "at 12s cut ways=0>3,3>0 lasting=2s";
         let json =
             serde_json::json!({"schema":1,"line":"at","value":"12s","fault":"cut","ways":"0>3,3>0","lasting":"2s"});

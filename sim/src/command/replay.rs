@@ -17,7 +17,7 @@ use super::{
     source,
 };
 
-/// Kinds of events that `--trace` prints; `kauri-sim trace` knows all.
+/// The kinds of events that `--trace` prints. `kauri-sim trace` supports all kinds.
 const TRACED: &[Kind] = &[Kind::Process, Kind::Fault, Kind::Client];
 
 /// Runs one seed and checks the result

@@ -310,7 +310,7 @@ impl Progress {
         } else {
             eprintln!("{line}");
         }
-        // A progress line that cannot be shown is no reason to stop.
+        // Ignore errors: the progress line is optional.
         drop(std::io::stderr().flush());
     }
 

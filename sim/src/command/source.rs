@@ -28,7 +28,7 @@ impl Source {
     }
 }
 
-/// As a command line names it.
+/// Formats the source as command-line arguments.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}{}", self.plan, self.media.words())

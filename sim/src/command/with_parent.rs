@@ -15,8 +15,7 @@ use super::Failed;
 
 pub(super) const NAME: &str = "with-parent";
 
-/// A command whose process is killed when this one exits. Spawn it on the main thread: the kernel sends the signal when
-/// the spawning thread exits.
+/// A command whose process the kernel kills when the spawning thread exits, so spawn it on the main thread.
 pub(super) fn command(program: &Path) -> Command {
     if !cfg!(target_os = "linux") {
         return Command::new(program);

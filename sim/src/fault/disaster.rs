@@ -1,5 +1,4 @@
-//! Disasters: a majority of the disks is lost, and an operator recovers from the rest, as `docs/operations/recover.md`
-//! describes.
+//! Disasters: most disks are lost, and an operator recovers from the rest as in `docs/operations/recover.md`.
 //!
 //! All machines lose power at once, and the code of `kauri recover` runs on the surviving disks. Then these nodes
 //! start, and the others with empty disks; directories with abandoned replicas are wiped one at a time, once all other
@@ -129,8 +128,7 @@ impl<C: Core> World<C> {
         self.lost.extend(node.view.groups.iter().map(|group| (group.group, group.replica)));
     }
 
-    /// Runs the equivalent of `kauri recover --yes` on the nodes in `left`. Their disks are undamaged, so it must
-    /// succeed.
+    /// Runs `kauri recover --yes` in-process on the nodes in `left`. It must succeed, as their disks are undamaged.
     fn recover(&mut self, left: &[usize]) -> Result<(), String> {
         let logger = self.logger.new(slog::o!("recover" => true));
         let wall = self.nodes[left[0]].clock.read(self.schedule.now()).wall;

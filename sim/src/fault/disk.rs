@@ -247,8 +247,7 @@ impl<C: Core> World<C> {
         disk.overwrite(file, at, &[byte ^ (1 << bit)]);
     }
 
-    /// Damages the same segment byte on another node, if the budget allows. It flips a different bit, so all three
-    /// copies differ.
+    /// Flips another bit of the same segment byte on a second node, if the budget allows, so all three copies differ.
     fn damage_twin(&mut self, node: usize, file: FileName, at: u64, bit: u64, rng: &mut Rng) {
         let mut others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
         rng.shuffle(&mut others);

@@ -28,8 +28,7 @@ named_enum! {
         DialFailed = "dial_failed",
         /// A sender had to wait because the buffer of its connection was full.
         BufferFull = "buffer_full",
-        /// A frame waited for credit from its receiver. This takes 8 MiB in flight, which only the network's tests and
-        /// custom clients reach.
+        /// A frame waited for read credit. This takes 8 MiB in flight; only network tests and custom clients get there.
         CreditExhausted = "credit_exhausted",
         /// A planned crash killed a running process.
         Kill = "kill",

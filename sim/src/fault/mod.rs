@@ -1,6 +1,6 @@
 //! Injects the faults of a plan into the world and counts their effects.
 //!
-//! Invariant: only the plan decides which fault happens when. The budget may hold back damage, but never adds any.
+//! Invariant: only the plan decides which fault happens when. The budget may skip damage, but never adds any.
 
 pub(crate) mod budget;
 pub(crate) mod disaster;

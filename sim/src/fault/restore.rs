@@ -33,7 +33,7 @@ pub(crate) struct Restore {
     /// The records acknowledged before the first copy was taken.
     survivors: BTreeSet<Value>,
     has_happened: bool,
-    /// Groups in which a leader has served since the restore. Until then it is open which replica's log prevails.
+    /// Groups in which a leader has served since the restore. Until then, any replica's log may prevail.
     decided: BTreeSet<GroupId>,
     /// Each replica's last index when it was first seen after its group had a serving leader.
     ends: BTreeMap<(GroupId, ReplicaId), LogIndex>,

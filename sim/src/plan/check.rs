@@ -1,7 +1,6 @@
 //! Validates that a plan can be run and checked.
 //!
-//! Invariant: a correct cluster can pass every valid plan; impossible plans are refused before they run. All generated
-//! plans are valid.
+//! Invariant: a correct cluster can pass every valid plan, and all generated plans are valid.
 
 use std::collections::BTreeSet;
 
@@ -74,7 +73,7 @@ impl Plan {
         if voters == 0 || workload.topics.is_empty() || lacks_clients {
             return Err(PlanError::Empty);
         }
-        // Nothing below can overflow after this.
+        // Check the limits first, so that the arithmetic below cannot overflow.
         limits::check(self)?;
         let Configuration { wal_file_bytes, wal_budget_bytes, segment_bytes, .. } = self.configuration;
         if wal_file_bytes < WAL_FILE_BYTES_MIN

@@ -49,7 +49,7 @@ impl Plan {
 }
 
 impl Moment {
-    /// In a cluster that changes its size, any node may be the majority.
+    /// The bounds for an elastic cluster, in which any single node may become the majority.
     fn of_any(clocks: &[i64]) -> Self {
         let alone = clocks.iter().map(|clock| Self::of(&[*clock]));
         let worst = alone.reduce(|a, b| Self {

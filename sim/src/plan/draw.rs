@@ -26,8 +26,8 @@ use crate::{
 pub(crate) const CHAOS: Span = Span::seconds(100);
 /// The time limit for healing. It leaves ample room for elections, retry backoff and the final re-read.
 const HEAL: Span = Span::seconds(60);
-/// With default timeouts, a process that crashes at the end of the chaos holds its group up for a session of 45 s, or
-/// for two if the coordinator keeps changing.
+/// With default timeouts, a member that crashes at the end of the chaos blocks its consumer group for one session
+/// timeout of 45 s, or for two if the coordinator keeps changing.
 const DEAD_MEMBER: Span = Span::seconds(90);
 /// Most kinds of fault begin only after this time, so that the cluster can form.
 pub(crate) const QUIET_START: Span = Span::seconds(5);
@@ -116,8 +116,7 @@ impl Plan {
         plan
     }
 
-    /// A seed's faults for `nodes` real nodes with external clients. All those clients share one site, the first after
-    /// the nodes.
+    /// A seed's faults for `nodes` real nodes with external clients, which all share the first site after the nodes.
     pub fn draw_for_others(seed: u64, nodes: usize) -> Self {
         Self::draw_with_workload(seed, Some(nodes), |_, _| Workload::default()).0
     }
@@ -301,7 +300,7 @@ impl ClientKind {
     }
 }
 
-/// The kinds of fault that a seed may have, each with a stream of its own.
+/// The kinds of fault that a seed may have, each with its own random stream.
 #[derive(Clone, Copy)]
 enum Kind {
     CrashOne,
@@ -351,7 +350,7 @@ fn draw_faults(seed: u64, sites: &Sites) -> Vec<TimedFault> {
     let mut faults = Vec::new();
     for (kind, name) in KINDS {
         let mut rng = Rng::new(seed, name, 0, 0);
-        // A third of the kinds exist in a seed: with all of them at once, a cluster does little but recover.
+        // Enable a third of the kinds per seed: with all of them at once, a cluster does little but recover.
         if rng.below(3) > 0 {
             continue;
         }
@@ -556,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn real_machines_get_the_clients_of_simulated_ones() {
+    fn real_and_simulated_runs_get_the_same_clients() {
         let plans: Vec<Plan> = (0..100).map(|seed| Plan::draw_real(seed, Some(3))).collect();
         for plan in &plans {
             assert_eq!(plan.to_string().parse().as_ref(), Ok(plan), "seed {} can be run", plan.seed);

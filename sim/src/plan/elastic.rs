@@ -44,10 +44,9 @@ plan_entries! {
         },
         /// The first node leaves, and the second gets its replicas.
         Replace = "replace" { nodes: Vec<usize> },
-        /// From their next start on the nodes run the old build, which knows only the first feature level, or the new
-        /// one.
+        /// Installs a build for the nodes' next start. The old build supports only the first feature level.
         Install = "install" { nodes: Vec<usize>, is_old: bool as "old" },
-        /// The cluster gets the feature level of the new build.
+        /// Raises the cluster's feature level to that of the new build.
         Finalize = "finalize",
         /// Reassigns a partition to these nodes.
         Reassign = "reassign" { of: PartitionChoice, nodes: Vec<usize> },
@@ -59,8 +58,7 @@ plan_entries! {
 }
 
 plan_line! {
-    /// A partition among those of all topics whose names begin with `topic`. Clients create and delete topics, so the
-    /// number wraps around.
+    /// Selects a partition from the topics with the prefix `topic`. The number wraps, because topics come and go.
     pub struct PartitionChoice {
         pub topic: String,
         pub number: usize as "partition",
@@ -367,8 +365,7 @@ impl Plan {
         }
     }
 
-    /// Half of the clusters begin with the old build. Most nodes are upgraded, some go back, and the operator tries to
-    /// finalize at any time.
+    /// Starts half of the clusters on the old build, upgrades most nodes, downgrades some, and finalizes at random.
     fn draw_upgrade(&mut self) {
         let mut rng = Rng::new(self.seed, "plan upgrade", 0, 0);
         if rng.coin() {

@@ -88,9 +88,8 @@ plan_entries! {
         /// All nodes lose power at once, and all disks except `left` are lost. `kauri recover` runs on the surviving
         /// disks, and the other nodes start empty.
         Disaster = "disaster" { left: Vec<usize> },
-        /// The disks of `copied` are copied in this order, at intervals of `apart`. One interval later, all nodes lose
-        /// power, and the copies replace the disks. The nodes start in the order of `started`, each `late` after the
-        /// one before.
+        /// Copies the disks of `copied` in order, at intervals of `apart`. One interval later, all nodes lose power and
+        /// the copies replace the disks. The nodes start in the order of `started`, at intervals of `late`.
         Restore = "restore" { copied: Vec<usize>, apart: Span, started: Vec<usize>, late: Span },
         /// A wall clock jumps.
         ClockJump = "clock-jump" { node: usize, milliseconds: i64 [CLOCK_MILLISECONDS] },

@@ -1,7 +1,7 @@
 //! The limits that several lines of a plan share, and the check of all limits.
 //!
-//! Invariant: a plan within its limits runs without an overflow, in the time and memory that a machine has. The limits
-//! lie far beyond what seeds draw. [`Plan::check`] checks how the lines fit together.
+//! Invariant: a plan within its limits runs without overflow, in practical time and memory. Generated plans stay far
+//! below the limits. [`Plan::check`] checks that the lines are consistent.
 
 use std::{fmt, ops::RangeInclusive};
 

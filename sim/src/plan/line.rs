@@ -4,12 +4,11 @@
 //! name: Type as "key" [least..=most] = Default(value),
 //! ```
 //!
-//! Everything behind the type is optional, and the key is the name unless one is given. Limits and defaults may use
+//! Everything after the type is optional, and the key is the name unless one is given. Limits and defaults may use
 //! earlier fields. Fields are printed in the order of their rows. Invariant: a printed line parses to an equal value.
 
 use std::{collections::BTreeMap, fmt, ops::RangeInclusive};
 
-/// An error in one line of a plan.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineError {
     #[error("\"{0}\" is not KEY=VALUE")]
@@ -28,7 +27,6 @@ pub enum LineError {
     Short,
 }
 
-/// A number outside its allowed range.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct OutOfRange(String);
@@ -68,7 +66,7 @@ impl<'a> Pairs<'a> {
         }
     }
 
-    /// Reads the last field, and refuses pairs that are left.
+    /// Reads the last field, and rejects any remaining pairs.
     pub(super) fn end_with<T: Field>(mut self, key: &'static str) -> Result<T, LineError> {
         let value = T::read(&mut self, key)?;
         self.pairs.keys().next().map_or(Ok(value), |key| Err(LineError::Unknown((*key).to_owned())))
@@ -80,18 +78,18 @@ impl<'a> Pairs<'a> {
     }
 }
 
-/// What it means if a line lacks the key of a field.
+/// How a field is parsed when its key is absent.
 #[derive(PartialEq)]
 pub(crate) enum Missing<T> {
     /// An error, unless the field is an `Option`.
     NoDefault,
-    /// The field has this value.
+    /// The field defaults to this value.
     Default(T),
-    /// The field has this value, and is not printed while it has.
+    /// The field defaults to this value, and is printed only if it differs.
     Implied(T),
 }
 
-/// The text behind the `=` of a pair.
+/// The value of a `key=value` pair.
 pub(crate) trait Value: Sized {
     fn parse(text: &str) -> Option<Self>;
 
@@ -155,7 +153,7 @@ macro_rules! first {
     };
 }
 
-/// Implements [`Field`]. Each form is a constructor with its rows, and the condition on which a line has that form.
+/// Implements [`Field`]. Each form lists a constructor, its fields, and the condition under which a line selects it.
 macro_rules! impl_field {
     ($type:ident, $word:ident, $(
         if $is_meant:expr => ($($form:tt)*) {
@@ -224,8 +222,8 @@ macro_rules! plan_line {
     };
 }
 
-/// Declares an enum whose variants are timed entries, each with its word. A `nested` variant holds another such enum,
-/// alone or behind one field, and takes its word from that.
+/// Declares an enum of timed plan entries, each with its keyword. A `nested` variant wraps another such enum,
+/// optionally after one field, and uses that enum's keyword.
 macro_rules! plan_entries {
     ($(#[$meta:meta])* pub enum $name:ident {$(
         $(#[$doc:meta])* $variant:ident = $word:literal $({
@@ -243,10 +241,10 @@ macro_rules! plan_entries {
         }
 
         impl $name {
-            /// The words of all variants but the nested ones.
+            /// The keywords of all variants except the nested ones.
             pub const NAMES: &'static [&'static str] = &[$($word),*];
 
-            /// The word that stands behind the time in a plan.
+            /// The keyword that follows the time in a plan line.
             pub fn name(&self) -> &'static str {
                 match self {
                     $(Self::$variant { .. } => $word,)*

@@ -1,9 +1,7 @@
-//! The kinds of fault that `--media` selects: disk damage, silent disk errors, and builds that cannot apply some
-//! entries.
+//! The faults that `--media` selects: disk damage, silent disk errors, and builds that cannot apply some entries.
 //!
-//! These are separate from other faults because surviving them takes redundancy, which the plan's [`DiskBudget`]
-//! accounts for. Invariant: enabling or disabling a kind changes nothing else in a plan, except that damage raises
-//! replication factors.
+//! Unlike other faults, these are survived only through redundancy, which the plan's [`DiskBudget`] tracks. Invariant:
+//! toggling a kind changes nothing else in a plan, except that damage raises replication factors.
 
 use std::{collections::BTreeSet, str::FromStr};
 
@@ -36,11 +34,9 @@ named_enum! {
         Poison = "poison",
         /// Bit rot in segments, at the same place on two nodes.
         TwinRot = "twin-rot",
-        /// Bit rot in the last finished chunks of segments, so late that hardly anything is written or read there any
-        /// more.
+        /// Bit rot in the last finished chunks of segments, so late that they are rarely read or written again.
         LateRot = "late-rot",
-        /// A node is isolated until its log conflicts with the others', and some conflicting entries are damaged before
-        /// it returns.
+        /// An isolated node's log diverges, and some conflicting entries are damaged before it returns.
         ForkRot = "fork-rot",
         /// WAL headers are damaged and the node restarts, possibly having lost votes or acknowledgements.
         HeadRot = "head-rot",
@@ -147,7 +143,7 @@ impl Plan {
         };
         let needs_copies = self.settle_disaster(&mut faults, is_damage);
         self.faults.extend(faults);
-        // Stable: faults of other kinds at the same moment keep their order.
+        // The sort is stable, so simultaneous faults of other kinds keep their order.
         self.faults.sort_by_key(|fault| fault.at);
         if !needs_copies {
             return;
@@ -397,7 +393,7 @@ mod tests {
         for seed in (0..100).filter(|seed| !Plan::is_elastic_seed(*seed)) {
             let plan = Plan::draw_with(seed, &swarm);
             let nodes = plan.nodes.len() as u32;
-            // A restore takes the place of all damage, and must work with any replication factor.
+            // A restore replaces all other damage, and must work with any replication factor.
             let is_restore = plan.faults.iter().any(|fault| matches!(fault.fault, Fault::Restore { .. }));
             let has_copies = plan.workload.topics.iter().all(|topic| topic.replicas >= nodes.min(3));
             assert!(has_copies || is_restore && plan.budget.disks == 0, "seed {seed}");

@@ -88,7 +88,7 @@ plan_line! {
 plan_line! {
     /// The simulated processor of a node.
     pub struct TurnCost {
-        /// Never zero: turns could repeat for ever at one instant.
+        /// The base cost of an event loop turn. Never zero, or turns could repeat forever at one instant.
         pub turn: Span [Span::microseconds(1)..=TURN_MAX],
         pub input: Span [Span::ZERO..=TURN_MAX],
         /// The maximum inputs per turn. Some turns take only a few, so that the rest must wait.
@@ -113,18 +113,16 @@ plan_line! {
             = Default(Span::seconds(2)),
         /// The memory that connections share for requests. `None`: the default.
         pub request_bytes: Option<usize> [2 << 20..=1 << 30],
-        /// Partitions forget idempotent producers that are idle for so long. `None`: nobody is within a run.
-        /// The lower limit is the longest time that a batch is in flight.
+        /// The idle time after which partitions expire a producer. `None`: no producer expires within a run. The lower
+        /// limit is the longest time that a batch is in flight.
         pub producers_expire: Option<Span> [Span::seconds(30)..=TIME_MAX],
-        /// The SDK and the coordinators keep their default timeouts and intervals. Short ones hide waits on dead
-        /// connections.
+        /// Keeps the default SDK and coordinator timeouts and intervals. Short ones hide waits on dead connections.
         pub default_timeouts: bool = Implied(false),
         /// The offset retention of empty consumer groups. `None`: no offset expires within a run.
         pub offsets_expire: Option<Span> [Span::seconds(1)..=TIME_MAX],
         /// Nodes have a cluster key: clients need a certificate or a login, and ACLs are enforced.
         pub security: bool = Implied(false),
-        /// The number of racks, assigned to nodes round-robin. Consumers fetch from followers in their rack. 0 disables
-        /// racks.
+        /// The number of racks, assigned to nodes round-robin; 0 for none. Consumers fetch from their own rack.
         pub racks: usize = Implied(0),
     }
 }
@@ -136,7 +134,7 @@ impl Configuration {
 }
 
 plan_line! {
-    /// One direction between two sites that has a delay of its own.
+    /// A one-way path between two sites with its own delay.
     #[derive(Copy)]
     pub struct SlowPath {
         pub way: (usize, usize),

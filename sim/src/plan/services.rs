@@ -5,7 +5,7 @@
 use super::{Fault, MediaKind, Plan, Swarm};
 
 const NODES: usize = 3;
-/// Brokers refuse records from their own future, and delete those that look old.
+/// Kept small, because brokers reject records that seem to be from the future, and delete those that seem old.
 const CLOCK_ERROR_MILLISECONDS_MAX: i64 = 60_000;
 
 impl Plan {
@@ -13,7 +13,7 @@ impl Plan {
     pub fn draw_for_services(seed: u64) -> Self {
         let mut plan = Self::draw_for_others(seed, NODES);
         let mut swarm = Swarm { one_over_budget_in: 0, ..Swarm::default() };
-        // Poison looks for the records of the built-in workloads.
+        // Poison faults match only the records of the built-in workloads.
         swarm.media.retain(|kind| !matches!(kind, MediaKind::Disaster | MediaKind::Restore | MediaKind::Poison));
         plan.add_media_faults(&swarm);
         plan.configuration.default_timeouts = true;

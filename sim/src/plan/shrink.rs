@@ -19,16 +19,13 @@ use crate::{failure::Failure, plan::Plan, time::Span};
 /// How long a shortened run continues after the time of the failure, which may be reported slightly later.
 const MARGIN: Span = Span::seconds(1);
 
-/// A plan that fails, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failing {
     pub plan: Plan,
     pub failure: Failure,
 }
 
-/// Tries smaller plans.
 pub struct Shrinker<'a> {
-    /// Runs a plan.
     pub run: &'a (dyn Fn(&Plan) -> Option<Failure> + Sync),
     /// How many plans are run at a time.
     pub jobs: usize,

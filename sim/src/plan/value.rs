@@ -1,4 +1,4 @@
-//! The text of each type of value in a plan, and the limits that hold for all values of a type.
+//! Parsing, printing and limits of each value type in a plan.
 
 use std::fmt;
 

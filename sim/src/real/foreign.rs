@@ -1,7 +1,6 @@
 //! An external cluster, which the simulator did not start.
 //!
-//! The cluster may be shared with other users and earlier runs. Invariant: a run gives its topics and groups unique
-//! names.
+//! Invariant: a run gives its topics and groups unique names, because other users and runs may share the cluster.
 
 use std::{
     io::{self, Read as _, Write as _},

@@ -1,8 +1,7 @@
 //! The clients, faults and checks of a plan, on real processes.
 //!
 //! Faults are injected through sockets and signals. The simulator's clients talk to `kauri server` processes or any
-//! Kafka-compatible cluster. Invariant: this module is not deterministic, so it leaves the checks of the history to
-//! [`crate::check`].
+//! Kafka-compatible cluster. Invariant: this nondeterministic module leaves history checks to [`crate::check`].
 //!
 //! Disk faults, clock faults and power losses exist only in simulation.
 

@@ -45,7 +45,7 @@ impl Names {
         named.unwrap_or(answer)
     }
 
-    /// None if there is nothing to change.
+    /// Rewrites the hosts in a response of type `M`. `None` if nothing changes.
     fn named<M: HasBrokerAddresses>(&self, answer: Bytes, version: i16) -> Option<Bytes> {
         let mut reader = Reader::new(answer);
         let header = ResponseHeader::decode(&mut reader, M::API.key, version).ok()?;
@@ -66,7 +66,6 @@ impl Names {
     }
 }
 
-/// A response that contains broker addresses.
 trait HasBrokerAddresses: Message {
     /// Hosts and ports.
     fn addresses(&mut self) -> Vec<(&mut Str, i32)>;

@@ -1,8 +1,7 @@
 //! A proxy between real processes that delays, blocks or resets their connections.
 //!
-//! Each direction between two sites uses the simulated network's [`Path`], with its delays, losses, cuts and clogs.
-//! Invariant: bytes arrive unchanged and in order. Bytes that a cut blocks arrive when it ends, unless an endpoint has
-//! timed out.
+//! Each direction between two sites is a simulated [`Path`], with its delays, losses, cuts and clogs. Invariant: bytes
+//! arrive unchanged and in order. Bytes that a cut blocks arrive when it ends, unless an endpoint has timed out.
 
 use std::{
     net::SocketAddr,
@@ -43,7 +42,6 @@ struct Way {
     path: Mutex<Path>,
     /// Whether the path is neither cut nor clogged.
     open: watch::Sender<bool>,
-    /// Counts resets.
     resets: watch::Sender<u32>,
 }
 
@@ -137,8 +135,7 @@ impl Network {
         }
     }
 
-    /// Carries bytes between the two ends of a connection until one of them closes it, or it is reset. The far end is
-    /// closed then.
+    /// Forwards bytes both ways until either end closes or the connection is reset, then closes the far end.
     pub(super) async fn join(
         &self,
         from: usize,

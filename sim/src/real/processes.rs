@@ -58,8 +58,7 @@ impl Nodes {
         Self::start_with(plan, program, directory, network, runtime, "", |_, address| Ok(address))
     }
 
-    /// Starts all nodes for external clients. The nodes advertise proxies that use the paths of the plan's first
-    /// client.
+    /// Starts all nodes for external clients. Nodes advertise proxies on the paths of the plan's first client.
     pub(super) fn start_for_others(
         plan: &Plan,
         program: &Program,
@@ -221,7 +220,6 @@ impl Node {
         }
     }
 
-    /// The last lines of the node's log.
     pub(super) fn log_tail(&self) -> String {
         const LINES: usize = 3;
         let text = String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned();

@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_tests_in_their_order() {
+    fn report_lists_one_test_per_seed_in_order() {
         let failure = Failure::new("order", "\"a\" < b & c\n");
         let failed = Case { seed: 2, seconds: 0.5, failure: Some((failure, "kauri-sim replay 2".to_owned())) };
         let passed = Case { seed: 1, seconds: 0.25, failure: None };

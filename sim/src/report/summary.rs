@@ -48,7 +48,6 @@ impl Summary {
         }
     }
 
-    /// The summary as several lines of text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let Self { seeds, failures, simulated_seconds, acknowledged, failed, unknown, healed, repeated, .. } = self;
@@ -74,7 +73,6 @@ impl Summary {
         Mark::ALL.iter().copied().filter(|mark| !self.marks.contains_key(mark)).collect()
     }
 
-    /// The summary as a JSON object.
     pub fn json(&self) -> Json {
         let effects = FaultEffect::ALL.map(|effect| (effect.name(), self.fault_effects.of(effect)));
         let marks = Mark::ALL.iter().map(|mark| (mark.name(), self.marks.get(mark).copied().unwrap_or_default()));
@@ -93,12 +91,10 @@ impl Summary {
     }
 }
 
-/// A failure as an object.
 pub fn failure_json(failure: &Failure) -> Json {
     json!({ "checker": failure.checker, "explanation": failure.explanation, "at": failure.at.map(|at| at.0) })
 }
 
-/// One outcome as a JSON object.
 pub fn outcome_json(outcome: &Outcome) -> Json {
     with_schema(json!({
         "seed": outcome.seed,

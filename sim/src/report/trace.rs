@@ -39,7 +39,6 @@ named_enum! {
     }
 }
 
-/// One event of a trace.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// A process started. `start` counts the node's starts.
@@ -129,7 +128,7 @@ pub enum Event {
         node: usize,
         replica: Replica,
     },
-    /// `sent`: when the sender gave it to the network.
+    /// A Raft message arrived. `sent` is when it entered the network.
     Message {
         from: usize,
         to: usize,

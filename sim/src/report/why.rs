@@ -13,7 +13,7 @@ use crate::{
     time::Instant,
 };
 
-/// The kinds of events that a run must record for this.
+/// The kinds of events that a run must record for [`story`].
 pub const KINDS: &[Kind] = &Kind::ALL;
 
 /// One step in a record's path.

@@ -1,8 +1,7 @@
 //! A client that commits increasing offsets to a consumer group without members, and fetches them back.
 //!
 //! Like a client with stale metadata, it queries any node that ever coordinated the group. A successful response must
-//! reflect the last commit acknowledged before the request. Offsets must not expire, even if a minority of the clocks
-//! is wrong.
+//! reflect the last commit acknowledged before the request. A minority of wrong clocks must not expire offsets.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +51,7 @@ impl ClientPlan for CommitterPlan {
         WorkloadKind::named("committer")
     }
 
-    /// Half of all seeds have one.
+    /// Half of all seeds have a committer.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan committers", 0, 0);
         let pauses = [Span::milliseconds(50), Span::milliseconds(200)];
@@ -60,7 +59,7 @@ impl ClientPlan for CommitterPlan {
     }
 
     fn tune(plan: &mut Plan, tuning: Tuning) {
-        // Committed offsets may legitimately expire then, so drop the clients that rely on them.
+        // Drop these clients if a clock jump may legitimately expire their offsets.
         if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
             plan.workload.committers.clear();
         }

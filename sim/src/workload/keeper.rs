@@ -1,5 +1,4 @@
-//! A client that creates a topic, writes its first record, perhaps changes its configuration, and deletes it, again and
-//! again.
+//! A client that repeatedly creates a topic, writes its first record, sometimes reconfigures it, and deletes it.
 //!
 //! No other client uses its topic names, and it abandons a name once a request's outcome is unknown. So it always knows
 //! whether its topic exists, and reports any response that disagrees.
@@ -167,7 +166,7 @@ impl Keeper {
             }
             Step::Write { leader } => {
                 let mut builder = BatchBuilder::new(Compression::None);
-                // Earlier than any broker's clock, however wrong that is.
+                // Use a timestamp that no broker's clock, however wrong, sees as in the future.
                 builder.append(0, None, Some(&Bytes::from_static(b"first")), &[]).expect("a small record fits");
                 let records = Some(builder.build(Producer::default()).expect("a small batch can be built"));
                 let request = requests::produce(name, 0, records);
@@ -198,7 +197,6 @@ impl Keeper {
         self.kafka.request(now, node, request, version, self.step);
     }
 
-    /// Handles the response to the current step.
     fn on_response(&mut self, now: Instant, version: i16, body: &mut Reader) -> Result<(), String> {
         let name = self.topic();
         match self.step {
@@ -286,8 +284,7 @@ impl Keeper {
                     ErrorCode::None => {
                         self.healed |= self.counts;
                         self.step = Step::Create;
-                        // A node that has not applied the deletion would refuse records for the next topic of this
-                        // name.
+                        // A node that has not applied the deletion would reject records for a new topic of this name.
                         let was_limited = std::mem::take(&mut self.is_limited);
                         if self.kafka.rng.coin() || was_limited {
                             self.take_new_name();

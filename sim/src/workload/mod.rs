@@ -59,8 +59,7 @@ pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>
     clients.map(|(site, client)| (!goes_on(site)).then_some(client)).collect()
 }
 
-/// The minimum fetch size per partition for the final re-read. With one batch per response, it could outlast the
-/// healing phase.
+/// The minimum fetch size per partition in the final re-read, so that it finishes within the healing phase.
 const FINAL_READ_BYTES_MIN: u32 = 4 << 10;
 
 /// Whether the client with this number is the first of its kind, or its replacement after a disaster.

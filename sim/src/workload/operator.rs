@@ -1,5 +1,4 @@
-//! The operator of an elastic cluster: sends the plan's removals, cordons, reassignments, cancellations and
-//! finalizations.
+//! The operator of an elastic cluster, which sends the plan's node, reassignment and feature level requests.
 //!
 //! Node intents are sent in order, and each is retried until it gets a result. A reassignment is sent once, without
 //! waiting for the previous one. The cluster may refuse any of them with the matching Kafka error. Invariant: after the
@@ -62,8 +61,7 @@ pub(super) struct Operator {
     /// The pending node intents, sorted by time.
     intents: VecDeque<Intent>,
     moves: VecDeque<(Instant, Operation)>,
-    /// Nodes that should end up active. They are activated again after the chaos, in case an older request arrived
-    /// late.
+    /// Nodes that should end up active. They are reactivated after the chaos, in case an older request arrived late.
     active: BTreeSet<usize>,
     /// The earliest time of the next intent. `None` while one is in flight.
     intent_at: Option<Instant>,

@@ -68,7 +68,6 @@ impl ClientPlan for ProbePlan {
     }
 }
 
-/// The query in a request.
 #[derive(Clone, Copy, Debug)]
 enum Query {
     End(Partition, ProbeNumber),

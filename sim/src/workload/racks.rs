@@ -1,6 +1,6 @@
 //! Assigns racks to consumers, for fetching from followers (KIP-392).
 //!
-//! Invariant: it draws from a stream of its own, so racks change nothing else about a client.
+//! Invariant: racks use their own random stream, so they change nothing else about a client.
 
 use kauri_protocol::{Str, messages::FetchRequest};
 

@@ -12,19 +12,18 @@ use crate::{
     time::Span,
 };
 
-/// The plan line of a workload. `plan_line!` gives it its text and its limits.
+/// The plan line of a workload. `plan_line!` generates its text format and limits.
 pub(crate) trait ClientPlan: Field {
     fn kind() -> WorkloadKind
     where
         Self: Sized;
 
-    /// The lines of a seed. A new workload draws from a stream of its own: a draw from `shared` changes the lines of
-    /// others.
+    /// Generates a seed's lines. New workloads must use their own random stream: using `shared` changes the others.
     fn draw(seed: u64, shared: &mut Rng) -> Vec<Self>
     where
         Self: Sized;
 
-    /// Fits the workload and a drawn plan to each other. Plans for real processes are not tuned.
+    /// Adjusts a generated plan for this workload. Plans for real processes are not tuned.
     fn tune(_plan: &mut Plan, _tuning: Tuning)
     where
         Self: Sized,
@@ -34,37 +33,37 @@ pub(crate) trait ClientPlan: Field {
     /// The mean pause between two requests and their size in bytes. `None`: the client only reads.
     fn load(&self) -> Option<(Span, u64)>;
 
-    /// Says why the line does not fit the plan. Its fields are within their limits.
+    /// Validates the line against the rest of the plan. Its fields are already within their limits.
     fn check(&self, _plan: &Plan) -> Result<(), String> {
         Ok(())
     }
 
-    /// Whether the client takes an expired offset for a lost one.
+    /// Whether the client would report an expired offset as lost.
     fn relies_on_offsets(&self) -> bool {
         false
     }
 
-    /// Whether runs with default timeouts are worth their time for this client.
+    /// Whether the client joins a consumer group through the SDK, which justifies slow runs with default timeouts.
     fn joins_group_with_sdk(&self) -> bool {
         false
     }
 
-    /// `number` counts the clients of this workload. `suffix` ends the names of the topics and groups that it creates.
+    /// Creates this workload's client number `number`. `suffix` is appended to the names of its topics and groups.
     fn client(&self, plan: &Plan, number: usize, suffix: &str) -> Box<dyn Client>;
 }
 
 /// The properties that all lines of a workload share.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct WorkloadKind {
-    /// The first word of its lines.
+    /// The keyword of the workload's plan lines.
     pub(crate) word: &'static str,
-    /// Drawn network faults may name its sites. Such workloads come first in the list.
+    /// Whether generated network faults may target these clients. Such workloads come first in the list.
     pub(crate) drawn_before_faults: bool,
-    /// Every plan has such a line, also after shrinking.
+    /// Whether every plan must have such a client, even after shrinking.
     pub(crate) is_required: bool,
-    /// Its checks still hold after a fault that loses acknowledged records.
+    /// Whether the workload's checks still hold after a fault that loses acknowledged records.
     pub(crate) survives_disaster: bool,
-    /// It creates topics whose names begin with its word and a hyphen.
+    /// Whether the workload creates topics, whose names start with its keyword and a hyphen.
     pub(crate) owns_topics: bool,
 }
 

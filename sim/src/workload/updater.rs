@@ -210,9 +210,9 @@ impl Updater {
     }
 
     fn write(&mut self) -> ProduceRequest {
-        // Earlier than any broker's clock, however wrong that is.
+        // Keep timestamps so low that no broker's clock, however wrong, sees them as in the future.
         self.time += if self.kafka.rng.below(3) == 0 { 10 } else { 0 };
-        // Zstandard came with these versions.
+        // Zstandard needs Produce version 7 and Fetch version 10.
         let has_zstd = self.produce_version >= 7 && self.fetch_version >= 10;
         let compression = *self.kafka.rng.pick(&Compression::ALL[..if has_zstd { 5 } else { 4 }]);
         let mut builder = BatchBuilder::new(compression);

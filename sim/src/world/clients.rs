@@ -1,7 +1,6 @@
 //! Delivers inputs to clients and carries out their effects.
 //!
-//! Invariant: a client is polled after each input and at its deadline. The clients themselves are in
-//! [`crate::workload`].
+//! Invariant: a client is polled after each input and at its deadline. See [`crate::workload`] for the clients.
 
 use super::World;
 use crate::{

@@ -10,14 +10,12 @@ use crate::time::Instant;
 /// The true wall clock when a run begins: 2025-01-01 00:00 UTC, in milliseconds.
 pub const EPOCH_MILLISECONDS: i64 = 1_735_689_600_000;
 
-/// The correct wall time in milliseconds since 1970. `now` counts from the start of the run in a simulated cluster, and
-/// from 1970 in a real one.
+/// The correct Unix time in milliseconds. `now` counts from the run's start if simulated, and from 1970 if real.
 pub fn true_wall(now: Instant) -> i64 {
     let milliseconds = i64::try_from(now.0 / 1_000_000).expect("nanoseconds in milliseconds");
     if milliseconds < EPOCH_MILLISECONDS { EPOCH_MILLISECONDS + milliseconds } else { milliseconds }
 }
 
-/// The clocks of one node.
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// How far the wall clock is ahead of true time.
@@ -37,7 +35,7 @@ impl Clock {
         Self { offset_milliseconds, drift_ppm, rate_ppm, monotonic_start: 0, started: Instant::default() }
     }
 
-    /// A process starts: its monotonic clock shows `start` nanoseconds.
+    /// Resets the monotonic clock to `start` nanoseconds for a new process.
     pub fn restart(&mut self, now: Instant, start: u64) {
         self.monotonic_start = start;
         self.started = now;

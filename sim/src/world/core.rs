@@ -21,8 +21,7 @@ pub trait Core: Sized {
     fn handle(&mut self, now: Now, input: Input) -> Urgency;
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// Fills the reusable `view` for the checks. Shallow views are frequent and must cost less than a turn; deep ones
-    /// may hash whole states.
+    /// Fills `view` for the checks. Shallow views must cost less than a turn; deep ones may hash whole states.
     fn view(&self, depth: Depth, view: &mut NodeView);
     /// Only [`NodeView::states_received`], cheap enough to read after every turn.
     fn states_received(&self) -> u64;
@@ -30,7 +29,7 @@ pub trait Core: Sized {
     fn partitions(&self) -> Vec<(String, i32, GroupId)>;
     /// The node's replicas, each with its view of the group's membership.
     fn members(&self) -> Vec<Members>;
-    /// What the node responds to a readiness probe.
+    /// The node's response to a readiness probe.
     fn readiness(&self) -> Result<(), NotReady> {
         Ok(())
     }

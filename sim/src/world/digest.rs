@@ -47,7 +47,6 @@ impl Digest {
         self.number(u64::from(crc32c::crc32c(bytes)) << 32 ^ bytes.len() as u64);
     }
 
-    /// Adds a disk operation to the hash.
     pub fn operation(&mut self, operation: &DiskOperation) {
         self.number(operation.id.0);
         match &operation.action {
@@ -96,7 +95,6 @@ impl Digest {
         }
     }
 
-    /// Adds a core's input to the hash.
     pub fn input(&mut self, input: &Input) {
         match input {
             Input::ClientConnected { connection, .. } => self.numbers([10, connection.0]),

@@ -35,7 +35,7 @@ use crate::{
 
 /// The interval between disk space reports.
 pub(crate) const DISK_REPORT: Span = Span::seconds(2);
-/// A cluster is at rest when no target has changed for this long. An idle balancer plans every ten seconds.
+/// A cluster is at rest when no assignment has changed for this long. An idle balancer plans every 10 s.
 pub(crate) const REST: Span = Span::seconds(15);
 /// The supervisor's restart delay for a removed node.
 const RESTART: Span = Span::seconds(2);
@@ -46,7 +46,7 @@ const NEVER: Instant = Instant(u64::MAX);
 pub(crate) struct Elasticity {
     pub(crate) moves: Moves,
     removed_replica_stops: RemovedReplicaStops,
-    /// When a target or the set of nodes last changed.
+    /// When a target assignment or the set of nodes last changed.
     changed_at: Instant,
     /// Each node's placement counters at its last turn.
     counts: Vec<PlacementCounts>,
@@ -184,8 +184,7 @@ impl<C: Core> World<C> {
         self.elasticity.directories[index] = None;
     }
 
-    /// Handles a lost data directory. If founding nodes may be removed, the node must rejoin instead of using its
-    /// initial peers.
+    /// Handles a lost data directory. If founders may be removed, the node rejoins instead of using its initial peers.
     pub(crate) fn directory_lost(&mut self, index: usize) {
         self.elasticity.directories[index] = None;
         let founders = || (0..self.plan.nodes.len()).filter(|node| self.plan.nodes[*node].joins.is_none());

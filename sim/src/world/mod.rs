@@ -55,11 +55,10 @@ use crate::{
 /// The interval between checks that committed entries are durable.
 const AUDIT: Span = Span::seconds(10);
 
-/// A scheduled event.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Event {
     Network(Wake),
-    /// A turn of a process.
+    /// One event loop turn of a node's process.
     Turn {
         node: usize,
     },
@@ -74,7 +73,6 @@ pub(crate) enum Event {
         start: u32,
         request: RequestId,
     },
-    /// A job of the core ends.
     JobDone {
         node: usize,
         start: u32,

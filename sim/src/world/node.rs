@@ -1,7 +1,6 @@
 //! One simulated node: a machine with a disk and clocks, and its process, if one is running.
 //!
-//! Invariant: only the disk survives a process's exit, crash or panic. The network and the schedule belong to the
-//! world.
+//! Invariant: only the disk survives a process's exit, crash or panic. The world owns the network and the schedule.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -338,8 +337,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if !default_timeouts {
         configuration.group_initial_delay = std::time::Duration::from_millis(500);
         configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
-        // Unless the plan sets `offsets_expire`, the retention outlasts the run, and clock jumps must not expire
-        // offsets.
+        // Without `offsets_expire`, the retention outlasts the run, and clock jumps must not expire offsets.
         configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     }
     configuration.retention_check = std::time::Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Starts and completes disk operations, and triggers the crashes aimed at them.
 //!
-//! Invariant: a node that crashes at the end of an operation never hears of it. Does not own how long an operation
-//! takes nor what it does: [`crate::world::disk`] does.
+//! Invariant: a node that crashes as an operation completes never sees its result. Latencies and effects are modelled
+//! in [`crate::world::disk`].
 
 use kauri_core::io::{DiskError, Input};
 

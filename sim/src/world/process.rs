@@ -1,4 +1,4 @@
-//! Processes of nodes: they start, have turns, and end.
+//! Starts node processes, runs their event loop turns, and handles their exits.
 //!
 //! Invariant: a core is driven as the real driver drives it: inputs in arrival order, one poll if they require it, then
 //! every effect. Disk operations are handled separately.
@@ -244,7 +244,7 @@ impl<C: Core> World<C> {
                 return Ok(());
             }
         }
-        // Simulated sockets have no limits that a login lifts.
+        // Simulated sockets have no pre-authentication limits to lift.
         effects.client_logins.clear();
         for Verification { request, proof } in effects.verifications.drain(..) {
             let node = &mut self.nodes[index];

@@ -18,7 +18,6 @@ pub struct Schedule<E> {
     first: Option<(Instant, u64, Alarm)>,
 }
 
-/// Identifies an alarm of a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alarm(usize);
 

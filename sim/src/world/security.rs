@@ -14,11 +14,11 @@ use kauri_protocol::sasl::{Secret, scram::Hash};
 
 use crate::{client, time::Span};
 
-/// Shorter than an operator may choose, so that many connections outlive their session.
+/// Below the configurable minimum, so that many connections outlive their session.
 pub(crate) const SESSION_LIFETIME: Span = Span::seconds(15);
-/// Where clients that log in connect from.
+/// The source address of clients that use SASL.
 const LOGIN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));
-/// The super user that the certificates of all other clients name.
+/// The super user in the certificates of clients that do not use SASL.
 const WORKLOAD_USER: &str = "workload";
 
 /// Hash, password, salt and iterations.

@@ -1,9 +1,8 @@
-//! Two builds in one cluster: which one each machine runs, and what must hold while the feature level rises.
+//! Rolling upgrades: chooses each machine's build, and checks invariants while the feature level rises.
 //!
-//! The old build is this one with `newest_level` at the first level, and the new build knows the artificial level.
-//! The properties:
+//! The old build is this one with `newest_level` at the first level. The new build supports the artificial level.
 //!
-//! - `level_known_by_all`: every member's last registration knows the cluster's feature level.
+//! - `level_known_by_all`: every member's last registration supports the cluster's feature level.
 //! - `level_saved_first`: the identity file names a level before the node writes its WAL at that level.
 //! - An old build exits only after the level was raised; any other exit is an `unexpected_exit`.
 
@@ -75,8 +74,7 @@ impl<C: Core> World<C> {
         (machine.level, machine.saved_level) = Default::default();
     }
 
-    /// Returns whether the process exited because its build lacks the cluster's feature level. If so, installs the new
-    /// build.
+    /// Returns whether the process exited because its build lacks the cluster's feature level, and upgrades it if so.
     pub(crate) fn ends_outdated(&mut self, index: usize, exit: &Exit) -> bool {
         // A node that was downgraded and has not registered yet may be the first to apply a finalization.
         let is_asked =
@@ -91,8 +89,7 @@ impl<C: Core> World<C> {
         true
     }
 
-    /// Checks the level in the identity file; call at each WAL write. Skipped in plans with disk damage, which could
-    /// look like a late save.
+    /// Checks the identity file's level at each WAL write. Skipped with disk damage, which can look like a late save.
     pub(crate) fn check_level_saved(&mut self, index: usize) -> Result<(), Failure> {
         let machine = &mut self.builds.machines[index];
         if machine.level <= machine.saved_level || self.plan.budget.disks > 0 {

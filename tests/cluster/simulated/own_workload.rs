@@ -1,6 +1,6 @@
 //! A workload and an invariant of your own, against a simulated Kauri cluster under faults.
 //!
-//! A run is deterministic as long as the workload is: it reads no clock and draws no random numbers but from `Rng`.
+//! A run is deterministic if the workload reads no clock and takes random numbers only from `Rng`.
 
 use kauri_client::{
     cluster::ClusterConfig,

@@ -8,7 +8,7 @@ use kauri_sim::{
 };
 
 #[test]
-fn a_page_holds_the_run_and_nothing_that_ends_its_script() {
+fn page_embeds_the_run_and_escapes_script_end_tags() {
     let plan = Plan::draw(1).ending_at(Span::seconds(8), Span::ZERO);
     let (outcome, events) = cluster::record(&plan, KINDS);
     let page = page(&plan, &outcome, &events, Window::of(&outcome));

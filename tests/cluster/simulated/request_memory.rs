@@ -1,5 +1,4 @@
-//! Large, slow, stalled and throttled senders compete for 2 MiB of request memory. Each seed draws their sizes and
-//! times.
+//! Large, slow, stalled and throttled senders with random sizes and timing compete for 2 MiB of request memory.
 //!
 //! The check: a sender that keeps sending and has no quota gets every response in time, and is never disconnected.
 

@@ -1,7 +1,6 @@
 //! Runs the simulator with a toy core that stores an increasing number in a file.
 //!
-//! This tests the simulator itself: runs are deterministic, crashes lose only unsynced data, and every kind of fault
-//! has an effect.
+//! This tests the simulator itself: runs repeat, crashes lose only unsynced data, and every fault kind has an effect.
 
 use std::collections::BTreeMap;
 

@@ -65,8 +65,7 @@ fn produce(world: &mut World, node: NodeId, round: i32) {
     world.send(connection, &produce_request(-1, batch_of(&[&value], 1_700_000_000_000, producer)), 9);
 }
 
-/// After a kill at any point, recovery restores the same state from the newest checkpoint or, if that is damaged, from
-/// the previous one.
+/// After any kill, recovery restores the same state from the newest checkpoint or, if it is damaged, the previous one.
 #[test]
 fn checkpoints_recover_the_same_state_after_any_turn() {
     for nodes in [1, 3] {

@@ -177,7 +177,7 @@ fn files_set_aside_on_all_nodes_can_be_restored() {
 }
 
 #[test]
-fn an_interrupted_take_back_can_be_repeated() {
+fn interrupted_restore_of_set_aside_files_can_be_repeated() {
     let (mut world, victim) = world_with_a_record();
     NODES.into_iter().for_each(|node| world.kill(node));
     world.damage_log(victim);
@@ -242,8 +242,7 @@ fn damage_that_is_found_late_takes_three_starts() {
     world.kill(victim);
     for trust in [DirectoryState::Suspect, DirectoryState::Unexplained] {
         let sound = world.nodes[&victim].disk.clone();
-        // Recovery reads the WAL three times: to find its end, to scan it, and to apply it. The last pass follows
-        // writes.
+        // Recovery reads the WAL three times: to find its end, to scan it and, after some writes, to apply it.
         let is_found_late = |reads: usize| {
             let node = world.nodes.get_mut(&victim).unwrap();
             node.disk = sound.clone();

@@ -154,8 +154,7 @@ fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_ori
         copy(&mut world, node);
         write(&mut world, 1, "b");
         restart(&mut world, 10 + node, place);
-        // Restart a peer so that it forgets the original process, then the original so that its boot number equals the
-        // copy's.
+        // Restart a peer to make it forget the original process, then the original to match the copy's boot number.
         for restarted in [2, node] {
             world.run_for(A_WHILE);
             let metadata = world.metadata(NodeId(3), &[TOPIC]);

@@ -172,7 +172,7 @@ fn a_node_that_missed_its_move_deletes_its_replica_when_it_returns() {
 }
 
 #[test]
-fn a_move_to_a_node_that_is_down_costs_nothing_and_can_be_cancelled() {
+fn move_to_a_down_node_blocks_no_writes_and_can_be_cancelled() {
     let mut world = World::unbalanced(4);
     world.create_topic(3);
     world.move_to(&[1, 2, 3]);
@@ -385,7 +385,7 @@ fn a_node_in_maintenance_leads_nothing_until_its_next_start() {
 }
 
 #[test]
-fn a_maintenance_keeps_a_cordon_a_removal_and_a_successor() {
+fn maintenance_preserves_a_cordon_removal_or_successor() {
     use NodeIntent::{Active, Cordoned, Leaving, Maintenance};
     let mut world = World::unbalanced(4);
     let leader = world.create_topic(3);

@@ -240,7 +240,7 @@ fn stalled_readers_hold_bounded_memory_and_are_disconnected() {
 }
 
 #[test]
-fn producers_wait_while_too_much_is_proposed() {
+fn producers_wait_while_too_many_bytes_are_uncommitted() {
     const BATCHES: usize = 140;
     let mut world = World::formed(3);
     let node = NodeId(1);

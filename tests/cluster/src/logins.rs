@@ -35,8 +35,7 @@ const SESSION: Duration = SecurityConfig::SESSION_LIFETIME_MIN;
 const SCRAM: Mechanism = Mechanism::Scram(Hash::Sha256);
 const WITH_PASSWORD: [Mechanism; 3] = [SCRAM, Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
 
-/// Stands in for the driver's credential check. Only tokens of the form `subject.issuer.audience.valid_from.expires`
-/// count as signed.
+/// Replaces the driver's credential check. Only `subject.issuer.audience.valid_from.expires` tokens count as signed.
 pub(super) fn verify(proof: Proof) -> Verified {
     match proof {
         Proof::Password { hash, password, salt, iterations } => {
@@ -197,7 +196,7 @@ fn only_the_right_password_logs_in_with_each_mechanism_on_each_node() {
 }
 
 #[test]
-fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
+fn unauthenticated_client_gets_only_api_versions_for_ten_seconds() {
     let mut world = World::secured(1, secure);
     let (asking, silent, early) =
         (world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE), world.connect_unauthenticated(NODE));
@@ -224,7 +223,7 @@ fn before_a_login_only_versions_are_served_and_only_for_ten_seconds() {
 }
 
 #[test]
-fn nobody_is_downgraded_to_plaintext() {
+fn authentication_cannot_be_downgraded_to_plaintext() {
     let mut world = World::secured(1, secure);
     let (plaintext, unknown) = (world.connect_by(NODE, Transport::Plaintext), world.connect_unauthenticated(NODE));
     world.send(plaintext, &SaslHandshakeRequest { mechanism: SCRAM.name().into() }, 1);
@@ -291,7 +290,7 @@ fn unknown_users_show_every_form_of_salt_and_iterations_that_real_ones_have() {
 }
 
 #[test]
-fn a_recorded_exchange_does_not_log_in_even_after_a_restart() {
+fn replayed_login_fails_even_after_a_restart() {
     let mut world = World::secured(1, secure);
     world.add_user("bob", "secret");
     let (client, first) = scram::Client::start(Hash::Sha256, "bob", "nonce");
@@ -442,7 +441,7 @@ fn a_fetch_that_waits_gets_no_records_from_after_its_token_expired() {
 }
 
 #[test]
-fn a_guess_is_audited_once_whether_or_not_its_client_waits_for_the_refusal() {
+fn failed_login_is_audited_once_even_if_the_client_disconnects() {
     let mut world = World::secured(1, secure);
     world.add_user("bob", "secret");
     assert!(world.can_log_in(NODE, Mechanism::Plain, "bob", "secret"));

@@ -317,8 +317,7 @@ fn command_of_a_newer_feature_level_quarantines_replicas() {
             }
         }
         world.restart_all(config);
-        // A different build retries the entry. Once two replicas are quarantined, the third cannot learn that it is
-        // committed.
+        // A different build retries the entry. With two replicas quarantined, the third cannot learn of its commit.
         world.run_until("a majority is held", |world| world.nodes_held() >= 2);
     }
 }

@@ -77,7 +77,7 @@ pub(super) fn balance(world: &mut World, leaving: &[i32]) -> DescribeBalanceResp
 }
 
 #[test]
-fn wrong_reassignments_get_kafkas_codes() {
+fn invalid_reassignments_get_kafkas_error_codes() {
     let mut world = cluster();
     for nodes in [&[][..], &[1, 1], &[-1], &[9]] {
         let code = reassign(&mut world, &reassign_request(TOPIC, 0, Some(nodes)));
@@ -177,8 +177,7 @@ fn the_throttle_of_kafkas_tool_is_accepted_for_any_number_of_partitions() {
     assert_eq!(&*balance(&mut world, &[]).mode, "suggest");
 }
 
-/// Returns the unthrottled speed of a move in MiB/s, after a period in which WAL writes on the source nodes took
-/// `write`.
+/// Returns a move's unthrottled speed in MiB/s, after WAL writes on the source nodes took `write` for a while.
 fn speed_of_a_move(write: Duration) -> u64 {
     fn throttle(world: &mut World, rate: u64) {
         let (name, value) = ("follower.replication.throttled.rate".into(), Some(rate.to_string().into()));

@@ -146,7 +146,7 @@ fn sole_surviving_disk_recovers_and_refills_the_others() {
 
 /// Three of five disks are lost, and the other two are damaged in different places.
 #[test]
-fn two_damaged_disks_fill_each_other() {
+fn recovery_combines_two_damaged_disks() {
     let mut world = World::with_config(5, |_| {});
     world.run_until_formed();
     let leader = world.create_topic(5);
@@ -249,7 +249,7 @@ fn old_disk_returning_after_recovery_is_ignored() {
 }
 
 #[test]
-fn nothing_is_done_while_a_majority_is_left() {
+fn recovery_does_nothing_while_a_majority_survives() {
     let mut world = World::stopped_with_records(&["a"]);
     let (_, all) = plan(&mut world, &NODES);
     assert!(all.groups.iter().all(|group| group.verdict == Verdict::Sound));
@@ -335,8 +335,7 @@ fn damaged_wal_is_ignored_while_a_majority_is_intact() {
     let (_, three) = plan(&mut world, &NODES);
     assert!(three.directories[2].cut.is_some());
     assert!(three.groups.iter().all(|group| group.verdict == Verdict::Sound));
-    // With one intact disk left, recovery continues from it and distrusts the damaged disk's votes and
-    // acknowledgements.
+    // Recovery continues from the one intact disk, and distrusts the damaged disk's votes and acknowledgements.
     let (_, two) = plan(&mut world, &[NodeId(2), NodeId(3)]);
     for alone in alone(&two).values() {
         assert_eq!((alone.directory, &alone.given_up, &alone.followers), (0, &vec![1], &Vec::new()));

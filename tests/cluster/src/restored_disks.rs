@@ -261,7 +261,7 @@ fn a_copy_from_before_several_starts_registers_and_catches_up() {
     assert!(NODES.iter().all(|node| world.inspect(*node).given_up.is_empty()));
 }
 
-/// Writes batches that a state transfer fetches one by one, and compacts the Raft logs of nodes 1 and 2.
+/// Writes batches that a snapshot transfer fetches one by one, and compacts the Raft logs of nodes 1 and 2.
 fn write_and_compact(world: &mut World, content: u8) {
     let leader = world.run_until_led(GROUP);
     let connection = world.connect(leader);
@@ -339,7 +339,7 @@ fn single_replica() -> (World, NodeId) {
     (world, leader)
 }
 
-/// The metadata and the coordinators go back to before `lost`. The partition on `leader` does not.
+/// Runs `lost`, then rolls back the metadata and the coordinators, but not the partition on `leader`.
 fn restore_others(world: &mut World, leader: NodeId, lost: impl FnOnce(&mut World)) {
     let others = NODES.into_iter().filter(|node| *node != leader);
     let copies: Vec<(NodeId, Disk)> = others.map(|node| (node, world.nodes[&node].disk.clone())).collect();
@@ -372,7 +372,7 @@ impl Producer {
         Self { identity: (started.producer_id, started.producer_epoch), partition, coordinator }
     }
 
-    /// The offset of its first record, if that is acknowledged. A leader may refuse a new connection once.
+    /// Writes the first record and returns its offset if acknowledged. A leader may refuse a new connection once.
     fn write(&self, world: &mut World, value: &str) -> Option<i64> {
         let mut send = || only_part(world.call(self.partition, &transactions::produce(self.identity, 0, value), 12));
         let response = Some(send()).filter(|first| !first.error_code.is_retriable()).unwrap_or_else(send);
@@ -386,7 +386,7 @@ impl Producer {
         world.run_for(SECOND);
     }
 
-    /// An instance starts, and tries to commit one record. Returns its producer id and the offset if it does.
+    /// Starts an instance and tries to commit one record. Returns the producer id and offset on success.
     fn run(world: &mut World, leader: NodeId) -> Option<(i64, i64)> {
         let producer = Self::start(world, leader);
         let offset = producer.write(world, "a")?;
@@ -395,7 +395,7 @@ impl Producer {
     }
 }
 
-/// The partition ends at `end`, has no open transaction, and has aborted those that begin at these offsets.
+/// Asserts that the partition ends at `end`, with no open transaction, and with aborted ones starting at `aborted`.
 fn assert_stable(world: &mut World, leader: NodeId, end: i64, aborted: &[i64]) {
     let consumer = world.connect(leader);
     let data = only_data(world.call(consumer, &FetchRequest { isolation_level: 1, ..fetch_request(0, 0, 0) }, 12));
@@ -403,8 +403,7 @@ fn assert_stable(world: &mut World, leader: NodeId, end: i64, aborted: &[i64]) {
     assert_eq!(data.aborted_transactions.iter().flatten().map(|it| it.first_offset).collect::<Vec<_>>(), aborted);
 }
 
-/// The coordinator loses `lost`, which gets a running instance and writes offset 0. At most one new instance fails
-/// then.
+/// Runs `lost`, which writes offset 0, and rolls the coordinator back. Asserts that at most one new instance fails.
 fn assert_next_record_is_stored(aborted: &[i64], lost: impl FnOnce(&mut World, NodeId, Producer)) {
     let (mut world, leader) = single_replica();
     let producer = Producer::start(&mut world, leader);
@@ -415,14 +414,14 @@ fn assert_next_record_is_stored(aborted: &[i64], lost: impl FnOnce(&mut World, N
 }
 
 #[test]
-fn a_batch_is_no_duplicate_of_an_open_transaction_whose_epoch_is_given_out_again() {
+fn reused_epoch_does_not_deduplicate_against_an_open_transaction() {
     assert_next_record_is_stored(&[0], |world, leader, _| {
         Producer::start(world, leader).write(world, "lost").unwrap();
     });
 }
 
 #[test]
-fn a_batch_is_no_duplicate_of_an_ended_transaction_whose_epoch_is_given_out_again() {
+fn reused_epoch_does_not_deduplicate_against_an_ended_transaction() {
     assert_next_record_is_stored(&[], |world, leader, _| {
         let producer = Producer::start(world, leader);
         producer.write(world, "lost").unwrap();

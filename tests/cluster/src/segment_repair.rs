@@ -21,7 +21,6 @@ fn small(config: &mut NodeConfig) {
     config.scrub_interval = Duration::from_secs(5);
 }
 
-/// Disables the scrubber.
 fn without_scrubber(config: &mut NodeConfig) {
     small(config);
     config.scrub_bytes_per_second = 0;
@@ -239,8 +238,7 @@ fn repair_fails_without_an_intact_copy() {
 #[test]
 fn only_batches_damaged_on_all_replicas_are_lost() {
     let size = batch_of_bytes(5_000, 0).len();
-    // Batches 13 to 25 start in the second chunk. Bytes 7, 11 and 15 are in offset, length and epoch, outside of the
-    // CRC.
+    // Batches 13 to 25 start in the second chunk. Bytes 7, 11 and 15 (offset, length, epoch) are outside the CRC.
     for (nodes, byte) in [(3, 7), (3, 11), (3, 15), (3, 2_000), (1, 7), (1, 15), (1, 2_000)] {
         let mut world = World::formed_with(nodes, small);
         let leader = world.create_topic(nodes.try_into().unwrap());

@@ -497,7 +497,7 @@ fn clients_never_see_a_partition_count_that_the_topic_did_not_have() {
 }
 
 #[test]
-fn no_topic_keeps_an_internal_one_from_being_created() {
+fn user_topics_cannot_block_the_creation_of_internal_topics() {
     let mut world = World::formed(1);
     let response = world.create_topics(NodeId(1), &["__consumer.offsets", "_.transaction_state"], 1, 1);
     assert!(response.topics.iter().all(|topic| topic.error_code == ErrorCode::InvalidTopicException), "{response:?}");
@@ -509,7 +509,7 @@ fn no_topic_keeps_an_internal_one_from_being_created() {
 }
 
 #[test]
-fn texts_in_configurations_cannot_make_the_metadata_too_large_for_a_snapshot() {
+fn config_values_cannot_make_the_metadata_too_large_for_a_snapshot() {
     const VALUE_BYTES: usize = 4096;
     const TEXTS: [&str; 2] = ["leader.replication.throttled.replicas", "message.format.version"];
     let mut world = World::formed(1);

@@ -154,8 +154,7 @@ impl Fixture {
         only_data(self.call(&FetchRequest { isolation_level: 1, ..fetch_request(offset, 0, 0) }, 12))
     }
 
-    /// Returns the values that a read_committed consumer sees, and whether the last stable offset is the high
-    /// watermark.
+    /// Returns the values visible under read_committed, and whether the last stable offset is the high watermark.
     fn committed(&mut self) -> (Vec<String>, bool) {
         self.world.run_for(Duration::from_millis(100));
         let told = self.fetch(0);
@@ -197,7 +196,7 @@ fn commit_makes_records_and_offsets_visible_in_both_versions() {
 }
 
 #[test]
-fn a_partition_that_was_not_added_takes_no_batch() {
+fn partition_not_added_to_the_transaction_rejects_batches() {
     let mut fixture = Fixture::new();
     let errors = [9, 11].map(|version| only_part(fixture.call(&produce(fixture.producer, 0, "a"), version)).error_code);
     assert_eq!(errors, [ErrorCode::InvalidTxnState, ErrorCode::TransactionAbortable]);
@@ -205,7 +204,7 @@ fn a_partition_that_was_not_added_takes_no_batch() {
 }
 
 #[test]
-fn a_commit_ahead_of_its_batches_may_be_repeated_once() {
+fn commit_that_overtakes_its_batches_gets_one_retriable_error() {
     let mut fixture = Fixture::new();
     for value in ["a", "b"] {
         assert_eq!(fixture.end(5, true), ErrorCode::ConcurrentTransactions);
@@ -441,7 +440,7 @@ fn an_idle_producer_is_remembered_while_its_transaction_is_open() {
 }
 
 #[test]
-fn a_pattern_lists_the_ids_that_it_matches_as_a_whole() {
+fn list_transactions_pattern_must_match_the_whole_id() {
     let mut fixture = Fixture::new();
     fixture.call(&InitProducerIdRequest { transactional_id: Some("tt".into()), ..init(30_000) }, 4);
     let mut list = |pattern: &'static str| {

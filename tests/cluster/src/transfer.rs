@@ -14,8 +14,7 @@ use kauri_core::{
 const BATCH: usize = 900_000;
 
 impl World {
-    /// Writes three batches while a follower is down, then compacts the Raft logs. Returns the world, leader and
-    /// follower.
+    /// Writes three batches while a follower is down, and compacts the Raft logs. Also returns leader and follower.
     fn with_a_laggard() -> (Self, NodeId, NodeId) {
         let mut world = Self::formed(3);
         let leader = world.create_topic(3);

@@ -45,7 +45,7 @@ impl World {
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 #[test]
-fn a_wiped_follower_is_refilled_under_a_new_replica_id_and_nobody_is_elected() {
+fn wiped_follower_is_refilled_under_a_new_replica_id_without_an_election() {
     let mut world = World::formed(3);
     let leader = world.create_topic(3);
     let connection = world.connect(leader);

@@ -264,7 +264,6 @@ impl World {
         self.cuts.insert((b, a));
     }
 
-    /// Cuts a node off from all others.
     pub(super) fn isolate(&mut self, node: NodeId) {
         let others: Vec<NodeId> = self.nodes.keys().copied().filter(|other| *other != node).collect();
         others.into_iter().for_each(|other| self.cut(node, other));
@@ -580,8 +579,7 @@ fn frames(mut bytes: Bytes) -> Vec<Bytes> {
 }
 
 impl World {
-    /// Runs one turn on every node. `victim` goes first and executes at most one disk operation, so that a test can
-    /// kill it between any two.
+    /// Runs one turn on every node, `victim` first with at most one disk operation, so a test can kill it after any.
     pub(super) fn step(&mut self, victim: NodeId) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().filter(|id| *id != victim).collect();
         let node = self.nodes.get_mut(&victim).unwrap();

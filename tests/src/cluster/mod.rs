@@ -194,7 +194,6 @@ impl Cluster {
         self.nodes.iter().for_each(Node::verify_log);
     }
 
-    /// Panics if a node has exited.
     pub fn assert_all_running(&mut self) {
         for node in &mut self.nodes {
             assert!(node.is_running(), "node {} ended: see {}", node.id, node.log.display());

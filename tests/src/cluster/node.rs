@@ -152,7 +152,6 @@ impl Node {
         Duration::from_secs(ticks(14) + ticks(15)) / rustix::param::clock_ticks_per_second() as u32
     }
 
-    /// Opens a client connection.
     pub fn connect(&self) -> Connection {
         Connection::open(&self.address).unwrap_or_else(|error| panic!("node {} takes no connection: {error}", self.id))
     }

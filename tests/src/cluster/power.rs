@@ -15,7 +15,7 @@ use crate::patience::until;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a sync takes: about what a good drive needs.
+/// The sync latency, typical of a good drive.
 const SYNC_MILLISECONDS: &str = "2";
 
 /// The unsynced data that survives a power cut.

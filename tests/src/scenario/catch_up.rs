@@ -67,7 +67,7 @@ pub(super) fn run(extent: Extent) {
                 thread::sleep(SAMPLE_PAUSE);
             }
         });
-        // Ends the sampling also if an assertion below does not hold.
+        // Stops the sampling even if an assertion below fails.
         let _ending = SetOnDrop(&done);
         catch_up(&mut cluster, &topics, bytes);
         let terms_after = until("terms", TIMEOUT, || self::terms(&cluster, &topics));
@@ -155,7 +155,7 @@ fn batch(topic: &str) -> Bytes {
     builder.build(NO_PRODUCER).expect("a batch of a MiB fits")
 }
 
-/// Each partition is led by the first of its replicas.
+/// `Some` once every partition is led by its preferred replica.
 fn leaders_settled(cluster: &Cluster, topics: &[String]) -> Option<()> {
     let names: Vec<&str> = topics.iter().map(String::as_str).collect();
     let answer = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
@@ -207,7 +207,7 @@ fn compare_segments(directories: &[PathBuf]) -> u64 {
     compared
 }
 
-/// Bytes up to the end of the shortest file, all of which must be equal. A file that is not there yet is empty.
+/// Asserts that the files are equal up to the shortest one's length, and returns it. A missing file counts as empty.
 fn equal_bytes(paths: &[PathBuf]) -> u64 {
     let open = |path: &PathBuf| match fs::File::open(path) {
         Ok(file) => Some(file),

@@ -111,7 +111,7 @@ impl Worker {
         Self { process: Process::spawn_logged(&mut command, &log), port, log }
     }
 
-    /// Creates a connector, as soon as the worker takes one.
+    /// Creates a connector, retrying until the worker accepts it.
     fn create(&mut self, connector: &str) {
         self.until_success(&format!(
             "POST /connectors HTTP/1.0\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{connector}",

@@ -1,5 +1,4 @@
-//! 15,000 consumers on one node with default settings. Each keeps its connection and its fetch session, and gets every
-//! record.
+//! 15,000 consumers on one node with default settings. Each keeps its connection and session, and gets every record.
 //!
 //! The machine needs 4 GiB of memory and a hard file limit of 17,500.
 

@@ -1,7 +1,7 @@
 //! Programs copy a topic exactly once, while they and the nodes are killed.
 //!
-//! In the end a read_committed consumer sees each input record once, and no transaction is open. What a copier has to
-//! do is in tests/clients/README.md.
+//! In the end a read_committed consumer sees each input record once, and no transaction is open.
+//! tests/clients/README.md specifies the copiers.
 
 use std::{
     collections::BTreeMap,

@@ -1,5 +1,4 @@
-//! Checks `kauri doctor` on a cluster that is healthy, lacks a node, lacks a majority, and has lost its majority
-//! permanently.
+//! Checks `kauri doctor` on a cluster that is healthy, lacks a node, and lacks a majority temporarily or for good.
 
 use std::{
     process::{Command, Output},

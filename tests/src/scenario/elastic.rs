@@ -223,7 +223,7 @@ fn grow_drain_and_shrink(idle_partitions: i32) {
     assert!(kauri(&cluster, "node remove 1 --dry-run", 0).contains("a node leaves"));
     assert_eq!(balance(&cluster).nodes[&1].intent, Some(NodeIntent::Active));
 
-    // The limit keeps the moves from ending before the kills.
+    // Throttle the moves, so that they are still running when nodes are killed.
     kauri(&cluster, "balance --rate 1000", 0);
     let started = Instant::now();
     let removal = spawn(&cluster, "node remove 1");
@@ -353,7 +353,7 @@ fn join_with_automatic_ids() {
     (1..=3).for_each(|id| await_end(&mut cluster, id));
     println!("nodes {:?} joined together with automatic ids, kept them, and took over", &ids[3..]);
 
-    // A node with an id of its own joins at the address of a member that is down.
+    // A node with an explicit id joins at the address of a member that is down.
     let taken = cluster.node(6).peer_address.clone();
     assert!(cluster.node(6).terminate().success());
     cluster.configure_joining(Setup::default()).start_with(&["--peer-listen", &taken]);
@@ -424,8 +424,7 @@ pub(super) fn measure_a_move(extent: Extent) {
         took.as_secs_f64()
     });
     let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
-    // Not the bytes of the first plan: on a disk that is more than 75 % full, the balancer plans only a few moves at a
-    // time.
+    // Use the final size, not the first plan's: above 75 % disk usage, the balancer plans few moves at a time.
     let (needed, in_gib) = (balance(&cluster).nodes[&4].bytes as f64, f64::from(1 << 30));
     println!("{:.2} GiB moved in {took:.0} s", needed / in_gib);
     println!(
@@ -449,7 +448,7 @@ fn number(output: &str, pointer: &str) -> f64 {
     report.and_then(|report| report.pointer(pointer)?.as_f64()).unwrap_or_else(|| panic!("no {pointer} in {output}"))
 }
 
-/// The process of a removed or refused node ends by itself, and the cluster forgets the node.
+/// Waits until a removed or refused node exits by itself, and drops it from `cluster`.
 fn await_end(cluster: &mut Cluster, id: i32) {
     let status = until(&format!("the end of node {id}"), TIMEOUT, || cluster.node(id).ended());
     assert_eq!(status.code(), Some(3), "node {id} was removed or refused");

@@ -174,7 +174,7 @@ fn flip_chunks(node: &Node, chunk: u64) {
     long.for_each(|file| flip(&Payload { file, offset, bytes: SECTOR_BYTES }));
 }
 
-/// Runs a command of a client on a topic.
+/// Runs a `kauri` client command on a topic.
 pub(super) fn kauri(cluster: &Cluster, topic: &str, arguments: &[&str], input: Vec<u8>) -> Output {
     let mut process = Command::new(cluster::binary())
         .args(arguments)
@@ -207,7 +207,7 @@ fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
         };
         let bytes = number(bytes.strip_suffix("bytes").unwrap_or_else(|| panic!("{line}: there is no size")), "");
         let payload = Payload { file: file.into(), offset: number(place, "byte "), bytes };
-        // The metadata group is left out: nothing here knows how much of it is applied.
+        // Skip the metadata group, whose applied index the test does not know.
         if bytes > 0 && number(group, "group ") > 0 {
             let write = number(write, "write ");
             last = last.max(write);

@@ -1,5 +1,4 @@
-//! Third-party consumers with a rack: their records come from the follower in that rack, and from leaders when it stops
-//! or is killed.
+//! Third-party consumers read from the follower in their rack, and from leaders once it stops or is killed.
 //!
 //! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A
 //! consumer is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
@@ -67,7 +66,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
 
     // The consumers find the first round as a backlog, and wait for the second.
     let backlog = write(&mut client);
-    // Leaders rightly serve consumers until the followers of a new partition have responded.
+    // Leaders do not redirect consumers until the followers of a new partition have responded.
     let first_leaders = until("a leader on each node that redirects to both followers", TIMEOUT, || {
         let leaders = leaders(&bootstrap);
         let is_ready = |node: &Node| {
@@ -98,7 +97,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
             metrics::read(node, "kauri_follower_fetch_refusals_total", &[])
         );
     }
-    // Later a member may lose its session with the stopped node, and rightly resume at its last commit.
+    // Check now: later a member may lose its session with the stopped node, and re-read from its last commit.
     assert!(works.iter().all(|work| work.records().values().all(|times| *times == 1)), "each record is read once");
     cluster.assert_all_running();
 

@@ -1,7 +1,6 @@
 //! Repeatedly kills the coordinator of a group of SDK consumers, and then one member.
 //!
-//! Measures how long commits stall. Checks that a coordinator failover causes no rebalance, and that every record is
-//! processed.
+//! Measures how long commits stall. Checks that failover causes no rebalance, and that every record is processed.
 
 use std::{
     sync::{

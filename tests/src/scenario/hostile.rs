@@ -1,7 +1,6 @@
 //! Sends malformed and abusive requests beside a well-behaved client.
 //!
-//! The well-behaved client must keep writing and reading, and the nodes must stay within the memory limit of a normal
-//! load.
+//! That client must keep writing and reading, and the nodes must stay within the memory limit of a normal load.
 
 use std::{
     io::{self, Read, Write},
@@ -233,7 +232,7 @@ fn lengths(target: &Target, scale: usize) {
             drop(stream.shutdown(Shutdown::Write));
             assert!(drain(&mut stream), "length {length} stays open");
         }
-        // Metadata of 64 MiB is refused from its header on: the node does not wait for the rest.
+        // A 64 MiB Metadata request is rejected by its header, without waiting for the body.
         let mut bytes = (64i32 << 20).to_be_bytes().to_vec();
         bytes.extend_from_slice(&header(3, 9));
         target.send_until_closed(&bytes);

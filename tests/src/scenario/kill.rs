@@ -15,8 +15,7 @@ use crate::{
 const TOPIC: &str = "killed";
 const PARTITIONS: i32 = 6;
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Acknowledgements to wait for on each partition. This exceeds the writer's 200 records in flight, so it proves new
-/// progress.
+/// Acknowledgements to await per partition. More than the writer's 200 records in flight, to prove new progress.
 const RECORDS: u64 = 500;
 
 fn rounds(extent: Extent) -> usize {

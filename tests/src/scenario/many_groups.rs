@@ -1,8 +1,7 @@
 //! Very many groups, and very many members that join at once.
 //!
-//! Measures how long groups take to stabilise, and the cost of their heartbeats. Each member has its own connection,
-//! because JoinGroup blocks one. Members send raw requests and fetch nothing: ten thousand real consumers would
-//! overload the machine.
+//! Measures how long groups take to stabilise, and the cost of their heartbeats. Each member has its own connection, as
+//! JoinGroup blocks it. Members send raw requests and fetch nothing: 10,000 real consumers would overload the machine.
 
 use std::{
     collections::BTreeMap,

@@ -71,7 +71,7 @@ pub(super) fn run(extent: Extent, command: &str) {
         );
     }
     // The Java client commits nothing for a partition while it validates its position with a new leader (KIP-320). So
-    // no leadership may be on its way back to the restarted node when the members leave.
+    // leadership must have returned to the restarted node before the members leave.
     observer.elect_preferred_leaders(&cluster);
     work.until_all_progress();
     let written = feed.finish();

@@ -1,7 +1,6 @@
 //! The scenarios and their arguments.
 //!
-//! The table in tests/checks says which of them CI runs. tests/clients/README.md specifies members, senders and
-//! copiers.
+//! tests/checks lists the scenarios that CI runs. tests/clients/README.md specifies members, senders and copiers.
 
 mod burst;
 mod catch_up;

@@ -1,8 +1,7 @@
 //! A TCP proxy that makes transactional requests arrive late.
 //!
-//! Now and then it holds such a request and closes the client's connection, so the client repeats the request on a new
-//! one. The held copy reaches the node later, on the old connection, when the next transaction may be open
-//! (KAFKA-17754).
+//! It occasionally holds such a request and closes the client's connection, so the client retries on a new one. The
+//! held copy reaches the node later on the old connection, when the next transaction may be open (KAFKA-17754).
 
 use std::{
     collections::BTreeMap,

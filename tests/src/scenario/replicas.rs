@@ -41,9 +41,9 @@ const BATCH_BYTES: usize = 16 << 10;
 const HELD_BYTES_MAX: u64 = 64 << 20;
 /// A node has settled when it uses little CPU time for this long.
 const SETTLE_WINDOW: Duration = Duration::from_secs(3);
-/// Partitions of one request.
+/// The number of partitions per request.
 const REQUEST_PARTITIONS: i32 = 500;
-/// Starts after kill -9 in each state.
+/// How many restarts after kill -9 are measured in each state.
 const STARTS: usize = 3;
 
 struct Size {

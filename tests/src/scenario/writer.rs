@@ -1,4 +1,4 @@
-//! A third-party producer that writes all the time, as a process of its own (clients/python/writer.py).
+//! A third-party producer that writes continuously, in its own process (tests/clients/python/writer.py).
 
 use std::{
     collections::BTreeMap,
@@ -120,8 +120,7 @@ impl Writer {
         Acknowledged { records }
     }
 
-    /// Waits for `records` more acknowledgements on each partition. Returns each partition's longest gap since the last
-    /// report.
+    /// Waits for `records` more acknowledgements per partition. Returns each one's longest gap since the last report.
     pub(super) fn wait_for(&mut self, records: u64, patience: Duration) -> Vec<Duration> {
         let first = self.report();
         let mut gaps: Vec<Duration> = first.iter().map(|partition| partition.longest_gap).collect();
@@ -198,7 +197,7 @@ pub(super) fn values(client: &mut Client, topic: &str, partition: i32) -> Vec<St
     values
 }
 
-/// The Python that has the packages of clients/python/requirements.txt: named by KAURI_PYTHON, or the one in the path.
+/// The Python with the packages of tests/clients/python/requirements.txt: KAURI_PYTHON, or else `python3`.
 pub(super) fn python() -> PathBuf {
     std::env::var_os("KAURI_PYTHON").map_or_else(|| PathBuf::from("python3"), PathBuf::from)
 }

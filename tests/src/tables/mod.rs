@@ -20,7 +20,6 @@ pub const PAGES: [Page; 4] = [
     Page { path: "docs/reference/topic-configuration.md", make: topic_configs::page },
 ];
 
-/// Writes all pages.
 pub fn write(root: &Path) -> io::Result<()> {
     PAGES.iter().try_for_each(|page| std::fs::write(root.join(page.path), (page.make)()))
 }

@@ -2,8 +2,8 @@
 
 use super::files::File;
 
-/// From the top to the bottom. A module uses those below. Outside of core/src it may also use its own layer; inside
-/// that would allow a cycle among the owners.
+/// The layers, top first. A module may use lower layers. Outside core/src it may also use its own layer; inside, that
+/// would allow dependency cycles.
 const LAYERS: &[&[&str]] = &[
     &["shard", "recover"],
     &["api", "startup"],

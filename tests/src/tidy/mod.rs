@@ -12,7 +12,7 @@ use crate::tables::{self, Page};
 
 /// A longer file probably has more than one subject.
 const LINES_MAX: usize = 1000;
-/// Larger files do not belong into a repository of text.
+/// Larger files do not belong in a source repository.
 const BLOB_BYTES_MAX: usize = 1 << 20;
 
 /// Words that the pure crates may not contain, each with its replacement.

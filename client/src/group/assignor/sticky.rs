@@ -24,8 +24,7 @@ pub(super) fn assign(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec
     Balance { members, topics: partitions, shares }.reach()
 }
 
-/// The owned partitions that members can keep. The newest generation wins a conflict; a tie leaves the partition
-/// unowned.
+/// The owned partitions that members keep. The newest generation wins a conflict; a tie leaves no owner.
 fn kept(members: &[Member], partitions: &BTreeMap<Str, i32>) -> Vec<BTreeSet<TopicPartition>> {
     let mut claims: BTreeMap<&TopicPartition, (i32, Option<usize>)> = BTreeMap::new();
     for (index, member) in members.iter().enumerate() {

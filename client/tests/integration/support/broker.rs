@@ -32,7 +32,6 @@ use kauri_protocol::{
 
 use super::{coordinator::Group, world::address};
 
-/// One batch in the log.
 #[derive(Clone, Debug)]
 pub struct Stored {
     pub next_offset: i64,
@@ -123,7 +122,6 @@ impl Partition {
     }
 }
 
-/// An error injected into a Produce response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedError {
     /// The batch is appended, but the response has this error.
@@ -146,7 +144,7 @@ pub struct Brokers {
     pub controller: i32,
     pub topics: BTreeMap<Str, Vec<Partition>>,
     pub auto_create: Option<i32>,
-    /// Topics that metadata denies.
+    /// Topics for which Metadata returns an authorization error.
     pub denied: Vec<Str>,
     /// The errors for the next batches, by partition.
     pub injected_errors: BTreeMap<(Str, i32), VecDeque<InjectedError>>,
@@ -154,8 +152,7 @@ pub struct Brokers {
     pub hints: bool,
     /// Nodes that serve fixed, stale metadata.
     pub stale: BTreeMap<i32, MetadataResponse>,
-    /// A node that is cut off from its peers. It serves metadata, but requests that need the controller get retriable
-    /// errors.
+    /// A node cut off from its peers. It serves metadata; requests that need the controller get retriable errors.
     pub isolated: Option<i32>,
     pub next_producer_id: i64,
     /// Errors for the next requests for a producer id.
@@ -198,8 +195,7 @@ impl Brokers {
         self.sessions.clear();
     }
 
-    /// The response of `node`. `None` for a Produce with `acks=0`, a held join, or an empty fetch while `patient` is
-    /// set.
+    /// `None` for a Produce with `acks=0`, a held join, or an empty fetch while `patient` is set.
     pub fn answer(&mut self, node: i32, request: Request, patient: bool) -> Option<Response> {
         let (is_isolated, error_code) = (self.isolated == Some(node), ErrorCode::RequestTimedOut);
         Some(match request {

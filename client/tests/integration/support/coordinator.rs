@@ -180,7 +180,7 @@ impl Group {
     }
 
     fn check_sync(&mut self, request: &SyncGroupRequest) -> ErrorCode {
-        // Kafka wants both from version 5 on.
+        // Kafka requires the protocol type and name from version 5 on.
         if request.protocol_type.is_none() || request.protocol_name.is_none() {
             return ErrorCode::InconsistentGroupProtocol;
         }

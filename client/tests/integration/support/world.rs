@@ -209,7 +209,7 @@ impl World {
         self.effects = effects;
     }
 
-    /// Goes on to the next event or deadline, at most until `limit`. Returns whether there was one before that.
+    /// Advances to the next event or deadline, up to `limit`. Returns whether there was one.
     pub fn step(&mut self, machine: &mut impl Machine, limit: Monotonic) -> bool {
         let event = self.events.first_key_value().map(|(&(at, _), _)| at);
         let deadline = machine.next_deadline().map(|at| at.max(Monotonic(self.now.monotonic.0 + 1)));
@@ -228,7 +228,6 @@ impl World {
         true
     }
 
-    /// Runs for a time.
     pub fn run(&mut self, machine: &mut impl Machine, duration: Duration) {
         let limit = self.now.monotonic + duration;
         self.settle(machine);

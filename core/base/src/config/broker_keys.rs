@@ -20,14 +20,13 @@ use crate::limits;
 pub static BROKER_KEYS: LazyLock<Vec<BrokerKey>> =
     LazyLock::new(|| Key::ALL.into_iter().filter_map(BrokerKey::of).chain(OTHERS.iter().copied()).collect());
 
-/// One broker configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct BrokerKey {
     pub name: &'static str,
     pub kind: DescribedType,
     /// The values that AlterConfigs may set, if it can change at run time.
     pub dynamic: Option<ConfigKind>,
-    /// The setting that gives its value at the start.
+    /// The setting that supplies the value at start-up.
     pub set_by: Option<Key>,
     /// The text for DescribeConfigs.
     pub documentation: &'static str,
@@ -123,7 +122,7 @@ impl BrokerKey {
         Self { set_by: Some(key), ..self }
     }
 
-    /// AlterConfigs accepts it, so that tools which set it work. It has no effect.
+    /// Lets AlterConfigs accept the key without effect, so that tools which set it work.
     const fn stored(self, range: ConfigKind) -> Self {
         Self { dynamic: Some(range), ..self }
     }

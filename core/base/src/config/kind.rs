@@ -52,7 +52,7 @@ impl ConfigKind {
         }
     }
 
-    /// Commands carry a value as it was sent, so only lists and texts may be long.
+    /// The maximum length of a value. Commands carry values verbatim, so only lists and texts may be long.
     pub fn bytes_max(self) -> usize {
         if matches!(self, List | Text) { CONFIG_VALUE_BYTES_MAX } else { 4096 }
     }

@@ -41,7 +41,7 @@ pub struct PeerConfig {
     pub voter: bool,
 }
 
-/// What the controller does about an uneven cluster. In every mode it empties the nodes that leave.
+/// How the controller handles an unbalanced cluster. Every mode drains leaving nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum BalanceMode {
     /// Plan moves and start them.
@@ -52,12 +52,10 @@ pub enum BalanceMode {
     Off,
 }
 
-/// Why a text is not a [`BalanceMode`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be auto, suggest or off")]
 pub struct BalanceModeError;
 
-/// Why a configuration is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     #[error("node ids start at 0, and {0} is below")]
@@ -82,7 +80,6 @@ pub enum ConfigError {
     GroupSession { min: Duration, max: Duration },
 }
 
-/// Why a text is not an [`Endpoint`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("\"{0}\" is not HOST:PORT")]
 pub struct EndpointError(pub String);
@@ -90,7 +87,6 @@ pub struct EndpointError(pub String);
 impl NodeConfig {
     /// The name of the one listener for clients.
     pub const LISTENER: &'static str = "PLAINTEXT";
-    /// The name of this build.
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
     /// Holds the largest snapshot and two full writes. A batch that is larger than a file extends it.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
@@ -257,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn each_mistake_is_named() {
+    fn each_invalid_config_gets_its_own_error() {
         let check = |change: fn(&mut NodeConfig), sentence: &str| {
             let mut config = three();
             change(&mut config);

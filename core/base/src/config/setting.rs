@@ -105,7 +105,7 @@ pub struct Setting {
     pub kafka: Option<&'static str>,
     /// The values that AlterConfigs may set, if the setting can change at run time.
     pub dynamic: Option<ConfigKind>,
-    /// Keys without which this one has no effect, and is refused.
+    /// Keys that must be set too, or this setting is refused.
     pub needs: &'static [Key],
     default: Option<&'static str>,
     when_none: Option<fn(&NodeConfig) -> String>,
@@ -152,7 +152,7 @@ pub(super) const fn bytes(name: &'static str, range: ConfigKind) -> Setting {
     Setting::new(name, Syntax::Number("BYTES"), range)
 }
 
-/// At most a pebibyte.
+/// A size setting of at most one pebibyte.
 pub(super) const fn size(name: &'static str, bytes_min: usize) -> Setting {
     Setting::new(name, Syntax::Size, ConfigKind::Long(bytes_min as i64, 1 << 50))
 }
@@ -196,7 +196,7 @@ impl Setting {
         self.dynamic_within(self.kind)
     }
 
-    /// For a setting where Kafka's tools may send values that a file may not contain.
+    /// Makes the setting dynamic with its own range, for values that Kafka's tools send but a file may not contain.
     pub(super) const fn dynamic_within(self, range: ConfigKind) -> Self {
         assert!(self.kafka.is_some(), "AlterConfigs finds a setting by its Kafka name");
         Self { dynamic: Some(range), ..self }
@@ -264,7 +264,7 @@ impl Setting {
         }
     }
 
-    /// Stands for the value in `--help`.
+    /// The placeholder for the value in `--help`.
     pub fn placeholder(&self) -> &'static str {
         match self.syntax {
             Syntax::Text(placeholder) | Syntax::Number(placeholder) | Syntax::List(placeholder) => placeholder,

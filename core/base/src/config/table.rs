@@ -304,7 +304,7 @@ settings! {
         scrub_interval: Duration = limits::SCRUB_INTERVAL;
         /// `None` disables authentication and authorization.
         security: Option<SecurityConfig> = None;
-        /// Names this build. An entry that a build could not apply is tried again by a build of another name.
+        /// The name of this build. An entry that one build cannot apply is retried by a build with another name.
         build: String = Self::BUILD.to_owned();
         /// Apply panics on a command that contains these bytes. Only simulations and tests of quarantine set it.
         poison: Option<Bytes> = None;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// Counts durations in fixed buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
     /// One count per bucket, not cumulative. The last bucket holds durations above all bounds.
@@ -11,8 +10,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Upper bounds of the buckets, in microseconds. A cheap sync takes a tenth of a millisecond; clients give up after
-    /// half a minute.
+    /// Upper bounds of the buckets, in microseconds: from a cheap sync (0.1 ms) to the clients' timeout (30 s).
     const BOUNDS: [u64; 17] = [
         100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
         5_000_000, 10_000_000, 30_000_000,
@@ -47,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_counts_for_every_bound_that_it_does_not_exceed() {
+    fn buckets_are_cumulative_and_include_their_bound() {
         let mut times = Histogram::default();
         for time in [0, 100, 101, 1_000_000, 90_000_000] {
             times.record(Duration::from_micros(time));

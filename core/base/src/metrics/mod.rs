@@ -1,8 +1,7 @@
 //! The metrics of a node.
 //!
-//! Owns the metric types and the measurement of requests. Each component counts its own events, the broker collects
-//! them, and drivers format them. Invariant: no decision depends on a metric, and a counter never decreases within a
-//! process.
+//! Owns the metric types and measures requests. Each component counts its own events, the broker collects them, and
+//! drivers format them. Invariant: no decision depends on a metric, and a counter never decreases within a process.
 //!
 //! Names and units follow Prometheus: seconds, bytes, and the suffix `_total` for counters.
 

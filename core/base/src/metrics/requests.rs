@@ -31,7 +31,7 @@ impl Requests {
         answered.bytes_out += bytes_out as u64;
     }
 
-    /// A response had this error, for one or more of its parts.
+    /// Records an error in one or more parts of a response.
     pub fn failed(&mut self, api: ApiKey, error: &'static str) {
         *self.by_api.entry(api).or_default().errors.entry(error).or_default() += 1;
     }

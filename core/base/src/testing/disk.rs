@@ -20,21 +20,21 @@ const BLOCK: usize = 4096;
 /// The effect of a crash on unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// kill -9: all stay in the page cache, and any of the queued operations complete.
+    /// kill -9: all changes stay in the page cache, and any of the queued operations may complete.
     Process,
-    /// None survives.
+    /// No unsynced change survives.
     Nothing,
     /// The changes before one moment survive.
     Prefix,
-    /// The first changes of each file survive, and no name.
+    /// A prefix of each file's changes survives, but no unsynced creation, rename or removal.
     FilePrefix,
-    /// Any of them survive, names independently of contents.
+    /// Any subset of the changes survives, names independently of contents.
     Subset,
     /// Like `Subset`, but sector by sector.
     Sectors,
     /// Like `Sectors`, and lost sectors may hold zeros or garbage.
     Torn,
-    /// None survives, and the blocks that they touch hold garbage, even in synced bytes.
+    /// No unsynced change survives, and the blocks that they touch hold garbage, even in synced bytes.
     Blocks,
 }
 
@@ -48,9 +48,9 @@ pub struct Disk {
     names: Names,
     durable_names: Names,
     unsynced_names: Vec<NameChange>,
-    /// With the time of creation, until that is durable.
+    /// Each directory, with its creation time until the creation is durable.
     directories: BTreeMap<Directory, Option<u64>>,
-    /// With the time of issue.
+    /// Queued operations, each with the time when it was issued.
     queue: Vec<(DiskOperation, u64)>,
     /// Counts all operations but reads and listings.
     time: u64,
@@ -383,7 +383,6 @@ impl Disk {
         Arc::make_mut(&mut self.inodes[self.names[&file]].content)[byte] ^= 1 << bit;
     }
 
-    /// Damages a byte.
     pub fn flip(&mut self, file: FileName, byte: usize) {
         self.flip_bit(file, byte, 6);
     }

@@ -46,7 +46,6 @@ pub struct FoundSection {
     pub placed: Vec<PlacedEntry>,
 }
 
-/// The result of [`Reader::poll`].
 #[derive(Debug)]
 pub enum Read {
     /// Poll again after an operation was handled.

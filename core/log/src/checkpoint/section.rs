@@ -19,8 +19,7 @@ pub struct GroupSection {
     pub level: FeatureLevel,
     pub group: GroupId,
     pub replica: ReplicaId,
-    /// Replay skips the group's records up to this WAL write. The section may include later ones too; replaying those
-    /// is idempotent.
+    /// Replay skips the group's records up to this WAL write. Later ones may be included too; replay is idempotent.
     pub write: WriteNumber,
     /// A creation record, as in the WAL.
     pub creation: Bytes,
@@ -104,7 +103,6 @@ pub struct EncodedSection {
     pub payloads: Vec<(usize, u64)>,
 }
 
-/// Why a section cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SectionError {
     #[error("sections of version {0} are unknown to this build")]

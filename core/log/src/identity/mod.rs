@@ -59,7 +59,7 @@ pub struct Identity {
     pub is_needed: bool,
     /// The previous incarnation, while it can be restored.
     pub before: Option<PreviousIncarnation>,
-    /// `None` while the directory is new at its node's addresses.
+    /// `None` until the directory has run as a part of its cluster at the node's current addresses.
     pub home: Option<Home>,
 }
 
@@ -68,7 +68,7 @@ pub struct Identity {
 pub struct Home {
     /// A hash of the node's peer address and advertised address.
     pub addresses: u64,
-    /// Older metadata may hold the addresses of another cluster.
+    /// Addresses in the metadata are trusted from this version on. Older ones may be those of another cluster.
     pub since: ImageVersion,
 }
 
@@ -135,8 +135,7 @@ impl Identity {
     }
 }
 
-/// Reads the file, increments the boot number, and writes later changes. Call [`IdentityKeeper::poll`] after any other
-/// call.
+/// Reads the file, increments the boot number, and writes changes. Call [`IdentityKeeper::poll`] after other calls.
 #[derive(Debug)]
 pub struct IdentityKeeper {
     node: NodeId,
@@ -150,7 +149,7 @@ pub struct IdentityKeeper {
     window: Window,
 }
 
-/// The usual size of one copy.
+/// The number of bad sectors to tolerate: the usual size of one of the file's two copies.
 const UNREADABLE_SECTORS_MAX: usize = 8;
 
 /// The ids for a new directory or incarnation.
@@ -228,7 +227,7 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").home = home;
     }
 
-    /// The next start gets a number above `boot`. The node must end when this is durable.
+    /// The next start gets a number above `boot`. The node must exit when this is durable.
     pub fn skip_boots(&mut self, boot: BootNumber) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
         wanted.boot = wanted.boot.max(boot);
@@ -289,8 +288,7 @@ impl IdentityKeeper {
         self.wanted.as_ref().is_some_and(|wanted| wanted.moving.is_none()) && self.durable == self.wanted
     }
 
-    /// Records the formed cluster. Panics before the file has been read. Wait for [`IdentityKeeper::is_durable`]
-    /// afterwards.
+    /// Records the formed cluster. Panics before the file is read. Wait for [`IdentityKeeper::is_durable`] next.
     pub fn set_cluster(&mut self, cluster: ClusterId, formation: Bytes) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
         assert!(wanted.cluster.is_none_or(|known| known == cluster), "a directory never changes its cluster");

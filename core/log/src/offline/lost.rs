@@ -1,5 +1,4 @@
-//! Finds the entry payloads that this node has lost: damaged, and not repaired, overwritten or covered by a checkpoint
-//! or snapshot.
+//! Finds lost entry payloads: damaged, and not repaired, overwritten or covered by a checkpoint or snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 

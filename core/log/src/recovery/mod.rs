@@ -58,7 +58,6 @@ pub struct Base {
     pub write: WriteNumber,
 }
 
-/// The parameters of a recovery.
 #[derive(Clone, Copy, Debug)]
 struct Rules {
     key: WalKey,
@@ -239,8 +238,7 @@ impl Recovery {
         }
     }
 
-    /// The last records, which may be unsynced until [`Opening`] rewrites and returns them. Panics before
-    /// [`Progress::Done`].
+    /// The last records, possibly unsynced until [`Opening`] rewrites and returns them. Requires [`Progress::Done`].
     pub fn kept_back(&self) -> impl Iterator<Item = &WalRecord> {
         let Phase::Done(end) = &self.phase else { panic!("recovery has not read everything") };
         end.kept_back.iter().map(|found| &found.record)

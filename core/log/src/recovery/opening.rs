@@ -17,7 +17,6 @@ use crate::{
     wal::{FileCreation, Pool, Wal, WalConfig, WalStart},
 };
 
-/// The result of a finished recovery.
 #[derive(Debug)]
 pub struct Recovered {
     pub wal: Wal,
@@ -222,7 +221,7 @@ impl Opening {
         self.phase = Phase::Opened { wal, last: end.last, records, replay };
     }
 
-    /// False if the operation is not one of this opening.
+    /// Returns false if the operation belongs to another component.
     pub fn handle(
         &mut self,
         now: Now,
@@ -247,7 +246,7 @@ impl Opening {
         }
     }
 
-    /// After [`Progress::Done`].
+    /// Panics before [`Progress::Done`].
     pub fn finish(self) -> Recovered {
         let Phase::Opened { wal, last, replay, .. } = self.phase else { panic!("the log is not open") };
         Recovered { wal, last, replay }

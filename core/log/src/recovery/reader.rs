@@ -103,7 +103,7 @@ pub(super) enum Next {
     Record(RecoveredRecord),
     /// Waits for the disk.
     Pending,
-    /// All stretches were read.
+    /// All ranges were read.
     End,
 }
 

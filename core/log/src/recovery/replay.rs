@@ -1,8 +1,7 @@
 //! The second pass over the log: entries with their payloads, in order, in bounded pieces.
 //!
-//! The caller knows the commit indexes only after recovery. Replay returns the entries again, so they can be applied
-//! without random reads. Invariant: replay ends where recovery ended, ignoring newer writes. The caller skips
-//! overwritten entries.
+//! Commit indexes are known only after recovery, so replay returns the entries again for apply, without random reads.
+//! Invariant: replay ends where recovery did, ignoring newer writes. The caller skips overwritten entries.
 
 use kauri_base::{
     ids::OperationId,

@@ -25,11 +25,9 @@ use super::{
 };
 use crate::wal::format::{Directory, HEADER_BYTES, Header, HeaderError, Item};
 
-/// Recovery rewrites the previous start's records instead of keeping their file, unless they exceed the file size
-/// divided by this.
+/// Recovery rewrites the previous run's records to free their file, unless they exceed the file size divided by this.
 const WAL_CARRIED_FILE_PART: u64 = 8;
 
-/// The result of the survey.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// The writes that are known to have been synced, oldest first.
@@ -268,8 +266,7 @@ impl Survey {
                 }
                 Found::Nothing | Found::Unreadable => at += WAL_BLOCK_BYTES as u64,
                 Found::Header(next, crc) => {
-                    // The reader can rebuild a single missing header from its neighbours. Several in a row, or a file's
-                    // first, are damage.
+                    // The reader can rebuild one missing header from its neighbours, but not several or a file's first.
                     let is_one = walked.last.is_some_and(|(last, _)| next.number.0 == last.number.0 + 2);
                     if is_one && next.previous.file == file && next.previous.end == at {
                         let bytes =
@@ -517,8 +514,7 @@ enum Found {
 }
 
 impl Check {
-    /// Returns the results for directories and payloads, and the offset of the first failure. `None` while a read is
-    /// pending.
+    /// Returns the results for directories and payloads, and the first failure's offset. `None` while reading.
     fn advance(
         &mut self,
         header: &Header,

@@ -1,5 +1,4 @@
-//! Buffered reads of WAL files. A failed read aborts startup, unless only a few sectors are bad and the caller can
-//! detect that.
+//! Buffered reads of WAL files. A failed read aborts startup, except for a few bad sectors that the caller detects.
 
 use std::collections::BTreeSet;
 
@@ -31,8 +30,7 @@ impl Default for Window {
 }
 
 impl Window {
-    /// The bytes of the range, fewer at the end of the file, or `None` while a read is pending. Unreadable sectors read
-    /// as zeros.
+    /// The bytes of the range, fewer at the file's end, with zeros for bad sectors. `None` while a read is pending.
     pub(super) fn bytes(&mut self, file: FileSequence, offset: u64, length: usize) -> Option<Bytes> {
         match self.window.bytes(FileName::Wal(file), offset, length) {
             Fetched::Bytes(bytes) => {

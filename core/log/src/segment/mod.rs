@@ -8,8 +8,7 @@
 //! Every disk operation is an effect, and the caller decides when to flush. Reads carry an upper bound, because the log
 //! does not know the high watermark.
 //!
-//! Each module uses only earlier ones of this list: `format`, `store`, `compacted`, `repair`, `partition_log`,
-//! `recovery`.
+//! Each module uses only earlier ones: `format`, `store`, `compacted`, `repair`, `partition_log`, `recovery`.
 
 mod compacted;
 mod flush_policy;

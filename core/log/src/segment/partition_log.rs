@@ -1,4 +1,4 @@
-//! A partition's log: the owners of its state, and the order in which they act.
+//! A partition's log, which holds the storage components and calls them in order.
 //!
 //! Invariant: `log_start <= next_offset`, and every byte after the synced position is in the tail.
 
@@ -63,7 +63,7 @@ pub struct PartitionLog {
     replayed_edge: Bytes,
     /// With this many unsynced segments, segments roll only by size.
     unsynced_segments_max: usize,
-    /// The same limit for [`PartitionLog::extra_small_segments`].
+    /// With this many [`PartitionLog::extra_small_segments`], segments roll only by size.
     small_segments_max: usize,
 }
 
@@ -73,8 +73,7 @@ impl PartitionLog {
         Self::with_segments(settings, &LogImage::empty(settings.start), Vec::new(), VecDeque::new())
     }
 
-    /// Takes over the other findings of recovery. The `gone` files wait for a new trim record: the old one may be
-    /// unsynced.
+    /// Adopts the files that recovery found. `gone` files wait for a new trim record: the old one may be unsynced.
     pub(super) fn adopt_files(&mut self, compacted: Compacted, gone: Vec<FileName>, missing: usize) {
         self.trimming.add(gone);
         (self.compacted, self.missing_segments) = (compacted, missing);
@@ -271,8 +270,7 @@ impl PartitionLog {
         self.segments.iter().map(|segment| (segment.log_file(), segment.proven_bytes()))
     }
 
-    /// Appends the next applied batch, or compares it if the log already has it. After an error (a mismatch) the log
-    /// must not be used.
+    /// Appends the next applied batch, or compares it if already stored. After a mismatch the log must not be used.
     pub fn append(&mut self, at: Monotonic, batch: AppliedBatch) -> Result<(), Damage> {
         check_header(&batch);
         assert_eq!(batch.base_offset, self.applied_offset(), "offsets are dense");
@@ -480,8 +478,7 @@ impl PartitionLog {
         self.behind.map_or(self.bytes(), |behind| behind.image(self.segments.begin(), &self.segments).position)
     }
 
-    /// Moves the applied position to that of an installed snapshot. Returns false, unchanged, if the log cannot
-    /// continue from there.
+    /// Moves the applied position to an installed snapshot's. False, with no change, if the log cannot continue there.
     #[must_use]
     pub fn applied_to(&mut self, next_offset: Offset, position: u64) -> bool {
         if next_offset == self.next_offset() {
@@ -792,8 +789,7 @@ impl PartitionLog {
         self.compacted.abandon();
     }
 
-    /// Abandons a pass that hit damage. Peers may have compacted those segments already, so this log may copy their
-    /// file.
+    /// Abandons a pass that hit damage. Peers may have compacted those segments, so this log may copy their file.
     pub fn abandon_damaged_pass(&mut self, target: Compaction) {
         self.compacted.abandon_damaged_pass(target);
     }

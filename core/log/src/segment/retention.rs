@@ -1,6 +1,5 @@
-//! Which part of a log retention deletes, by Kafka's rules: whole segments from the front, by time and by size.
-//! Compacted data expires chunk by chunk, because each pass rewrites its file, and the newest record says nothing about
-//! the age of the others.
+//! Retention by Kafka's rules: deletes whole segments from the front, by time and by size. Compacted data expires by
+//! chunk, because each pass rewrites its file, and the newest record does not show the age of the others.
 
 use kauri_base::ids::Offset;
 

@@ -1,7 +1,6 @@
 //! Checks the two files of one segment, offline.
 //!
-//! Checks every chunk with a checksum in the checksum file or the checkpoint. Recovery discards and rewrites later
-//! bytes, so they are ignored.
+//! Checks the chunks that the checksum file or the checkpoint covers. Recovery discards and rewrites later bytes.
 
 use kauri_base::{
     ids::{GroupId, Offset},
@@ -23,8 +22,7 @@ pub struct SegmentCheck {
 }
 
 impl SegmentCheck {
-    /// `side` is the checksum file, `log_bytes` the segment's length and `named` the checkpoint's image, where they
-    /// exist.
+    /// `side` is the checksum file, `log_bytes` the segment's length and `named` the checkpoint's image, if any.
     pub fn new(
         group: GroupId,
         base: Offset,

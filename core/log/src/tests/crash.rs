@@ -102,7 +102,7 @@ fn many_restarts_lose_nothing_durable() {
                 if life % 2 == 0 { machine.settle(&mut process) } else { Ok(()) }
             };
             ended(run());
-            // A killed process leaves its writes with the operating system, a power cut does not.
+            // Unsynced writes survive a kill in the page cache, but not a power loss.
             if machine.random.below(3) > 0 {
                 let mode = MODES[machine.random.below(4) as usize];
                 machine.cut_power(mode);
@@ -122,7 +122,7 @@ fn a_crash_loop_does_not_fill_the_disk() {
         machine.settle(&mut process).unwrap();
         let before = machine.wal_files().len();
         for life in 0..200 {
-            // Often enough it crashes after the new file is in use and before the old one is removed.
+            // Many runs crash after the new file is in use and before the old one is removed.
             machine.operations_left = (life % 10 < 9).then(|| machine.random.below(24));
             let completed = ended(machine.start_and_check()).is_some();
             let files = machine.wal_files().len();

@@ -63,7 +63,7 @@ fn the_wal_matches_golden_bytes() {
 }
 
 #[test]
-fn a_trim_is_its_kind_and_four_numbers() {
+fn a_trim_record_encodes_as_its_kind_and_four_numbers() {
     let record = WalRecord::Trim { group: GroupId(1), replica: ReplicaId(2), before: Offset(0x0304), position: 5 };
     let mut bytes = Vec::new();
     Item::of(&record, 0).encode(&mut bytes);

@@ -155,7 +155,7 @@ fn damage_of_both_copies_is_noticed() {
 }
 
 #[test]
-fn a_cut_file_is_damage() {
+fn a_truncated_file_is_damage() {
     let mut disk = Disk::default();
     started(&mut disk, 1);
     let bytes = Bytes::copy_from_slice(disk.content(FileName::Identity));

@@ -369,7 +369,6 @@ impl Machine {
         self.now.monotonic
     }
 
-    /// Lets time pass.
     pub(super) fn wait_until(&mut self, at: Monotonic) {
         self.now.monotonic = self.now.monotonic.max(at);
     }

@@ -80,7 +80,7 @@ fn ring(seed: u64) -> (Machine, Process) {
 }
 
 #[test]
-fn a_ring_needs_no_new_file_and_stays_small() {
+fn a_recycled_wal_needs_no_new_file_and_stays_small() {
     let (mut machine, mut process) = ring(1);
     let files = machine.wal_files().len();
     let created = machine.disk.creations;
@@ -130,7 +130,7 @@ fn an_oversized_file_is_not_recycled() {
 }
 
 #[test]
-fn a_crash_at_every_operation_of_a_ring_loses_nothing_durable() {
+fn a_crash_at_every_operation_of_a_recycled_wal_loses_nothing_durable() {
     for mode in MODES {
         for seed in sample(0..5, 5) {
             let (first, _) = ring(10 + seed);

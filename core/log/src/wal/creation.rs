@@ -36,8 +36,7 @@ impl FileCreation {
         Self { file, size, stage: Stage::Create, operation: None }
     }
 
-    /// Takes over a file that was created but never written to, for example by a process that crashed. Whether it was
-    /// synced is unknown.
+    /// Adopts a file that was created but never written, for example before a crash. It may be unsynced.
     pub(crate) fn adopt(file: FileSequence, size: u64) -> Self {
         Self { file, size, stage: Stage::Sync, operation: None }
     }
@@ -83,7 +82,7 @@ impl FileCreation {
         effects.disk.push(DiskOperation { id, action });
     }
 
-    /// False if the operation is not one of this creation.
+    /// Returns false if the operation belongs to another component.
     pub(crate) fn handle(
         &mut self,
         operation: OperationId,

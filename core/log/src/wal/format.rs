@@ -23,7 +23,7 @@ const MAGIC: [u8; 8] = *b"KauriWAL";
 /// Byte offset of the CRC within a header.
 const CRC_AT: usize = 12;
 
-/// A random number minted with the data directory. It is in every header, so that payload bytes sent by a client, or
+/// A random number generated with the data directory. It is in every header, so that payload bytes sent by a client, or
 /// files of another directory, are never taken for a header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalKey(pub u64);

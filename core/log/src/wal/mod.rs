@@ -257,8 +257,7 @@ impl Wal {
         }
     }
 
-    /// The next write does not fit into the current file. A write larger than a file goes to the start of one and
-    /// extends it.
+    /// Whether the next write overflows the current file. A write larger than a file starts one and extends it.
     fn is_file_over(&self) -> bool {
         let OpenFile { offset, size, .. } = self.current;
         let length = self.queue.front().map_or(0, |next| next.length_on_disk(&self.previous_directory));
@@ -308,8 +307,7 @@ impl Wal {
     ///
     /// # Errors
     ///
-    /// [`Exit::DiskFailed`] if a write or sync failed: what is on the disk is unknown then, so nothing may be
-    /// acknowledged any more.
+    /// [`Exit::DiskFailed`] if a write or sync failed: the disk's state is unknown, so acknowledgements must stop.
     pub fn handle(
         &mut self,
         now: Now,
@@ -379,7 +377,7 @@ impl Wal {
         let write = match &self.in_flight {
             Some(InFlight { state: WriteState::Retry { at }, .. }) => Some(*at),
             Some(InFlight { state: WriteState::Issued { .. }, .. }) => None,
-            // A mark that waits for the next file starts when the file is ready, not at a time.
+            // A mark that waits for the next file needs no timer: it starts when the file is ready.
             None if self.queue.is_empty() => self.mark_at,
             None => None,
         };

@@ -113,7 +113,7 @@ impl Pool {
         }
     }
 
-    /// False if the operation is not one of a removal.
+    /// Returns false if the operation is not one of the pool's removals.
     pub(crate) fn handle(
         &mut self,
         operation: OperationId,

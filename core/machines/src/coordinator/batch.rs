@@ -1,5 +1,4 @@
-//! The payload of a coordinator's Raft entry: all commands of one turn, each with the token of the request that waits
-//! for it.
+//! The payload of a coordinator's Raft entry: all commands of one turn, each with its request's token.
 
 use bytes::Bytes;
 use kauri_base::codec::{Codec, Encode};

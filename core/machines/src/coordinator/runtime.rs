@@ -17,7 +17,7 @@ use kauri_replication::command::WaiterToken;
 
 use super::{AnyOutput, AnyReply, AnyState, Coordinator, LeaderContext, any_coordinator::AnyLeader, batch::Batch};
 
-/// Consumer group commands are batched into one entry until it reaches this size.
+/// A coordinator's commands are batched into one entry until it reaches this size.
 const GROUP_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Default)]

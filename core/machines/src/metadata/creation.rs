@@ -55,8 +55,7 @@ impl GroupCreation {
         self.members.iter().find(|member| member.replica == replica)
     }
 
-    /// The lowest id of its first replicas. If a rollback of the metadata gives a group id out twice, the later group
-    /// has the higher origin.
+    /// The lowest id of its first replicas. If a metadata rollback reuses a group id, the later group's is higher.
     pub fn origin(&self) -> ReplicaId {
         self.members.iter().map(|member| member.replica).min().unwrap_or_default()
     }

@@ -5,7 +5,7 @@
 //! only, because all replicas of a partition must use the same value.
 //!
 //! Invariant: a [`DynamicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling.
-//! Does not describe brokers to clients: `broker::broker_config` does.
+//! Does not describe brokers to clients: `api::broker_config` does.
 
 use std::{collections::BTreeMap, sync::LazyLock};
 

@@ -44,7 +44,6 @@ pub struct FormationRecord {
 }
 
 record! {
-    /// The messages of the formation protocol.
     #[derive(Clone, Debug, PartialEq, Eq)]
     enum Message {
         /// Asks whether the receiver is empty and has this configuration hash. `directory` is the sender's.
@@ -351,8 +350,7 @@ impl Formation {
     }
 
     pub fn poll(&mut self, now: Now) -> Vec<Step> {
-        // Every empty node sends `Ask`, to get a record that it may have missed. Empty nodes respond only to the
-        // minter.
+        // Every empty node sends `Ask`, in case it missed the record. Empty nodes respond only to the minter.
         let mints = self.minter == Some(self.own);
         if let State::Empty { answers, ask_at, has_asked, warn_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
@@ -369,8 +367,7 @@ impl Formation {
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
                 self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
             }
-            // A single configured node needs no promises, but must not form a cluster once a member of one has
-            // contacted it.
+            // A single node needs no promises, but must not form a cluster once a member of one has contacted it.
             if mints && (self.nodes.len() > 1 || self.contacts.is_empty()) {
                 self.mint_if_complete();
             }

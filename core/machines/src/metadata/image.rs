@@ -1,7 +1,6 @@
 //! The immutable image of the cluster that a node reads.
 //!
-//! Cloning an image only increments a few reference counts. [`MetadataImage::changes_since`] compares two images and
-//! skips their shared parts.
+//! A clone only increments a few reference counts. [`MetadataImage::changes_since`] skips parts that two images share.
 //!
 //! Invariant: every group id below the counter belongs to exactly one live topic or is in `deleted`. So a group is
 //! known to be deleted only if an image proves it; an image that merely does not list a group proves nothing.
@@ -134,8 +133,7 @@ impl MetadataImage {
         self.upgraded_at
     }
 
-    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all nodes have
-    /// registered.
+    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all have registered.
     pub fn transaction_version(&self) -> u8 {
         self.transaction_version
     }
@@ -269,8 +267,7 @@ impl MetadataImage {
         topic.creation(index)
     }
 
-    /// The changes between `earlier` and this image. Costs a walk over both topic lists, and nothing for topics that
-    /// did not change.
+    /// The changes between `earlier` and this image. Walks both topic lists, and skips unchanged topics.
     pub fn changes_since(&self, earlier: &Self) -> MetadataDelta {
         let mut delta = MetadataDelta::default();
         if !Arc::ptr_eq(&self.topics, &earlier.topics) {

@@ -17,7 +17,7 @@ use kauri_base::{
 
 use super::image::MetadataImage;
 
-/// Records of one leader gossip message; a digest is split into as many messages as it needs.
+/// The most records in one gossip message. A larger digest is split.
 const LEADER_RECORDS_MAX: usize = 4096;
 
 /// The latest announcement from a group's leader.
@@ -65,8 +65,7 @@ impl Leaders {
         Self { own, known: BTreeMap::new(), unsent: BTreeSet::new(), generation: 0 }
     }
 
-    /// The latest record of a group. It stays after the leader steps down, because clients must not see the leader
-    /// epoch decrease.
+    /// The latest record of a group. It outlives the leadership, so clients never see the leader epoch decrease.
     pub fn record(&self, group: GroupId) -> Option<&Leader> {
         self.known.get(&group)
     }

@@ -42,8 +42,7 @@ record! {
     pub enum NodeIntent {
         Active = 0,
         Cordoned = 1,
-        /// The node hands its leaderships over, and is not replaced while it is down. Its next start ends the
-        /// maintenance.
+        /// The node hands its leaderships over, and is not replaced while it is down. Ends with its next start.
         Maintenance = 2,
         /// Its replicas and its vote move to other nodes. Then the controller removes it.
         Leaving = 3,

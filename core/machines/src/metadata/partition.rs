@@ -154,8 +154,7 @@ impl Partition {
         self.all_replicas().find(here).map(|replica| replica.id)
     }
 
-    /// Whether the image proves that the group will never need this replica again. An image from before the replica's
-    /// creation proves nothing.
+    /// Whether the image proves that the group is done with this replica for good. False if it predates the replica.
     pub fn has_retired(&self, replica: Replica) -> bool {
         if planted!(DeletedBeforeSettled) && self.leaving().contains(&replica) {
             return true;

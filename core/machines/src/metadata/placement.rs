@@ -298,8 +298,7 @@ impl Plan {
         partition.contains(&from) && !partition.contains(&to) && in_rack(self.racks[to]) <= in_rack(self.racks[from])
     }
 
-    /// The shortest chain of moves that shifts one replica from an overloaded node to an underloaded one, last step
-    /// first.
+    /// The shortest chain of moves that shifts one replica from an overloaded to an underloaded node, last step first.
     fn uneven_replicas(&self) -> Option<Vec<Move>> {
         let mut held = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {
@@ -350,8 +349,7 @@ impl Plan {
         }
     }
 
-    /// The shortest chain of leader changes that shifts one leadership from an overloaded node to an underloaded one,
-    /// last step first.
+    /// The shortest chain of changes that shifts a leadership from an overloaded to an underloaded node, last first.
     fn uneven_leaders(&self) -> Option<Vec<(usize, Slot)>> {
         let mut led = vec![Vec::new(); self.nodes.len()];
         for (number, partition) in self.partitions.iter().enumerate() {

@@ -26,8 +26,7 @@ record! {
         pub name: TopicName,
         /// The state machine that the topic's partitions run.
         pub machine: MachineKind,
-        /// The image version of the last change to `configs`. Partitions compare it with the version that they have
-        /// applied.
+        /// The image version of the last change to `configs`. Partitions compare it with their applied version.
         pub configs_version: ImageVersion,
         pub configs: TopicConfigs,
         /// Its creator named no replication factor, so the factor grows with the cluster.

@@ -11,7 +11,6 @@ use kauri_protocol::records::TimestampType;
 
 use super::{config_change::shown, refusal::Refusal};
 
-/// One known configuration.
 #[derive(Debug)]
 pub struct ConfigKey {
     pub name: &'static str,
@@ -211,8 +210,7 @@ impl TopicConfigs {
         self.configured(key.name).unwrap_or(key.default)
     }
 
-    /// Every configuration of the topic in the order of the names, defaults included. A hidden one is shown
-    /// only where it was set.
+    /// All of the topic's configurations, with defaults, sorted by name. Hidden ones appear only if they were set.
     pub fn describe(&self) -> impl Iterator<Item = DescribedConfig> {
         TABLE.iter().filter(|key| key.effect != Hidden || self.is_explicit(key)).map(|key| DescribedConfig {
             name: key.name,
@@ -244,12 +242,12 @@ impl TopicConfigs {
         }
     }
 
-    /// Milliseconds a record's timestamp may lie behind the clock.
+    /// Milliseconds a record's timestamp may be behind the clock.
     pub fn timestamp_before_max_ms(&self) -> i64 {
         self.number(TIMESTAMP_BEFORE_MAX_MS)
     }
 
-    /// Milliseconds a record's timestamp may lie ahead of the clock.
+    /// Milliseconds a record's timestamp may be ahead of the clock.
     pub fn timestamp_after_max_ms(&self) -> i64 {
         self.number(TIMESTAMP_AFTER_MAX_MS)
     }

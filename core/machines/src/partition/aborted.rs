@@ -4,8 +4,7 @@
 //! value that Kafka defines. The state then keeps two offsets of that *page*. Pages are replicated, repaired and
 //! deleted with the log, so there is no index file.
 //!
-//! Invariant: every abort marker from `known_from` on is in the list or in one page, and a page lists no marker after
-//! its own offset.
+//! Invariant: each abort marker from `known_from` on is in the list or one page. No page lists a marker after itself.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -26,7 +25,6 @@ const ABORTED_PAGES_MAX: usize = 200_000;
 const MARKER_VALUE_BYTES: usize = 6;
 
 record! {
-    /// One aborted transaction.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Aborted {
         pub producer: ProducerId,

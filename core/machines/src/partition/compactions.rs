@@ -32,8 +32,7 @@ impl Compactions {
         self.decided.back().map_or(self.newest.tombstones, |(until, _)| *until)
     }
 
-    /// The next compaction, up to `until`. It removes the tombstones in ranges whose compaction completed before
-    /// `before`.
+    /// The next compaction, up to `until`. It removes tombstones in ranges that were fully compacted before `before`.
     pub fn next(&self, until: Offset, before: Wall) -> Compaction {
         let is_old = |decided: &&(Offset, Wall)| decided.1 < before;
         let old = self.decided.iter().filter(is_old).map(|(offset, _)| *offset).max();

@@ -19,8 +19,7 @@ use kauri_base::{
 };
 use kauri_protocol::{error::ErrorCode, records::Producer};
 
-/// How often a batch is refused because earlier ones of its producer may still come. Clients wait 100, 200 and 400 ms
-/// in between.
+/// How often a batch is refused because earlier ones may still arrive. Clients back off for 100, 200 and 400 ms.
 const SEQUENCE_GAP_REFUSALS: u8 = 3;
 /// Batches kept per producer: enough for the current leader and three before it.
 const REMEMBERED_BATCHES_MAX: usize = 4 * PRODUCER_BATCHES;
@@ -187,8 +186,8 @@ impl Producers {
 
     /// Remembers a batch that was accepted. `leader_start` is the first offset of the current leader epoch.
     ///
-    /// Batches of earlier leaders stay remembered. The Java client limits its requests per connection: it goes on with
-    /// the new leader while five batches are unanswered at the old one, and repeats those later.
+    /// Batches of earlier leaders are kept. The Java client limits in-flight requests per connection: it continues with
+    /// the new leader while five batches are unacknowledged at the old one, and retries those later.
     pub fn wrote(
         &mut self,
         producer: Producer,
@@ -368,13 +367,13 @@ mod tests {
             assert_eq!(producers.judge_one(0, sequence), Verdict::Accept);
             producers.wrote(producer(0, sequence), sequence.max(3), Offset(sequence.into()), Wall(0), None, Offset(0));
         }
-        // The same with a producer that is known: 6 is missing.
+        // Now the producer is known, and 6 is missing.
         assert_eq!([7, 8, 7, 9].map(|sequence| producers.judge_one(0, sequence)), [TOO_EARLY; 4]);
         assert_eq!(producers.judge_one(0, 6), Verdict::Accept);
     }
 
     #[test]
-    fn a_gap_that_stays_is_out_of_order() {
+    fn a_persistent_sequence_gap_is_out_of_order() {
         let mut producers = after(&[0, 1]);
         assert_eq!(producers.judge_at_last(3, 3), (3, OUT_OF_ORDER));
         assert_eq!(producers.judge_one(3, 9), TOO_EARLY, "it is behind the gap");

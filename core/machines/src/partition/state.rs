@@ -292,8 +292,7 @@ impl PartitionState {
         let first = open.filter(|open| open.tag.number == tag.number).map(|open| open.written);
         match verdict {
             Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
-            // The stored batch belongs to an earlier transaction, which may have aborted. Kafka acknowledges and loses
-            // this one.
+            // The stored batch is of an earlier, possibly aborted transaction. Kafka acknowledges and loses this one.
             Verdict::Duplicate { base_offset, .. }
                 if !self.transactions.has_ended(producer.id, tag.number)
                     && first.is_none_or(|first| base_offset < first) =>
@@ -501,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn offsets_are_dense_and_a_repeated_batch_gets_the_same() {
+    fn offsets_are_dense_and_a_retried_batch_gets_its_original_offset() {
         let mut state = PartitionState::new();
         apply(&mut state, &entry(2, 1, 0, configure(1, 1 << 20, false)));
         let first = entry(3, 1, 0, PartitionCommand::Append(batch(idempotent(0, 0), 3)));

@@ -66,9 +66,8 @@ impl Rules {
     }
 }
 
-/// The records of one partition in a Produce request of `version`: exactly one whole batch (KIP-98), of format 2, with
-/// a valid checksum, as a producer may send it. `unpack_bytes` is the decompression budget, and is charged even if the
-/// batch is refused.
+/// Validates one partition's records in a Produce request of `version`: exactly one whole producer batch (KIP-98) of
+/// format 2, with a valid checksum. `unpack_bytes` is the decompression budget; a refused batch is charged too.
 pub fn validate(
     records: Bytes,
     version: i16,

@@ -1,10 +1,9 @@
 //! When records without a timestamp were written, so that they can expire.
 //!
 //! Kafka takes the modification time of the segment file. That differs between replicas and changes with every move, so
-//! the partition's state keeps a few stamps of its entries instead.
+//! the partition's state keeps a few timestamps of its entries instead.
 //!
-//! Invariant: all records below a mark's offset were written at or before its time. Dropping a mark only makes records
-//! look younger.
+//! Invariant: all records below a mark's offset were written by its time. Dropping a mark only makes them look younger.
 
 use kauri_base::{ids::Offset, time::Wall};
 

@@ -1,8 +1,7 @@
 //! Every API in every version and both directions against an independent implementation, the crate kafka-protocol.
 //!
-//! Random messages are written by hand from the schema, decoded and encoded again by both, and must come out with the
-//! same bytes. Since bytes alone do not show two fields of the same type with their names exchanged, names and numbers
-//! are compared as well.
+//! Both crates decode and re-encode random messages generated from the schema, and must produce the same bytes. Field
+//! names and numbers are compared too, because bytes do not reveal two swapped fields of the same type.
 
 #![cfg(test)]
 
@@ -45,8 +44,7 @@ fn encode<M: Message>(message: &M, version: i16) -> Bytes {
     segments.concat().into()
 }
 
-/// Pairs of field names and whole numbers in the order of their appearance. The oracle wraps some numbers in types of
-/// their own.
+/// The names and values of integer fields, in order. The oracle wraps some integers in newtypes.
 fn numbers(message: &impl Debug) -> Vec<(String, i64)> {
     let text = format!("{message:?}");
     let mut pairs = Vec::new();

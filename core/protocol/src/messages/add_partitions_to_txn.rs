@@ -1,5 +1,4 @@
-//! AddPartitionsToTxn (24): the partitions that a transaction is about to write to (KIP-98). Versions above 3 are for
-//! brokers.
+//! AddPartitionsToTxn (24): adds partitions to a transaction (KIP-98). Versions above 3 are for brokers.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

@@ -1,5 +1,4 @@
-//! CheckStop (21003, Kauri's own): names the Raft groups that would have no majority if some nodes stopped.
-//! It changes nothing.
+//! CheckStop (21003, Kauri's own, read-only): the Raft groups that would have no majority if some nodes stopped.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

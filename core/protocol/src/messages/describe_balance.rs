@@ -1,5 +1,4 @@
-//! DescribeBalance (21001, Kauri's own): the nodes, the moves under way and the balancer's plan. Only the controller
-//! knows them.
+//! DescribeBalance (21001, Kauri's own): the nodes, running moves and the balancer's plan. Controller only.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
@@ -60,8 +59,7 @@ structure! {
         usable_bytes: i64 [0..] = -1,
         /// The node that replaces this one, or -1.
         successor_id: i32 [0.., tag 0] = -1,
-        /// Bytes of records per second that the node receives and sends with the preferred leaders in place; -1 if not
-        /// measured yet.
+        /// Record bytes per second, in and out, with the preferred leaders in place; -1 if not measured yet.
         traffic: i64 [0.., tag 1] = -1,
         /// The node is in maintenance while its intent is `cordoned` or `leaving`.
         is_also_in_maintenance: bool [0.., tag 2],

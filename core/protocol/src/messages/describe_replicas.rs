@@ -1,5 +1,4 @@
-//! DescribeReplicas (21004, Kauri's own): the Raft state of one node's replicas. It needs neither a controller nor a
-//! leader.
+//! DescribeReplicas (21004, Kauri's own): the Raft state of one node's replicas. Needs no controller or leader.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

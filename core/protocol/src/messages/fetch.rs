@@ -19,7 +19,7 @@ message! {
         isolation_level: i8 [4.., ignorable],
         /// 0 if there is no session yet.
         session_id: i32 [7.., ignorable],
-        /// -1 wants no session, 0 asks for a new one.
+        /// -1 fetches without a session; 0 requests a new one.
         session_epoch: i32 [7.., ignorable] = -1,
         topics: Vec<FetchTopic> [0..],
         /// Partitions to take out of the session.

@@ -12,7 +12,7 @@ message! {
         session_timeout_ms: i32 [0..],
         /// Version 0 lacks this field and uses the session timeout.
         rebalance_timeout_ms: i32 [1.., ignorable] = -1,
-        /// Empty for a member that has none yet.
+        /// Empty until the coordinator assigns a member id.
         member_id: Str [0..],
         /// Set for a static member.
         group_instance_id: Option<Str> [5..],

@@ -1,5 +1,4 @@
-//! ListConfigResources (74): lists configurable resources (KIP-1142). Version 0 lists only client metrics subscriptions
-//! (KIP-714).
+//! ListConfigResources (74): configurable resources (KIP-1142); in version 0, only metrics subscriptions (KIP-714).
 
 use crate::error::ErrorCode;
 use crate::wire::Str;

@@ -71,7 +71,7 @@ pub trait Message: Sized {
     const API: &'static Api;
     const STRUCT: &'static Struct;
 
-    /// Reads the body, header excluded. Bytes behind it are left to the caller, see [`Reader::finish`].
+    /// Reads the body, header excluded. Trailing bytes are left to the caller, see [`Reader::finish`].
     fn decode(reader: &mut Reader, version: i16) -> Result<Self, DecodeError>;
 
     /// Writes the body, header excluded.
@@ -150,7 +150,7 @@ macro_rules! declare_message_enums {
         })*
 
         $(impl TryFrom<$enum> for $message {
-            /// The API that the message belongs to instead.
+            /// The message's actual API.
             type Error = ApiKey;
 
             #[inline]

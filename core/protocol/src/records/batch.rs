@@ -52,8 +52,7 @@ impl BatchView {
         }
     }
 
-    /// The header that the batch gets in the log; the body stays as it is. A `log_append_time` replaces the timestamps
-    /// of all records.
+    /// The batch's header for the log; the body is unchanged. A `log_append_time` replaces all record timestamps.
     ///
     /// The checksum of the batch must be valid, because the new one is derived from it without reading the body.
     #[must_use]

@@ -38,8 +38,7 @@ impl BatchBuilder {
         Self { compression, kind, bytes: vec![0; HEADER_BYTES], count: 0, base_timestamp: -1, max_timestamp: -1 }
     }
 
-    /// Appends a record and returns its offset delta. `timestamp` is in milliseconds since 1970. On an error nothing is
-    /// appended.
+    /// Appends a record and returns its offset delta. `timestamp` is in Unix milliseconds. An error appends nothing.
     pub fn append(
         &mut self,
         timestamp: i64,

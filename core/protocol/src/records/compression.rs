@@ -43,8 +43,7 @@ impl Compression {
         }
     }
 
-    /// `body` uncompressed, or an error as soon as that takes more than `limit_bytes`. Without compression it is `body`
-    /// itself.
+    /// Decompresses `body`, and fails as soon as it exceeds `limit_bytes`. An uncompressed body is returned as is.
     pub(super) fn decompress(self, body: Bytes, limit_bytes: usize) -> Result<Bytes, BatchError> {
         match self {
             Self::None if body.len() > limit_bytes => Err(BatchError::OverLimit { limit_bytes }),
@@ -135,15 +134,14 @@ mod libraries {
     const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
     /// Snappy unpacks a block as a whole, and without a framing all records are one block.
     const SNAPPY_BLOCK_BYTES_MAX: usize = 64 << 20;
-    /// A copy of 64 bytes takes three, so no valid data unpack to more than this many times their length.
+    /// The maximum compression ratio of valid data: snappy encodes a 64-byte copy in three bytes.
     const SNAPPY_RATIO_MAX: usize = 22;
     /// The buffer size for streaming decompression, unless the format has its own blocks.
     const PIECE_BYTES: usize = 16 * 1024;
     /// Compressed data follow; no name, no time, no hint about the level, unknown operating system (RFC 1952).
     const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-    // Contexts are reused, because creating one costs more than a small batch. A reset before each use keeps the output
-    // deterministic.
+    // Reused, because creating a context costs more than a small batch. Resets keep the output deterministic.
     thread_local! {
         static PACK_GZIP: RefCell<Option<Compress>> = const { RefCell::new(None) };
     }

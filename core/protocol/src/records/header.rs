@@ -1,7 +1,7 @@
 //! The 61 bytes in front of every batch.
 //!
-//! Base offset, length and leader epoch lie before the checksum and are not covered by it, so that a broker assigns
-//! them without touching the records. Everything from the attributes on is covered.
+//! Base offset, length and leader epoch precede the checksum and are not covered by it, so that a broker assigns them
+//! without touching the records. Everything from the attributes on is covered.
 
 use super::{BatchError, Compression};
 

@@ -57,7 +57,7 @@ impl<'a> FrameReader<'a> {
             rest,
             flags,
             block_bytes_max: 1 << (8 + 2 * (block_size >> 4)),
-            // The reference decoder takes a size of zero for an unknown one.
+            // The reference decoder treats a size of zero as unknown.
             declared_bytes: declared_bytes.filter(|bytes| *bytes > 0),
             content_bytes: 0,
             content_hash: XxHash32::with_seed(0),
@@ -88,7 +88,7 @@ impl<'a> FrameReader<'a> {
         } else {
             self.block.extend_from_slice(data);
         }
-        // Java's reader takes an empty block for the end of the frame.
+        // Java's reader treats an empty block as the end of the frame.
         if self.block.is_empty() && !self.rest.starts_with(&[0; 4]) {
             return None;
         }
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declared_block_size_costs_nothing() {
+    fn a_declared_block_size_is_not_allocated() {
         let frame = frame(FrameInfo::new().block_size(BlockSize::Max4MB), &[7; 1000]);
         let mut reader = FrameReader::new(&frame).unwrap();
         assert_eq!(reader.fill_buf().unwrap(), [7; 1000]);

@@ -1,8 +1,7 @@
 //! Record batches of Kafka's format 2 (KIP-98), the only format of Kauri's log and of its wire.
 //!
 //! A batch is accessed through its 61-byte header ([`BatchView`]); its records are decoded only by clients, validation
-//! and compaction. The broker assigns offset, epoch and append time by writing a new header and keeping the body as it
-//! came.
+//! and compaction. The broker assigns offset, epoch and append time by rewriting only the header.
 //!
 //! Invariant: every position, count and length is checked before it is used, so hostile bytes give an error.
 //! Decompression stops at a limit that the caller sets.

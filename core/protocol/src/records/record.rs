@@ -23,7 +23,7 @@ pub struct Headers {
     count: usize,
 }
 
-/// One header. The key is text by custom only.
+/// One header. The key is text by convention only.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     pub key: Bytes,

@@ -1,7 +1,6 @@
 //! Visits the keys of a batch and removes records from it, for compaction.
 //!
-//! Invariant: a retained record keeps its bytes, offset and timestamp, and the batch keeps its first and last offset.
-//! Readers only see gaps.
+//! Invariant: retained records keep their bytes, offsets and timestamps, and the batch its first and last offset.
 
 use std::ops::Range;
 
@@ -32,7 +31,7 @@ pub enum Retained {
 }
 
 impl BatchView {
-    /// Shows every record to `visit`. Compressed ones are decompressed at once, into at most `limit_bytes`.
+    /// Passes every record to `visit`. Compressed ones are decompressed at once, into at most `limit_bytes`.
     pub fn visit_keys(&self, limit_bytes: usize, mut visit: impl FnMut(Keyed<'_>)) -> Result<(), BatchError> {
         let body = self.header().attributes.compression()?.decompress(self.body(), limit_bytes)?;
         walk(self.header(), &body, |keyed, _, _| visit(keyed))

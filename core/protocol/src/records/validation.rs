@@ -22,8 +22,7 @@ pub struct RecordSummary {
 }
 
 impl BatchView {
-    /// Passes each record to `visit`. Checks the record count, consecutive offsets and all lengths, and rejects
-    /// trailing bytes.
+    /// Passes each record to `visit`. Rejects a wrong count or length, non-consecutive offsets, and trailing bytes.
     ///
     /// `unpack_bytes` is the decompression budget and is reduced by the bytes decompressed. Exceeding it returns
     /// [`BatchError::OverLimit`]. A failed check is also charged for the decompressor's read-ahead.

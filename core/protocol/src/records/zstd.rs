@@ -25,8 +25,7 @@ mod reference {
     /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
     const KEPT_BYTES_MAX: usize = 1 << 20;
 
-    // Contexts are reused, because creating one costs more than a small batch. A reset before each use keeps the output
-    // deterministic.
+    // Reused, because creating a context costs more than a small batch. Resets keep the output deterministic.
     thread_local! {
         static PACK: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
         static UNPACK: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };

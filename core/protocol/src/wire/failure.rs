@@ -29,8 +29,7 @@ pub enum DecodeError {
     UnsupportedVersion { api: &'static str, version: i16 },
 }
 
-/// Why a value cannot be written in the version asked for. Always the fault of the code that built the value or chose
-/// the version.
+/// Why a value cannot be encoded in a version. Always a bug in the code that built the value or chose the version.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EncodeError {
     #[error("version {version} of {api} is not supported")]

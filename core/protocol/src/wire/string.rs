@@ -10,8 +10,7 @@ use bytes::Bytes;
 
 /// UTF-8 backed by [`Bytes`]: cloning and decoding never copy the text.
 ///
-/// A decoded `Str` keeps its whole frame alive. Call [`Str::detached`] on strings that outlive the request, such as
-/// topic names in maps.
+/// A decoded `Str` keeps its whole frame alive. Call [`Str::detached`] on strings that outlive the request.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Str(Bytes);
 

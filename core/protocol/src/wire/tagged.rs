@@ -44,8 +44,7 @@ pub(crate) struct TaggedFields {
 impl TaggedFields {
     /// Must be called in ascending order of tags, which is the order in which they are declared.
     pub(crate) fn add<T: Wire>(&mut self, tag: u32, value: &T, context: Context) -> Result<(), EncodeError> {
-        // The length comes first and its own length varies, so the value is encoded on the side. Tagged fields are rare
-        // and small.
+        // A varint length precedes the value, so encode the value separately. Tagged fields are rare and small.
         let mut scratch = Writer::new();
         value.encode(&mut scratch, context)?;
         let length = scratch.len();

@@ -1,5 +1,4 @@
-//! 128-bit identifiers as Kafka writes them: 16 bytes on the wire, 22 characters of url-safe base64 without padding in
-//! text.
+//! Kafka's 128-bit identifiers: 16 bytes on the wire, 22 characters of unpadded URL-safe base64 in text.
 
 use std::fmt;
 use std::str::FromStr;
@@ -25,7 +24,7 @@ impl Uuid {
 
 impl fmt::Display for Uuid {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Four zero bits behind the 128 make 22 whole characters.
+        // Pad the 128 bits with four zeros to get 22 whole characters.
         let value = u128::from_be_bytes(self.0);
         for index in 0..TEXT_LENGTH {
             let bits = match 122usize.checked_sub(6 * index) {

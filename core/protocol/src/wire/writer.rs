@@ -164,7 +164,7 @@ impl Writer {
         self.small.extend_from_slice(bytes);
     }
 
-    /// Appends `bytes`, as a segment of its own if they are large enough to be worth it.
+    /// Appends `bytes`, without a copy if they have at least [`SEGMENT_BYTES_MIN`] bytes.
     pub fn put_bytes(&mut self, bytes: &Bytes) {
         if bytes.len() >= SEGMENT_BYTES_MIN {
             self.put_segment(bytes);
@@ -189,8 +189,7 @@ impl Writer {
         self.large_bytes += other.large_bytes;
     }
 
-    /// Length of a string, `None` for null. Kafka's own decoder refuses compact strings that would not fit the old
-    /// 16-bit length.
+    /// Writes a string's length, `None` for null. Kafka limits compact strings to the old 16-bit length too.
     #[inline]
     pub fn put_string_length(&mut self, length: Option<usize>, flexible: bool) -> Result<(), EncodeError> {
         let length = match length {

@@ -1,5 +1,4 @@
-//! Malicious messages. Whatever arrives, decoding returns, does not panic, and takes memory in proportion to the bytes
-//! that arrived.
+//! Malicious messages. Decoding always returns without a panic, and uses memory in proportion to the input.
 //!
 //! A counting allocator measures the peak per thread, so tests do not disturb each other.
 
@@ -106,9 +105,8 @@ fn a_well_formed_frame_of_tiny_elements_is_over_budget() {
 }
 
 #[test]
-fn zeros_behind_any_count_stay_within_the_allowance() {
-    // Zeros are empty strings, arrays and structures: the smallest elements there are. The count is put at every early
-    // position.
+fn zeros_after_any_count_stay_within_the_allowance() {
+    // Zeros decode as the smallest elements: empty strings, arrays and structures. Try each early count position.
     const ZEROS: usize = 4096;
     every_message(|api, direction, version| {
         for position in 0..24 {

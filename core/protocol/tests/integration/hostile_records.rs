@@ -152,7 +152,7 @@ fn damaged_compressed_data_are_an_error() {
 }
 
 #[test]
-fn a_small_snappy_block_cannot_claim_much() {
+fn a_small_snappy_block_cannot_claim_a_large_size() {
     let bomb = forged(&batch(Compression::None, &["a"]), |bytes| {
         bytes[22] = Compression::Snappy as u8;
         bytes.truncate(HEADER_BYTES);

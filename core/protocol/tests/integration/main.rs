@@ -1,5 +1,4 @@
-//! Tests of the codec through its public interface. They are one program, so that shared code is compiled and linked
-//! once.
+//! Tests of the codec's public interface. They are one program, so that shared code is compiled and linked once.
 
 mod counting;
 mod golden;

@@ -10,7 +10,6 @@ use raft::prelude::EntryType;
 use super::Group;
 use crate::command::{CommandHeader, Entry, HeaderError};
 
-/// The result of [`Group::next_committed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Committed {
     /// The caller applies these entries, then calls [`Group::applied_to`]. Never empty.

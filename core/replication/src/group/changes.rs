@@ -155,8 +155,7 @@ impl Group {
         if voters.len() > VOTERS_MAX { Err(MembershipError::TooManyVoters) } else { Ok(()) }
     }
 
-    /// Whether a member may become a voter: it is active, has every applied entry, and is being replicated to or has
-    /// the whole log.
+    /// Whether a member may become a voter: it is active, has every applied entry, and is replicating or up to date.
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
         if planted!(SwapBeforeCatchUp) {
             return true;
@@ -172,8 +171,8 @@ impl Group {
         })
     }
 
-    /// Whether a majority of the voters has it on disk that this membership is committed. Until then an election after
-    /// a restart may need the votes of replicas that were removed. False on a replica that does not lead.
+    /// Whether a majority of the voters has durably recorded that this membership is committed. Until then an election
+    /// after a restart may need the votes of replicas that were removed. False on a replica that does not lead.
     ///
     /// A commit index is written only along with entries. So the proof is a committed entry that this leader appended
     /// after it had applied the membership.
@@ -195,8 +194,7 @@ impl Group {
         self.append_proposal(vec![entry])
     }
 
-    /// Makes a leader leave a joint configuration. If it will not be a voter afterwards, it first tries to transfer
-    /// leadership.
+    /// Leaves a joint configuration. A leader that will no longer be a voter first tries to transfer leadership.
     pub(super) fn leave_joint_configuration(&mut self) {
         if !self.membership.is_joint()
             || !self.is_leader()
@@ -207,8 +205,7 @@ impl Group {
             return;
         }
         if !self.membership.voters.contains(&self.replica) && self.handed_over_in != Some(self.term()) {
-            // A successor declines until it has applied the joint configuration, so it must at least know that it is
-            // committed.
+            // A successor declines until it has applied the joint configuration, so it must have seen its commit.
             let successor = self
                 .progress()
                 .into_iter()

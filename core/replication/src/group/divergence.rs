@@ -1,15 +1,14 @@
 //! Compares this replica's history with that of every replica that it talks to.
 //!
 //! Each message carries an *anchor*: an index of the sender's log, and the [running hash](super::history) there. A
-//! leader anchors a message at the entry that it builds on. Responses and votes are anchored at the sender's commit
-//! index.
+//! leader anchors a message at the entry that it builds on. Responses and votes use the sender's commit index.
 //!
 //! A state transfer stores batches of entries that the receiver's log lacks. Until the receiver has committed their
 //! [`BatchOrigin`], it anchors there instead. It cannot compare that entry itself, so each leader has to confirm it.
 //!
 //! Invariants: a follower appends only to the leader's own history. A candidate counts a vote, and a leader a response,
 //! only if its log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back,
-//! and dropping a message is always safe. Does not replace a replica: it names those that a majority contradicts.
+//! and dropping a message is always safe. Does not replace a replica: it reports those that differ from the majority.
 
 use std::collections::BTreeSet;
 
@@ -72,8 +71,9 @@ impl Group {
 
     /// Whether this leader, which has applied its empty first entry, must apply a command before it serves.
     ///
-    /// The first leader after a full stop may repeat a term of a lost history, and the empty entries are equal then.
-    /// Followers defend only what they know to be committed. A command carries the time, so no other history has it.
+    /// The first leader after a cluster restart may reuse a term of a lost history, with an equal empty entry.
+    /// Followers defend only entries that they know to be committed. A command carries a timestamp, so no other history
+    /// has it.
     pub fn needs_distinct_entry(&self) -> bool {
         !self.divergence.is_confirmed
             && self.divergence.commit_at_start > LogIndex::TRUNCATED_AT_CREATION
@@ -132,7 +132,7 @@ impl Group {
         self.unconfirmed_origin(self.term()).is_none()
     }
 
-    /// Keeps the leader's confirmation across a switch, so that the first appends are not dropped.
+    /// Keeps the leader's confirmation when a snapshot is installed, so that the first appends are not dropped.
     pub fn inherit_confirmation(&mut self, replaced: &Self) {
         self.divergence.fetched_confirmed_in = replaced.divergence.fetched_confirmed_in;
     }

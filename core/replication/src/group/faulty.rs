@@ -102,7 +102,7 @@ impl Group {
         })
     }
 
-    /// The only voter has lost an entry, and nobody else could have committed without it.
+    /// Whether this replica is the only voter and has a faulty entry.
     pub fn is_lost_alone(&self) -> bool {
         self.is_faulty() && self.is_single_voter()
     }

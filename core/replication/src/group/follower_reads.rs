@@ -14,7 +14,7 @@ impl Group {
         TICK.saturating_mul(u32::try_from(self.node.raft.election_elapsed).unwrap_or(u32::MAX))
     }
 
-    /// The highest commit index that a leader has named. Unlike [`Group::commit_index`], it may lie beyond this log.
+    /// The highest commit index that a leader has sent. Unlike [`Group::commit_index`], it may be beyond this log.
     pub fn leader_commit(&self) -> LogIndex {
         self.leader_commit.max(self.commit_index())
     }

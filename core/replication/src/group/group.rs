@@ -38,7 +38,7 @@ pub struct Group {
     /// Messages that may be sent at once.
     pub(super) outbox: Vec<Message>,
     pub(super) membership: Membership,
-    /// The entry that made the membership, or a later one.
+    /// The index of the last membership change, or a later index.
     pub(super) membership_since: LogIndex,
     /// Where the log ended when the members last changed here, or at the start.
     pub(super) last_at_membership: LogIndex,
@@ -175,8 +175,7 @@ impl Group {
         self.raft(|node| node.tick());
     }
 
-    /// Advances a new leader's heartbeat timer by less than one interval, to align its heartbeats with those of other
-    /// groups.
+    /// Advances a new leader's heartbeat timer by less than one interval, to align it with those of other groups.
     pub fn beat_earlier_by(&mut self, ticks: usize) {
         assert!(ticks < limits::HEARTBEAT_TICKS, "the first one is not due yet");
         self.raft(|node| {
@@ -186,7 +185,7 @@ impl Group {
         });
     }
 
-    /// Heartbeats go out now, if this replica leads.
+    /// Sends heartbeats now, if this replica is the leader.
     pub fn beat(&mut self) {
         self.raft(RawNode::ping);
     }
@@ -207,8 +206,7 @@ impl Group {
         }
     }
 
-    /// While set, votes are granted despite recent contact with a leader. The caller sets it when it has lost the
-    /// leader.
+    /// While set, votes are granted despite recent contact with a leader. The caller sets it when the leader is lost.
     pub fn ignore_lease(&mut self, ignore: bool) {
         self.lease_ignored = ignore;
     }
@@ -255,8 +253,7 @@ impl Group {
         self.node.mut_store().placed(index, term, location);
     }
 
-    /// Compacts the log up to `index`. Those entries must be applied, and needed neither by a lagging member nor by
-    /// recovery.
+    /// Compacts the log up to `index`. Those entries must be applied, and not needed by a lagging member or recovery.
     pub fn compact(&mut self, index: LogIndex) {
         self.node.mut_store().compact(index);
     }
@@ -324,7 +321,7 @@ impl Group {
         LogIndex(self.node.raft.raft_log.committed)
     }
 
-    /// Up to here this replica's own log is durable.
+    /// The last index that is durable on this replica.
     pub fn persisted_index(&self) -> LogIndex {
         LogIndex(self.node.raft.raft_log.persisted)
     }
@@ -337,17 +334,17 @@ impl Group {
         LogIndex(self.node.raft.raft_log.last_index())
     }
 
-    /// Whether an entry of this term is committed. Before, a leader's commit index may be behind what was committed.
+    /// Whether an entry of this term is committed. Until then, a leader's commit index may be stale.
     pub fn commit_is_current_term(&self) -> bool {
         self.node.raft.commit_to_current_term()
     }
 
-    /// Whether an entry of this term is applied. Before, a leader serves nothing.
+    /// Whether an entry of this term is applied. Until then, a leader serves no requests.
     pub fn applied_is_current_term(&self) -> bool {
         self.node.raft.apply_to_current_term()
     }
 
-    /// The membership in force: the one of the applied log.
+    /// The membership as of the applied index.
     pub fn membership(&self) -> &Membership {
         &self.membership
     }
@@ -362,7 +359,7 @@ impl Group {
         self.node.store()
     }
 
-    /// Payload bytes that are in the log but not applied: what the budget for proposals counts.
+    /// Payload bytes that are in the log but not applied. They count against the proposal budget.
     pub fn unapplied_bytes(&self) -> usize {
         self.log().unapplied_bytes() + self.node.raft.raft_log.unstable.entries_size
     }

@@ -35,8 +35,7 @@ impl Group {
         self.outbox.clear();
     }
 
-    /// Finds the entry at `index`, which must not exceed the last index. Disk reads cover at most `bytes`, but at least
-    /// one entry.
+    /// Finds the entry at `index`, at most the last index. Disk reads cover at most `bytes`, but at least one entry.
     pub fn stored(&self, index: LogIndex, bytes: u64) -> Stored {
         let log = self.log();
         if index <= log.truncated_index() {

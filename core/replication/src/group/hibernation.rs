@@ -28,7 +28,7 @@ const WAKE: &[u8] = b"w";
 
 #[derive(Debug, Default)]
 pub(super) struct Hibernation {
-    /// The other fields hold while this stays the same.
+    /// The other fields are valid only while this position is unchanged.
     position: Option<Position>,
     idle_ticks: usize,
     /// The replicas that agreed to hibernate: followers on a leader, the leader on a follower.

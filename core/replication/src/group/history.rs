@@ -1,15 +1,14 @@
 //! The running hash of a group's log.
 //!
-//! Raft names an entry by index and term. After disks were rolled back, a term can be used twice, and two entries can
-//! have one name. The hash at an index covers all entries up to there, so it tells such logs apart. It is computed from
+//! Raft identifies an entry by index and term. After a disk rollback, a term can be reused, so different entries can
+//! share both. The hash at an index covers all entries up to there, so it tells such logs apart. It is computed from
 //! the checksums that the WAL has anyway, and reads no payload.
 //!
 //! Compaction drops hashes with their entries, but keeps *milestones*: the hashes at the first entry and at the first
-//! command of each term. A leader that restarts needs a new term, so two histories part at a milestone of one of them.
-//! Milestones therefore identify the history of a replica that is far behind.
+//! command of each term. A leader that restarts needs a new term, so two histories diverge at a milestone of one of
+//! them. Milestones therefore identify the history of a replica that is far behind.
 //!
-//! Invariant: hashes and milestones depend on the entries alone. Does not act on a difference: [`super::divergence`]
-//! does.
+//! Invariant: hashes and milestones depend on the entries alone. [`super::divergence`] acts on a difference.
 
 use std::collections::VecDeque;
 
@@ -19,7 +18,7 @@ use kauri_base::{
     ids::{LogIndex, Term},
 };
 
-/// Milestones that are kept of compacted entries: those of at least 64 leaderships. Every checkpoint holds them.
+/// The most milestones kept for compacted entries, enough for 64 leaderships. Every checkpoint holds them.
 const MILESTONES_MAX: usize = 128;
 
 /// The running hash at the first entry or the first command of a term.
@@ -45,7 +44,7 @@ impl History {
         &self.milestones
     }
 
-    /// The history after a snapshot that stands at an index of its own, as `kauri recover` writes it.
+    /// The history after a snapshot that takes up a log index of its own, as written by `kauri recover`.
     #[must_use]
     pub fn followed_by_snapshot(mut self, index: LogIndex, term: Term) -> Self {
         self.hash = next_hash(self.hash, term, 0);
@@ -53,7 +52,7 @@ impl History {
         self
     }
 
-    /// The hash and the counted milestones, big-endian.
+    /// Encodes the hash, the number of milestones and the milestones, big-endian.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(12 + 25 * self.milestones.len());
         out.put_u64(self.hash);
@@ -69,7 +68,7 @@ impl History {
 
     /// # Errors
     ///
-    /// If the bytes are malformed, or the milestones are not in order or lie after `end`.
+    /// Fails if the bytes are malformed, or the milestones are out of order or after `end`.
     pub fn decode(bytes: &[u8], end: LogIndex) -> Result<Self, CodecError> {
         let mut from = Decoder::new(bytes);
         let hash = from.u64()?;

@@ -13,7 +13,7 @@ use raft::GetEntriesContext;
 
 use super::{Fetch, Group, GroupOutput, Payload};
 
-/// Reads of log entries from disk under way per group, and how many deliveries may wait for one of them.
+/// Limits on a group's disk reads in flight, and on the appends that wait for one read.
 const RAFT_FETCHES_MAX: usize = 8;
 const RAFT_FETCH_WAITERS_MAX: usize = 16;
 

@@ -115,7 +115,7 @@ impl Item {
 }
 
 impl LogView {
-    /// A log that was truncated at `index`, where the term was `term`. `history`: of the entries up to there.
+    /// A log that was truncated at `index` and `term`. `history` covers the entries up to there.
     pub fn new(index: LogIndex, term: Term, history: History) -> Self {
         Self {
             hashes: Hashes::starting_at(index, history),
@@ -143,8 +143,7 @@ impl LogView {
         Self::new(LogIndex(0), Term(0), History::default())
     }
 
-    /// Adds an entry found on disk, in WAL order. Compacted entries are skipped. An entry at an existing index replaces
-    /// all entries from there on.
+    /// Adds an entry from disk, in WAL order, unless it is compacted. It replaces all entries from its index on.
     pub fn recover(
         &mut self,
         index: LogIndex,
@@ -546,7 +545,7 @@ impl LogView {
         std::mem::take(&mut self.requests.get_mut().snapshots_wanted)
     }
 
-    /// `snapshot` is what raft-rs sends to `to` when it next tries.
+    /// Sets the snapshot that raft-rs sends to `to` on its next attempt.
     pub(super) fn provide_snapshot(&mut self, to: ReplicaId, snapshot: Snapshot) {
         self.requests.get_mut().snapshots.insert(to, snapshot);
     }
@@ -616,8 +615,8 @@ impl Storage for LogView {
         assert!(high <= self.last_log_index().0 + 1, "raft-rs knows where its log ends");
         let indexes = (low..high).map(LogIndex);
         if !context.can_async() {
-            // raft-rs looks at terms and kinds only: it counts membership changes, and lists what is committed, which
-            // we take from elsewhere. Payloads would have to be read synchronously.
+            // raft-rs needs only terms and kinds here, to count membership changes and to list committed entries, which
+            // apply reads separately. Payloads would have to be read synchronously.
             return Ok(indexes.map(|index| self.raft_entry(index, Payload::default())).collect());
         }
         let limit = max_size.into().unwrap_or(u64::MAX);

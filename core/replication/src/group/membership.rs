@@ -1,7 +1,6 @@
 //! The voters and learners of a group.
 //!
-//! Owns the membership as data: four sets, their translation to and from raft-rs's form, and their bytes. Does not
-//! decide on changes.
+//! Owns the four sets, their conversion to and from raft-rs, and their encoding. Does not decide on changes.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +21,6 @@ pub struct Membership {
     pub assignment: AssignmentNumber,
 }
 
-/// Why bytes are not a membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MembershipDecodeError {
     #[error("memberships of version {0} are unknown to this build")]

@@ -25,8 +25,7 @@ pub struct GroupOutput {
     pub snapshot_offer: Option<SnapshotOffer>,
     /// Members that need a snapshot of ours: see [`super::Group::provide_snapshot`].
     pub snapshots_wanted: Vec<ReplicaId>,
-    /// Set if term, role or leader changed since the last poll. The caller must fail the proposals of an ended
-    /// leadership.
+    /// Set if term, role or leader changed since the last poll. The caller fails the proposals of an ended leadership.
     pub role: Option<RoleChange>,
 }
 
@@ -68,8 +67,7 @@ pub struct Write {
     pub records: Vec<WalRecord>,
 }
 
-/// Entries to read from disk. Their indexes are contiguous and start at `first`; there is a term and a location for
-/// each.
+/// Entries to read from disk, with contiguous indexes from `first`. Each has a term and a location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fetch {
     pub first: LogIndex,
@@ -77,7 +75,6 @@ pub struct Fetch {
     pub locations: Vec<EntryLocation>,
 }
 
-/// The Raft role of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Follower,

@@ -1,7 +1,6 @@
 //! Computes the membership that results from the unapplied changes in a log.
 //!
-//! For offline tools that read a log without running its group. Invariant: the result equals that of a running group,
-//! because both use raft-rs.
+//! For offline tools that read a log. Invariant: the result equals a running group's, because both use raft-rs.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
 //! The queue of `Ready` steps that wait for the WAL.
 //!
-//! raft-rs returns its work in numbered steps. A step's votes and acknowledgements are sent only when its records and
-//! those of all earlier steps are durable. A step without records also waits, because it may acknowledge earlier
-//! records.
+//! raft-rs returns its work in numbered steps. A step's votes and acknowledgements are sent only when its own and all
+//! earlier records are durable. A step without records also waits, because it may acknowledge earlier ones.
 //!
 //! Invariant: first in, first out; nothing overtakes.
 

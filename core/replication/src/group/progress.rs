@@ -86,8 +86,7 @@ impl Group {
         })
     }
 
-    /// Whether a reachable member has unacknowledged entries. Heartbeats are then sent more often, to detect lost
-    /// appends.
+    /// Whether a reachable member has unacknowledged entries. Heartbeats then speed up, to detect lost appends.
     pub fn has_unacknowledged(&self, is_reachable: impl Fn(ReplicaId) -> bool) -> bool {
         self.is_leader() && {
             let last = self.last_index().0;

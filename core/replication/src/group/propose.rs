@@ -118,8 +118,8 @@ impl Group {
         Ok(())
     }
 
-    /// Has another voter campaign at once, although its log may lack entries of this leader: if it is elected, those
-    /// that are not committed are gone. Does nothing on a replica that does not lead.
+    /// Makes another voter campaign at once, even if it lacks entries of this leader. If it wins, the uncommitted ones
+    /// among them are lost. Does nothing unless this replica leads.
     pub fn yield_to(&mut self, to: ReplicaId) {
         if self.is_leader() {
             self.raft(|node| node.raft.send_timeout_now(to.0));

@@ -8,14 +8,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kauri_base::{
-    ids::{LogIndex, ReplicaId},
-    
-};
+use kauri_base::ids::{LogIndex, ReplicaId};
 
 use super::GroupOutput;
 
-/// Linearizable reads of one group that wait for their confirmation.
+/// The maximum number of a group's linearizable reads that wait for confirmation.
 const RAFT_READS_WAITING_MAX: usize = 4096;
 
 /// Names a read; chosen by the caller.

@@ -6,10 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use kauri_base::{
-    ids::{FeatureLevel, FileSequence, LogIndex, ReplicaId, Term, WriteNumber},
-    
-};
+use kauri_base::ids::{FeatureLevel, FileSequence, LogIndex, ReplicaId, Term, WriteNumber};
 use kauri_log::{
     checkpoint::{FoundSection, GroupSection, MachineImage, Quarantine, SectionEntry, SectionPayload},
     record::{EntryFile, EntryKind, EntryLocation},
@@ -121,8 +118,7 @@ impl Group {
         SectionEntry { term, kind, payload }
     }
 
-    /// On a leader, the first entry that any member still needs from this log. Members that need a snapshot do not
-    /// count.
+    /// On a leader, the first entry that any member still needs, not counting members that need a snapshot.
     pub fn first_needed_by_members(&self) -> Option<LogIndex> {
         let truncated = self.log().truncated_index();
         let behind = self.progress().into_iter().filter(|member| {
@@ -147,8 +143,7 @@ impl Group {
         self.log().files_from(first)
     }
 
-    /// Compacts the log past the applied entries in files that will be deleted. Unapplied entries must be stored
-    /// elsewhere by now.
+    /// Compacts the log past applied entries in released files. Unapplied entries must be stored elsewhere by now.
     pub fn release(&mut self, is_released: impl Fn(EntryFile) -> bool) {
         if let Some(index) = self.log().last_in(self.applied, is_released) {
             self.compact(index);
@@ -157,8 +152,7 @@ impl Group {
 }
 
 impl GroupStart {
-    /// Builds a start from a section. `is_here` says whether a file exists. The log is compacted past applied entries
-    /// in missing files.
+    /// Restores a section. `is_here` says whether a file exists; applied entries in missing files are compacted.
     pub fn from_section(
         found: &FoundSection,
         is_here: impl Fn(EntryFile) -> bool,

@@ -119,8 +119,7 @@ impl Group {
         (is_news || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
     }
 
-    /// The new group starts with the written term and vote. A message of this turn may have changed them before any
-    /// `Ready`.
+    /// The new group starts with the written term and vote, which a message may have changed before any `Ready`.
     fn has_unwritten_state(&self) -> bool {
         let written = (self.written.term, self.written.vote.map_or(raft::INVALID_ID, |vote| vote.0));
         self.queue.holds_unwritten() || (self.term(), self.node.raft.vote) != written
@@ -193,7 +192,7 @@ impl Group {
             ..Message::default()
         };
         append.set_msg_type(MessageType::MsgAppend);
-        // An append without entries that agrees with this log changes nothing of it.
+        // A matching append without entries leaves the log unchanged.
         self.step_checked(append).expect("a message of a leader is stepped whoever is a member");
     }
 

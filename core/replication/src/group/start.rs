@@ -7,8 +7,8 @@ use kauri_log::record::BatchOrigin;
 
 use super::{LogView, Membership};
 
-/// The term of every group's truncated index at its creation, and the lowest that its first members start in. Equal for
-/// all of them, or their logs would not match.
+/// The term at a new group's truncated index, and the lowest term that its initial members start in. It must be equal
+/// on all of them, or their logs would not match.
 pub const TERM_AT_CREATION: Term = Term(1);
 
 /// Raft's persistent state.
@@ -27,7 +27,7 @@ pub struct GroupStart {
     pub replica: ReplicaId,
     pub hard_state: HardState,
     pub log: LogView,
-    /// Up to here the caller's state is applied.
+    /// The last index that the caller's state machine has applied.
     pub applied: LogIndex,
     /// The membership as of `applied`. Empty for a newcomer, which learns it by state transfer.
     pub membership: Membership,
@@ -82,8 +82,7 @@ impl GroupStart {
         self
     }
 
-    /// A replica that was added to a group later. It is empty and cannot campaign; `introduced` may send it their
-    /// state.
+    /// A replica that was added to a group later. It is empty and cannot campaign; `introduced` may send it a snapshot.
     pub fn newcomer(group: GroupId, replica: ReplicaId, introduced: BTreeSet<ReplicaId>) -> Self {
         Self {
             group,
@@ -98,9 +97,8 @@ impl GroupStart {
         }
     }
 
-    /// Keeps the old log's entries after the snapshot, if that log holds the snapshot's last entry: they may have been
-    /// acknowledged (Raft, section 7). Otherwise its entries are in the snapshot or were never committed. `log` must be
-    /// durable.
+    /// Keeps the entries after the snapshot if `log` holds its last entry: they may have been acknowledged (Raft,
+    /// section 7). Otherwise the old entries are in the snapshot or were never committed. `log` must be durable.
     pub fn keep_suffix(&mut self, log: &LogView, commit: LogIndex) {
         let (index, term) = (self.log.truncated_index(), self.log.log_term(self.log.truncated_index()));
         if let Some(log) = log.behind(index, term) {

@@ -117,8 +117,7 @@ impl Group {
             && self.unapplied_bytes() >= limits::GROUP_UNAPPLIED_BYTES_MAX
     }
 
-    /// Whether a message appends at the end of this log and does nothing else. Such a message may be dropped: the
-    /// leader sends it again.
+    /// Whether a message only appends at the end of this log. It may then be dropped: the leader sends it again.
     fn would_only_lengthen(&self, message: &Message) -> bool {
         let last = self.last_index().0;
         message.msg_type == MessageType::MsgAppend as i32
@@ -128,8 +127,7 @@ impl Group {
             && self.node.raft.raft_log.match_term(message.index, message.log_term)
     }
 
-    /// How many leading entries of an append this log already has. `None` if the message is not a matching append of
-    /// this term.
+    /// How many leading entries of an append this log already has. `None` unless it is a matching append of this term.
     pub fn known_of(&self, message: &Message) -> Option<usize> {
         let log = &self.node.raft.raft_log;
         let appends = message.msg_type == MessageType::MsgAppend as i32

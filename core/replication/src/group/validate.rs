@@ -21,7 +21,6 @@ const INDEX_MAX: u64 = 1 << 60;
 /// The context of a message (not of an entry) holds only a read round or a short tag.
 const CONTEXT_BYTES_MAX: usize = 64;
 
-/// Why a message is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Invalid {
     #[error("message type {0} is unknown, or never travels between replicas")]
@@ -127,8 +126,7 @@ impl Receiver<'_> {
     }
 }
 
-/// Whether a message type may come from a peer. Proposals, reads and transfer requests are never forwarded through
-/// Raft.
+/// Whether a peer may send this type. Proposals, reads and transfer requests are never forwarded through Raft.
 fn is_peer_message(message_type: MessageType) -> bool {
     match message_type {
         MessageType::MsgAppend

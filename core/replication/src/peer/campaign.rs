@@ -12,17 +12,16 @@
 
 use std::time::Duration;
 
-use kauri_base::{ids::ReplicaId,  rng::Stream, time::Monotonic};
+use kauri_base::{ids::ReplicaId, rng::Stream, time::Monotonic};
 
 /// Replicas that have lost their leader campaign in rank order, at this interval.
 const CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
-/// How often a group without a live majority rechecks whether to campaign. It is a fallback: events normally trigger
-/// the check.
+/// How often a group without a live majority rechecks whether to campaign, in case no event triggers the check.
 const CAMPAIGN_NO_QUORUM_PAUSE: Duration = Duration::from_secs(2);
-/// Jitter of every slot but the first one of the first rank.
+/// The jitter of each campaign slot, except for the first-ranked replica's first slot.
 const JITTER: Duration = CAMPAIGN_INTERVAL.saturating_mul(2).checked_div(5).expect("five is not zero");
 
-/// How often the time of an attempt is doubled.
+/// How many times the timeout of an attempt may double.
 const DOUBLINGS_MAX: u32 = 2;
 
 /// One replica's current view of its group's voters.
@@ -81,7 +80,7 @@ impl Campaign {
         let was_electable = std::mem::replace(&mut self.electable, electorate.electable);
         if place != self.place || electorate.electable && !was_electable {
             self.place = place;
-            // Others that drop out, or come back, may only bring the next attempt closer.
+            // A voter that goes down or comes back never delays the next attempt.
             let first = place.map(|place| place.first_slot(now, jitter));
             self.next = first.map(|first| self.next.map_or(first, |next| next.min(first)));
         }

@@ -25,7 +25,7 @@ const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
 #[cfg(test)]
 mod tests;
 
-/// Raft's own election timeout: silence for this long makes followers campaign without any verdict of ours.
+/// Raft's own election timeout, after which followers campaign regardless of the failure detector.
 pub const ELECTION_TIMEOUT: Duration = limits::TICK.saturating_mul(limits::ELECTION_TICKS as u32);
 
 /// The sender's monotonic clock in nanoseconds. The receiver treats it as opaque and only echoes it.
@@ -201,8 +201,7 @@ impl Detector {
             (State::Up, LinkChange::Lost, None) => {
                 pair.relink = Some(Relink { lost: now, deadline: now + pair.doubled(limits::PEER_RELINK_AFTER) });
             }
-            // A lost connection and a failed redial mean that the process is gone. A peer with recent false alarms gets
-            // the full timeout.
+            // A failed redial means that the process is gone. A peer with recent false alarms gets the full timeout.
             (State::Up, LinkChange::DialFailed, Some(relink)) if pair.doublings == 0 => {
                 pair.relink = Some(Relink { deadline: now, ..relink });
             }
@@ -349,7 +348,7 @@ impl Pair {
         self.relink = None;
     }
 
-    /// When the pair counts as down if nothing happens; none if it does already.
+    /// When the peer will be declared down unless an echo arrives. `None` if it is already down.
     fn deadline(&self) -> Option<Monotonic> {
         match self.state {
             State::Starting | State::Up => {

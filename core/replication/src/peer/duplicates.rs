@@ -32,8 +32,7 @@ pub(super) struct Refusal {
 }
 
 impl Peers {
-    /// Refuses a joining node that has a member's id, and returns whether it did. At the member's address it counts as
-    /// a new disk.
+    /// Refuses a joining node with a member's id, and returns whether it did. At the member's address it is a new disk.
     pub(super) fn refuse_duplicate(&mut self, now: Monotonic, link: LinkId, from: NodeId, hello: &Hello) -> bool {
         let member = if from == self.own.node {
             self.is_registered.then_some((self.own.directory, &self.own.address))

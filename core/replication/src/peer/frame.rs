@@ -27,7 +27,6 @@ mod tests;
 
 /// The first bytes of every frame: "KAUR".
 pub const MAGIC: u32 = 0x4b41_5552;
-/// Bytes of a header.
 pub const HEADER_BYTES: usize = 132;
 /// The size of the length prefix, which the receiving driver strips.
 pub const PREFIX_BYTES: usize = 4;
@@ -60,8 +59,7 @@ pub struct Received {
 /// The header of every frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format of the sections. The header is the same at every level, so that an older build learns why it must
-    /// exit.
+    /// The format of the sections. The header is the same at every level, so an older build learns why it must exit.
     pub level: FeatureLevel,
     pub lane: Lane,
     /// None until the sender's cluster is formed.
@@ -234,7 +232,6 @@ impl Frame {
     }
 }
 
-/// Iterator over the sections of a frame.
 #[derive(Debug)]
 pub struct Sections {
     rest: Option<Cursor>,
@@ -346,7 +343,7 @@ impl FrameBuilder {
     }
 }
 
-/// Reads integers and slices off the front of bytes that came from outside; `None` when they do not suffice.
+/// Reads integers and slices from untrusted bytes. Returns `None` if too few remain.
 #[derive(Debug)]
 pub(super) struct Cursor {
     rest: Bytes,

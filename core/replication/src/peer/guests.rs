@@ -1,9 +1,7 @@
-//! Links with nodes that the metadata of this node does not name: one that joins, or one that joined while this node
-//! was away.
+//! Links with nodes that are not in this node's metadata: they are joining, or joined while this node was down.
 //!
-//! Such a *guest* tells its address in its hello, and is dialled like a member. A node that joins knows addresses and
-//! no node ids. It dials these *seeds* with a negative receiver; the receiver admits it as a guest and closes that
-//! link.
+//! Such a *guest* sends its address in its hello, and is dialled like a member. A joining node knows only addresses,
+//! its *seeds*. It dials them with a negative receiver id; the receiver admits it as a guest and closes that link.
 //!
 //! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest counts for no majority. Does
 //! not authenticate anybody: the driver's TLS does.
@@ -35,7 +33,7 @@ impl Peers {
         self.configured = Some(configured);
     }
 
-    /// Introduces this node at these addresses, again and again, until the next call.
+    /// Keeps introducing this node at these addresses until the next call.
     pub fn set_seeds(&mut self, now: Now, addresses: &[String]) {
         self.remove_peers(now.monotonic, |_, peer| peer.standing == PeerRole::Seed);
         for (address, number) in addresses.iter().zip(1..) {
@@ -70,7 +68,7 @@ impl Peers {
         Ok(())
     }
 
-    /// A node that restarted with another address can register that only after this node has dialled it there.
+    /// Adopts the address in a hello: a node that has moved can register only after this node has dialled it there.
     pub(super) fn learn_address(&mut self, now: Monotonic, node: NodeId, hello: &Hello) {
         if self.configured.as_ref().is_some_and(|configured| !configured.contains_key(&node))
             && is_address(&hello.address)

@@ -116,8 +116,7 @@ impl Outgoing {
         self.last_sent = now;
     }
 
-    /// Handles a lost link or a failed dial. A link that had worked is redialled at once, any other with exponential
-    /// backoff.
+    /// Handles a lost link or a failed dial. Redials at once if the link had worked, else with exponential backoff.
     pub(super) fn lost(&mut self, now: Monotonic, jitter: &mut Stream) {
         let pause = match self.failures {
             0 => Duration::ZERO,

@@ -112,8 +112,7 @@ pub enum PeerEvent {
     },
 }
 
-/// Why a message was dropped. Raft retransmits; the caller may report the replica as unreachable, so that the leader
-/// probes.
+/// Why a message was dropped. Raft retransmits; the caller may report the replica unreachable, so the leader probes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotSent {
     #[error("no such peer is configured")]
@@ -136,7 +135,7 @@ pub struct Peers {
     level: FeatureLevel,
     detector: Detector,
     peers: BTreeMap<NodeId, Peer>,
-    /// Addresses that override those which nodes register or tell. `None`: no guests are admitted.
+    /// Addresses that override those in registrations and hellos. `None`: no guests are admitted.
     configured: Option<BTreeMap<NodeId, String>>,
     /// The data directories of removed nodes.
     removed: BTreeSet<DirectoryId>,
@@ -186,8 +185,7 @@ struct Peer {
     seen: Option<Seen>,
     /// The process id in the peer's last hello.
     process: Option<u64>,
-    /// The peer's process has echoed a ping, so it runs at the address that this node dials. A copy elsewhere never
-    /// does.
+    /// The peer's process has echoed a ping, so it runs at the dialled address. A copy elsewhere never echoes one.
     hears_us: bool,
     /// The peer's directory in the metadata. `replaced` holds its earlier ones.
     registered: Option<DirectoryId>,
@@ -311,8 +309,7 @@ impl Peers {
         self.removed = directories.into_iter().collect();
     }
 
-    /// Sets each node's current and replaced data directories from the metadata. Links from replaced directories are
-    /// rejected.
+    /// Sets each node's current and replaced data directories from the metadata. Links from the latter are rejected.
     pub fn set_directories(
         &mut self,
         now: Now,
@@ -418,8 +415,7 @@ impl Peers {
         peer.queue(now.monotonic, lane, group, section.bytes(), |frame| section.encode(frame))
     }
 
-    /// Queues a control message; it leaves with the next poll. Large ones take the bulk lane, where smaller ones may
-    /// overtake them.
+    /// Queues a control message for the next poll. Large ones take the bulk lane, so smaller ones may overtake them.
     ///
     /// # Panics
     /// If `to` is this node.
@@ -470,7 +466,7 @@ impl Peers {
                 Verdict::Up(node) => events.push(PeerEvent::Up(node)),
                 Verdict::Down(node) => {
                     events.push(PeerEvent::Down(node));
-                    // A connection made before a cut may stay silent long after it.
+                    // A connection from before a network partition may stay silent long after it heals.
                     for lane in Lane::ALL {
                         if self.peers[&node].outgoing[lane.index()].established().is_some() {
                             self.renew_lane(now.monotonic, node, lane);
@@ -624,7 +620,7 @@ impl Peers {
         }
         match lane {
             Lane::Raft => self.detector.handle_link(now, node, change),
-            // Failure detection looks at the lane that heartbeats take; a stuck transfer is no dead node.
+            // Failure detection uses only the Raft lane: a stuck transfer does not mean that the node is dead.
             Lane::Bulk => {}
         }
     }

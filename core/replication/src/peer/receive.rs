@@ -69,8 +69,7 @@ pub enum Rejection {
     TooManyLinks,
     #[error("a peer sent on a link that it was only to receive from")]
     WrongWay,
-    /// This node's WAL ends before a position that it once reported as durable: its disk was damaged or rolled back.
-    /// The node must stop.
+    /// This node must stop: its WAL ends before a position that it reported as durable, after damage or a rollback.
     #[error("node {witness} saw this node's WAL durable up to write {seen}, but it ends at write {durable}")]
     PositionLost { witness: NodeId, seen: WriteNumber, durable: WriteNumber },
 }
@@ -195,7 +194,7 @@ impl Peers {
         }
         if from != self.own.node {
             self.admit(now, from, hello)?;
-            // While something runs at the known address, the sender may be a copy of it.
+            // While a process runs at the known address, the sender may be running on a copy of its data directory.
             let peer = &self.peers[&from];
             let has_left = self.detector.is_down(from) && !peer.outgoing[Lane::Raft.index()].is_established();
             if has_left || peer.address == hello.address {
@@ -262,7 +261,7 @@ impl Peers {
             Some(_) if is_new_process && is_connected => {
                 return Err(Rejection::SecondProcess(hello.address.escape_debug().to_string()));
             }
-            // The known boot number may be that of a copy.
+            // The known boot number may come from a copy of the data directory.
             Some(_) if !peer.hears_us => {}
             Some(_) | None => self.check_boot(header)?,
         }

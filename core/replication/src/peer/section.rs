@@ -1,8 +1,7 @@
 //! The sections of a frame: hellos, Raft messages of groups, and opaque control messages.
 //!
-//! A Raft message is encoded without its entry payloads. They follow it, so that neither side copies them. Invariant: a
-//! decoded message has the sender and receiver of its envelope, and exactly the payloads that came with it. The group
-//! validates the rest.
+//! Entry payloads follow the encoded Raft message, so neither side copies them. Invariant: a decoded message has its
+//! envelope's sender and receiver, and exactly the payloads that came with it. The group validates the rest.
 
 use std::fmt;
 
@@ -17,7 +16,6 @@ use raft::prelude::{Entry, Message, MessageType};
 
 use crate::peer::frame::{Cursor, FrameBuilder, SECTION_HEADER_BYTES};
 
-/// The type of a section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SectionKind {
     Hello,
@@ -25,7 +23,6 @@ pub enum SectionKind {
     Control,
 }
 
-/// One section of a frame.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "most sections are Raft messages, and a box would allocate for each")]
 pub enum Section {
@@ -63,8 +60,7 @@ pub struct Seen {
     pub durable: WriteNumber,
 }
 
-/// The group, sender and receiver of a Raft message. They are checked before raft-rs gets it, which checks none of
-/// them.
+/// The group, sender and receiver of a Raft message. They are checked first, because raft-rs checks none of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Envelope {
     pub group: GroupId,

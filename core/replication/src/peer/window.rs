@@ -93,8 +93,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Called when a poll delivers the admitted appends. `waiting` is the bytes of earlier appends that are not durable
-    /// yet.
+    /// Called when a poll delivers the admitted appends. `waiting` is the bytes of earlier appends not yet durable.
     pub(super) fn handed_on(&mut self, waiting: usize) {
         *self = Self { waiting: waiting.saturating_add(self.added), added: 0 };
     }

@@ -135,8 +135,7 @@ impl PayloadSearch {
     pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
         let Some(open) = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number)) else {
-            // A large payload may always take longer than the timeout. The entry's checksum tells whether it is the
-            // right one.
+            // A large payload may exceed the timeout every time. The entry's checksum verifies it.
             let Reply::Payload(payload) = answer.reply else { return None };
             return (payload.data.len() as u64 > RAFT_MESSAGE_BYTES_MAX).then_some((entry, payload));
         };
@@ -241,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_grow_to_a_bound_and_a_new_entry_begins_anew() {
+    fn backoff_grows_to_a_limit_and_resets_for_a_new_entry() {
         let mut story = Story::new();
         let mut last = Duration::ZERO;
         for _ in 0..20 {

@@ -1,8 +1,6 @@
-//! Entry repair: a replica with damaged payloads in its WAL fetches them from other members, one by one, and keeps its
-//! replica id.
+//! Entry repair: a replica fetches its damaged WAL payloads from other members, one by one, and keeps its id.
 //!
-//! [`message`] owns the encoding, and [`asking`] the order of requests. [`super::group::Group::repair`] verifies the
-//! payloads.
+//! [`message`] owns the encoding and [`asking`] the request order. [`super::group::Group::repair`] verifies payloads.
 
 pub mod asking;
 pub mod message;

@@ -47,8 +47,7 @@ pub type PeerRequest = rpc::Request<Ask>;
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Ask where Self::check {
-        /// Requests whole applied batches from `from` up to `upper`: about `bytes_max` bytes, but at least one batch if
-        /// there is one.
+        /// Requests whole applied batches from `from` up to `upper`: about `bytes_max` bytes, but at least one, if any.
         Batches { from: Offset, upper: Offset, bytes_max: u32 } = 1,
         /// A snapshot of the state as it is now. Replaces one that was made before for the same replica.
         Snapshot = 2,

@@ -5,9 +5,8 @@
 //! snapshot (the state machine's image, the membership and the log position) and fetches the remaining batches. It then
 //! switches to that committed state.
 //!
-//! Owns the messages ([`message`]) and both sides, as sans-I/O state machines. Invariants: a receiver has at most one
-//! request in flight and accepts only its response. A leader learns the outcome of every announced transfer, or times
-//! it out.
+//! Owns the [`message`]s and both sides, as sans-I/O state machines. Invariants: a receiver has at most one request in
+//! flight and accepts only its response. A leader learns the outcome of every announced transfer, or times it out.
 //!
 //! Does not know what an image or a batch means; does not touch Raft.
 

@@ -123,7 +123,6 @@ pub enum Taken {
     Begin(LogEnd, BatchOrigin),
 }
 
-/// The status of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     UnderWay,
@@ -180,8 +179,7 @@ impl Receiver {
             self.progressed = now;
         }
         if !local.is_whole {
-            // The compacted file is being copied separately. That counts as progress, and the snapshot must wait for
-            // it.
+            // The compacted file is being copied separately. That counts as progress, and the snapshot waits for it.
             self.progressed = now;
             if let Stage::Snapshot = self.stage {
                 self.stage = Stage::Behind;
@@ -266,8 +264,8 @@ impl Receiver {
     /// Handles a response. `None` if it does not match the request in flight.
     pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
         let asked = self.ask(local);
-        // One large batch cannot be requested in parts, and may always take longer than the timeout. So it also counts
-        // as the response to a repetition of its request.
+        // One large batch cannot be requested in parts, and may exceed the timeout every time. So a late response with
+        // it also completes the retried request.
         let is_large_and_next = match (&answer.reply, asked) {
             (Reply::Batches { from, batches, .. }, Some(Ask::Batches { from: next, .. })) => {
                 *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
@@ -315,7 +313,7 @@ impl Receiver {
             (Reply::Begins(at, origin), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
                 // The batches of a pending snapshot may be deleted too.
                 self.stage = Stage::Behind;
-                // The log is reset only while it is at rest, and a follower may still serve the obsolete batches.
+                // The log is reset only while it is idle, and a follower may still serve the obsolete batches.
                 self.choice.ask_leader_once();
                 Some(Taken::Begin(at, origin))
             }
@@ -361,7 +359,7 @@ impl Receiver {
         match reply {
             // Only the leader decides where this log begins.
             Reply::Begins(..) => self.choice.ask_leader_once(),
-            // Batches come here if memory has become short since the request.
+            // Batches reach this arm if memory has run short since the request.
             Reply::Refused(Refusal::Busy) | Reply::Batches { .. } => {
                 self.choice.follower_busy(now);
                 self.pause_until = now + TRANSFER_PAUSE;

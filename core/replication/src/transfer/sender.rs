@@ -1,8 +1,7 @@
 //! The sending side of a state transfer: the leader's record of its receivers.
 //!
-//! Invariant: an announcement has exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because Raft sends no
-//! entries to that replica until then. A snapshot is kept, and the log after it pinned, while its receiver sends
-//! requests.
+//! Invariant: an announcement has exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because Raft sends
+//! that replica no entries until then. A snapshot and the log after it are kept while its receiver sends requests.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Whether a move fetches its next batches from a follower or from the leader. Applied batches are equal on all
-//! replicas.
+//! Chooses a follower or the leader as the source of a move's next batches. Applied batches are equal on all replicas.
 //!
 //! Invariants: the leader gets a request often enough to keep the transfer open, and serves everything that the
 //! follower does not. Does not choose the follower.
@@ -56,7 +55,7 @@ impl SourceChoice {
         self.busy_since = None;
     }
 
-    /// Falls back to the leader only if the follower stays busy: a spent budget is brief, a stalled disk is not.
+    /// Falls back to the leader only if the follower stays busy, as with a stalled disk. A rate limit soon refills.
     pub(super) fn follower_busy(&mut self, now: Monotonic) {
         if now.since(*self.busy_since.get_or_insert(now)) >= KEEPALIVE_INTERVAL {
             self.fall_back(now);

@@ -1,7 +1,6 @@
 //! The rate limit of a transfer. It starts low, and doubles while the receiver catches up too slowly.
 //!
-//! Invariant: the rate never falls. It rises only if samples a second apart show that the gap would not close within a
-//! minute.
+//! Invariant: the rate never falls. It rises only if samples a second apart show that the gap would outlast a minute.
 
 use std::time::Duration;
 
@@ -84,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_gap_is_closed_at_the_first_rate() {
+    fn a_small_gap_is_closed_at_the_initial_rate() {
         let seconds = seconds(160 * MIB, 0).unwrap();
         assert!((9..=12).contains(&seconds), "{seconds} s for 160 MiB at 16 MiB/s");
     }

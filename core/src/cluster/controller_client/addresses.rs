@@ -1,10 +1,9 @@
 //! The addresses of other nodes that this node may use.
 //!
-//! A copy of a data directory holds the addresses of the cluster that it was copied from, and looks like a node that
-//! has moved. So the identity file records the node's own addresses, its [`Home`]. A node that starts elsewhere, or
-//! with a new directory, does not trust the addresses in its metadata. It dials those of its configuration, and those
-//! that a connected node confirms. It trusts the metadata again when it has registered and all addresses there are
-//! confirmed.
+//! A copy of a data directory holds the addresses of its original cluster, and looks like a node that has moved. So the
+//! identity file records the node's own addresses, its [`Home`]. A node that starts elsewhere, or with a new directory,
+//! does not trust the addresses in its metadata. It dials only addresses that are configured, or confirmed by a
+//! connected node. It trusts the metadata again when it has registered and all addresses there are confirmed.
 //!
 //! Invariant: an unconfirmed address from untrusted metadata is neither dialled nor sent to a peer or a client. Copies
 //! therefore cannot confirm the live cluster's addresses to each other.
@@ -79,8 +78,8 @@ impl AddressBook {
         keeper.set_home(Some(Home { addresses: self.own, since: self.version }));
     }
 
-    /// Returns the peer addresses of the image that may be used. `is_registered`: the image holds this start's
-    /// registration, so that no entry from before a copy can follow.
+    /// Returns the image's usable peer addresses. `is_registered`: the image includes this boot's registration, so all
+    /// later entries are newer than any copying of the directory.
     pub(in crate::cluster) fn follow(
         &mut self,
         image: &MetadataImage,
@@ -95,7 +94,7 @@ impl AddressBook {
         nodes.filter_map(|node| Some((node.id, node.registration.as_ref()?.peer_address.clone()))).collect()
     }
 
-    /// Whether the addresses that this node of the image has registered may be used.
+    /// Whether the registered addresses of `node` may be used.
     pub(in crate::cluster) fn is_confirmed(&self, node: &Node) -> bool {
         let Some(registered) = node.registration.as_ref().filter(|_| !self.trusts_metadata()) else { return true };
         let told = self.advertised.get(&node.id);

@@ -30,7 +30,6 @@ const RETRY: Duration = Duration::from_millis(20);
 /// How long to wait for the controller's response. After that, the call's outcome is unknown.
 const RESPONSE_MAX: Duration = Duration::from_secs(10);
 
-/// The origin of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     /// A client's request.
@@ -102,7 +101,7 @@ impl Calls {
         Self { next: first_number(directory, boot), ..Self::default() }
     }
 
-    /// Whether a client's call may start next. One user may have [`CALLS_MAX`], and leaves as many to the others.
+    /// Whether a client's call may start. One user may have [`CALLS_MAX`] pending, which leaves as many for the others.
     pub(super) fn admit(&mut self, user: Option<UserId>) -> bool {
         self.by_user.retain(|_, calls| {
             calls.drain(..calls.iter().take_while(|call| !self.open.contains_key(call)).count());

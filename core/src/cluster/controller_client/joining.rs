@@ -1,7 +1,7 @@
 //! How a node finds the metadata group before it can call the controller: cluster formation, and the group's members.
 //!
-//! Carries out what [`Formation`] decides. Invariants: the formation is durable before another node learns of it, and
-//! the known members never go back to an older metadata version. Creates no replica.
+//! Executes the steps of [`Formation`]. Invariants: the formation is durable before another node learns of it, and the
+//! known members never go back to an older metadata version. Creates no replica.
 
 use std::cmp::Ordering;
 

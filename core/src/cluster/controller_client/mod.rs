@@ -1,13 +1,12 @@
 //! This node's client of the controller, which is the leader of the metadata group.
 //!
-//! Owns everything that the node asks of the controller: commands of Kafka clients ([`calls`]), linearizable reads
-//! ([`read_index`]), blocks of producer ids and its own registration. It sends nothing itself:
-//! [`ControllerClient::poll`] returns actions. The controller's side is in [`crate::controller`]. [`joining`] finds the
-//! metadata group first.
+//! Owns all requests to the controller: commands of Kafka clients ([`calls`]), linearizable reads ([`read_index`]),
+//! blocks of producer ids and its own registration. It sends nothing itself: [`ControllerClient::poll`] returns
+//! actions. The controller's side is in [`crate::controller`]. [`joining`] finds the metadata group first.
 //!
-//! Invariant: a node that starts serves no metadata before it is registered, because a client that is told that its
-//! topic does not exist may drop its records. If the controller cannot be reached, the node serves the metadata from
-//! its disk after a timeout: the partitions that it leads need no controller. With security on it does not.
+//! Invariant: a starting node serves no metadata until it is registered, because a client may drop its records if its
+//! topic is reported as unknown. If the controller is unreachable and security is off, the node serves its stored
+//! metadata after a timeout: the partitions that it leads need no controller.
 
 pub(super) mod addresses;
 pub(crate) mod calls;
@@ -109,8 +108,7 @@ pub(crate) enum Action {
 }
 
 impl ControllerClient {
-    /// `has_metadata`: the node's disk holds a replica of the metadata group, which it may serve without the
-    /// controller.
+    /// `has_metadata`: the disk holds a metadata replica, which the node may serve without the controller.
     pub(crate) fn new(now: Monotonic, logger: Logger, registration: RegisterNode, has_metadata: bool) -> Self {
         let (directory, boot) = (registration.directory, registration.registration.boot);
         Self {
@@ -156,8 +154,7 @@ impl ControllerClient {
         Ok(())
     }
 
-    /// Reports move progress, unless an earlier report is in flight. Leaders repeat their reports until the image shows
-    /// them.
+    /// Reports move progress, unless a report is in flight. Leaders repeat their reports until the image shows them.
     pub(crate) fn report_moves(&mut self, now: Monotonic, reports: ReportMoves) {
         if !reports.0.is_empty() && !std::mem::replace(&mut self.is_reporting_moves, true) {
             self.calls.start(now, MetadataCommand::ReportMoves(reports), Caller::Moves);
@@ -169,8 +166,7 @@ impl ControllerClient {
         self.reads.wait(request);
     }
 
-    /// Whether `image` is known to hold everything that was committed before `as_of`. If not, starts a read for a later
-    /// call.
+    /// Whether `image` is known to include all commits before `as_of`. If not, starts a read for a later call.
     pub(crate) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
         self.reads.is_current(image, as_of)
     }
@@ -216,8 +212,7 @@ impl ControllerClient {
         }
     }
 
-    /// Starts the node's own calls that are due. Returns whether [`ControllerClient::poll`] needs to know the
-    /// controller.
+    /// Starts the node's own calls that are due. Returns whether [`Self::poll`] needs to know the controller.
     pub(super) fn start_due(&mut self, now: Monotonic, has_cluster: bool, admission: Admission) -> bool {
         self.has_cluster = has_cluster;
         if self.register_at.take_if(|at| has_cluster && *at <= now).is_some() {
@@ -236,8 +231,7 @@ impl ControllerClient {
         self.calls.are_open() || self.reads.is_open()
     }
 
-    /// Returns the actions that are due. `controller` is set if reachable; `image` is the version that this node
-    /// serves.
+    /// Returns the due actions. `controller` is set if reachable; `image` is the version that this node serves.
     pub(crate) fn poll(&mut self, now: Monotonic, controller: Option<NodeId>, image: ImageVersion) -> Vec<Action> {
         let (mut steps, mut actions) = (Vec::new(), Vec::new());
         actions.extend(self.later_boot.take().map(Action::SkipBoots));
@@ -362,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_are_served_when_the_image_shows_the_registration() {
+    fn metadata_is_served_once_the_image_shows_the_registration() {
         let mut client = client();
         assert!(client.start_due(NOW, true, Admission::Formation));
         let [Action::Forward { call, .. }, ..] = client.poll(NOW, Some(CONTROLLER), ImageVersion(3))[..] else {
@@ -381,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_controller_only_metadata_from_the_disk_are_served() {
+    fn without_a_controller_only_stored_metadata_is_served() {
         for (image, serves) in [(0, false), (3, true)] {
             let mut client = client();
             client.poll(client.next_deadline().unwrap(), None, ImageVersion(image));

@@ -1,7 +1,6 @@
 //! Producer ids of this node: blocks from the metadata group, handed out one by one.
 //!
-//! Invariant: no id is handed out twice in a cluster. The rest of a block is discarded when the node stops; there are
-//! 2^63 ids.
+//! Invariant: no id is issued twice in a cluster. A stopping node discards the rest of its block; there are 2^63 ids.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -13,7 +12,6 @@ use crate::{
     time::Monotonic,
 };
 
-/// The number of ids in a block.
 pub(super) const BLOCK: u32 = 1000;
 /// The next block is requested when fewer ids than this are left.
 const REFILL_BELOW: i64 = 100;

@@ -129,7 +129,6 @@ impl MetadataReadIndex {
         }
     }
 
-    /// Removes a request that no longer waits.
     pub(super) fn forget(&mut self, request: RequestId) {
         self.waiting.remove(&request);
         if let Some(asked) = &mut self.asked {
@@ -141,7 +140,6 @@ impl MetadataReadIndex {
         });
     }
 
-    /// The number of waiting requests.
     pub(super) fn len(&self) -> usize {
         let asked = self.asked.as_ref().map_or(0, |asked| asked.requests.len());
         let behind: usize = self.behind.values().map(BTreeSet::len).sum();

@@ -225,8 +225,8 @@ impl Coordinators {
         Ok(())
     }
 
-    /// Asks the coordinators about the open transactions of a participant. Only a group that `kauri recover` rebuilt,
-    /// or a deleted `__transaction_state`, leaves one that gets no marker by itself.
+    /// Queries the coordinators about a participant's open transactions. A marker can be missing only after
+    /// `kauri recover` rebuilt a group, or after `__transaction_state` was deleted.
     pub(in crate::coordinators) fn resolve_open_transactions(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
         let Some(wall) = host.network.agreed_wall(now) else { return };
         let age = i64::try_from(host.config.producer_id_expiration_check.as_millis()).unwrap_or(i64::MAX);
@@ -238,8 +238,7 @@ impl Coordinators {
         }
     }
 
-    /// Asks the coordinators about the transactions that were open when their leader here began to serve, and have not
-    /// written since.
+    /// Queries the coordinators about transactions that local leaders inherited and that have not written since.
     pub(in crate::coordinators) fn resolve_inherited_transactions(&mut self, replicas: &Replicas, now: Now) {
         let mut inherited = Vec::new();
         for (group, replica) in replicas.iter().filter(|(_, replica)| replica.is_serving()) {

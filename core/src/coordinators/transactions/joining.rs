@@ -128,8 +128,7 @@ impl Coordinators {
         let state = host.replicas.participant(group).filter(|_| host.replicas[&group].is_serving());
         let open = state.and_then(|state| state.open_of(producer.id)).filter(|open| open.producer == producer);
         let open = open.filter(|_| !host.replicas[&group].inherited_transactions.contains(&producer.id));
-        // Always verify offset commits with the coordinator: all users' groups share a participant, and no ACL protects
-        // it.
+        // Always verify offset commits with the coordinator: all users' groups share a participant that has no ACL.
         let open = open.filter(|_| matches!(write, Write::Batch(_)));
         let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
         let joins = &mut self.transactions.joins;

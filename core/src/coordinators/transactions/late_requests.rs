@@ -58,18 +58,16 @@ struct Attempt {
     connected: Monotonic,
     started: Monotonic,
     correlation: i32,
-    /// Equal for the repetitions of a request.
+    /// Equal for all retries of a request.
     fingerprint: u64,
 }
 
 impl TrackedProducer {
-    /// Whether a request to a transaction coordinator cannot belong to an earlier transaction than the last admitted
-    /// one.
+    /// Whether a request to a transaction coordinator cannot be from a transaction before the last admitted one.
     ///
-    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later. The
-    /// age of the connection alone does not show that, because a proxy or a lost packet can delay a connection with its
-    /// first request. That request then has an old correlation id, or a low one if its client counts for each
-    /// connection.
+    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later.
+    /// Connection age alone does not show that, because a proxy or a lost packet can delay a connection with its first
+    /// request. That request then has an old correlation id, or a low one if its client counts per connection.
     fn rules_out_late_copy(&self, attempt: &Attempt, is_new: bool, open: &BTreeSet<ConnectionId>) -> bool {
         let follows = |last: Attempt| {
             !open.contains(&last.connection)
@@ -82,8 +80,7 @@ impl TrackedProducer {
 }
 
 impl ProducerConnections {
-    /// Whether a request may run. `is_new`: according to the group's state, no earlier transaction of this epoch can
-    /// have left a late request.
+    /// Whether a request may run. `is_new`: the group's state shows no earlier transaction in this epoch.
     fn admits(
         &mut self,
         group: GroupId,
@@ -153,7 +150,7 @@ impl Coordinators {
             (Machine::Partition(partition), _) if partition.state.knows(producer) => true,
             (_, Some(state)) => {
                 state.open_of(producer.id).is_some_and(|open| open.producer == producer)
-                    // From version 2 on, a marker has the epoch of the next transaction.
+                    // From transaction version 2 on, a marker has the epoch of the next transaction.
                     || state.last_marker(producer.id).is_some_and(|marker| marker.producer == producer && !marker.fences)
             }
             (_, None) => {
@@ -219,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_repetition_does_not_count_after_the_producer_has_moved_on() {
+    fn a_late_retry_is_refused_after_the_producer_changed_connections() {
         assert_eq!(admitted([(1, 0, 7, 1), (1, 0, 8, 1), (1, 0, 8, 1), (1, 0, 7, 1)]), [false, false, true, false]);
     }
 

@@ -49,7 +49,7 @@ pub(crate) struct Transactions {
 }
 
 impl Transactions {
-    /// `incarnation` differs between all processes of a node.
+    /// `incarnation` is unique to this process of the node.
     pub(super) fn new(node: NodeId, incarnation: u64) -> Self {
         Self {
             calls: Calls::new(node, incarnation),
@@ -132,8 +132,7 @@ impl Coordinators {
     fn send_due_calls(&mut self, host: &mut Host<'_>, now: Now) {
         while let Some((call, group, purpose)) = self.transactions.calls.next_due(now.monotonic) {
             let (version, started) = (host.cluster.image().version(), self.transactions.calls.started(call));
-            // A restore can undo the creation of a group, and its id can be used again. An image that lags looks the
-            // same.
+            // A restore can undo a group's creation, and its id can be reused. A lagging image looks the same.
             let is_lost = host.cluster.image().topic_of_group(group).is_none_or(|(topic, _)| {
                 matches!(purpose, Purpose::Resolve { .. }) && topic.name.as_str() != TRANSACTIONS_TOPIC
             }) && !host.cluster.image().is_deleted(group)

@@ -1,8 +1,7 @@
 //! The `diverged/` directory, which preserves the files of discarded replicas.
 //!
 //! Invariant: a replica counts as kept only when its segments and its [`FileName::Diverged`] are durable there. Nothing
-//! here deletes a file. The names of the files are the only record, so an operator who removes them also ends the
-//! alert.
+//! here deletes a file. The file names are the only record, so an operator who removes them also ends the alert.
 
 use std::{collections::VecDeque, time::Duration};
 

@@ -2,7 +2,7 @@
 //!
 //! Replicas detect the difference by their log hashes. The leader sends a [`Verdict`]. The replica stops, its files are
 //! kept in `diverged/`, and it is removed. Its node then asks the controller for a new replica id, and the group fills
-//! that as after a disk replacement.
+//! the new replica as after a disk replacement.
 //!
 //! Invariant: a replica is discarded only if a majority continues without it, or if the metadata has lost its
 //! partition. It is removed only after its files are kept. No step needs a record of its own: after a crash the leader
@@ -60,7 +60,6 @@ impl Divergences {
         self.conflicts.iter().filter(|(_, since)| since.is_none()).map(|(group, _)| *group)
     }
 
-    /// Forgets a replica that has been removed.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.leaving.remove(&group);
     }
@@ -187,8 +186,7 @@ impl Repair {
         }
     }
 
-    /// Stops a diverged replica. `fork` is the first offset that differs, or the first index in a group without
-    /// records.
+    /// Stops a diverged replica. `fork` is the first differing offset, or the first index in a group without records.
     fn give_up(&mut self, host: &mut Host<'_>, id: GroupId, fork: u64, why: &str) {
         if !host.replicas.mark_diverged(id) {
             return;
@@ -211,7 +209,7 @@ impl Repair {
         self.stopped.push(id);
     }
 
-    /// Keeps the files of the replicas that have stopped, one replica at a time.
+    /// Preserves the files of stopped replicas in `diverged/`, one replica at a time.
     pub(super) fn advance_divergences(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
         let Divergences { leaving, files, .. } = &mut self.divergences;
         if let Some((id, given_up)) = leaving.last_key_value().filter(|_| files.is_idle()) {
@@ -230,7 +228,7 @@ impl Repair {
         }
     }
 
-    /// A diverged replica whose files are kept now. The broker removes it.
+    /// Takes a diverged replica whose files are now preserved, for the broker to remove.
     pub(crate) fn take_diverged(&mut self, process: &mut Process) -> Option<GroupId> {
         let kept = self
             .divergences

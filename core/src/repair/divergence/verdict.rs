@@ -1,4 +1,4 @@
-//! The message by which a leader tells a replica that a majority has another history, and where the two histories fork.
+//! A leader's message to a replica whose history differs from the majority's. It shows where the histories fork.
 
 use bytes::Bytes;
 

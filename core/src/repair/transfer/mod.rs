@@ -1,8 +1,7 @@
 //! Snapshot transfers to and from this node.
 //!
-//! Connects the machines of [`crate::replication::transfer`] with groups, logs, peers and the WAL. Invariant: a group
-//! that is about to be replaced is paused from the moment the record of the switch is appended until it is durable; the
-//! new state is neither served nor acknowledged before that.
+//! Connects [`crate::replication::transfer`] with groups, logs, peers and the WAL. Invariant: a group is paused until
+//! the *switch record*, which installs its snapshot, is durable. The new state is not served or acknowledged earlier.
 
 mod queue;
 mod receive;
@@ -32,7 +31,6 @@ pub(super) struct Transfers {
     switching: BTreeMap<GroupId, Switching>,
     /// Outgoing transfers.
     senders: BTreeMap<GroupId, Sender>,
-    /// Responses to send.
     responses: Vec<(NodeId, PeerResponse)>,
     /// The number of pending disk reads for responses.
     reads: usize,
@@ -40,7 +38,7 @@ pub(super) struct Transfers {
     /// The number of snapshots installed since the start.
     pub(super) received: u64,
     last_snapshot: u64,
-    /// A receiver waits for the budget of moves.
+    /// A receiver waits for the rate limit on moves.
     is_throttled: bool,
 }
 
@@ -52,7 +50,6 @@ impl Transfers {
         tended.map(|(_, receiver)| receiver.next_deadline()).fold(budget, earliest)
     }
 
-    /// Drops the transfers of a removed replica.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.receivers.remove(&group);
         self.waiting.remove(group);

@@ -10,8 +10,7 @@ use crate::{
     limits::TRANSFERS_MAX,
 };
 
-/// How many of the [`TRANSFERS_MAX`] transfers may be moves. One repair or removal may exceed this, and the rest
-/// restore redundancy.
+/// The most moves among [`TRANSFERS_MAX`] transfers; the rest restore redundancy. One urgent move may exceed this.
 const MOVE_TRANSFERS_MAX: usize = 6;
 
 /// Why a replica needs a snapshot, the most urgent reason first.

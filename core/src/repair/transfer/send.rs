@@ -61,7 +61,7 @@ impl Repair {
         // state is always committed.
         let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
         let reply = if others_lead {
-            // The image proves that the replica is wanted. This follower may not have applied its addition yet.
+            // The metadata proves that the requester is assigned. This follower may not have applied its addition yet.
             let is_intact =
                 !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(request.group);
             if let Ask::Batches { from: offset, upper, bytes_max } = request.ask

@@ -1,5 +1,4 @@
-//! Incremental fetch sessions (KIP-227): a consumer of many partitions sends only what changes, and is told only what
-//! changed.
+//! Incremental fetch sessions (KIP-227): requests and responses list only the partitions that changed.
 //!
 //! Invariant: a session's epoch advances by one with each request, so that a lost or repeated request is noticed; the
 //! number of sessions, of partitions in them and of bytes in their names is bounded, and the least recently used
@@ -38,7 +37,6 @@ const EVICTABLE_AFTER: std::time::Duration = std::time::Duration::from_secs(120)
 /// The limit on the mean topic name length in a full cache. It bounds the size of responses.
 const MEAN_NAME_BYTES_MAX: usize = 83;
 
-/// A topic and partition index.
 pub(crate) type PartitionKey = (TopicKey, i32);
 
 /// High watermark, last stable offset and log start offset.
@@ -69,7 +67,6 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Looks up the partition's group in the image.
     pub(crate) fn group(&self, image: &MetadataImage) -> Result<GroupId, ErrorCode> {
         let partition = self.place.0.find(image)?.partition(PartitionIndex(self.place.1));
         partition.map(|partition| partition.group).ok_or(ErrorCode::UnknownTopicOrPartition)
@@ -173,8 +170,7 @@ impl FetchSessions {
         }
     }
 
-    /// Resolves a request into its session and the partitions to read. Ids can be guessed, so another user's session is
-    /// treated as missing.
+    /// Resolves a request's session and partitions. Ids can be guessed, so another user's session counts as missing.
     pub(crate) fn open_as(
         &mut self,
         user: Option<&Arc<str>>,
@@ -185,8 +181,7 @@ impl FetchSessions {
         if self.sessions.get(&request.session_id).is_some_and(|state| state.owner.as_ref() != user) {
             request.session_id = 0;
         }
-        // Refuse pipelining: real clients wait for the response, and each waiting request copies the session's
-        // partitions.
+        // Refuse pipelining: real clients await the response, and each waiting request copies the session's partitions.
         let is_early = |state: &State| state.is_busy && state.next_epoch == request.session_epoch;
         if self.sessions.get(&request.session_id).is_some_and(is_early) {
             return Err(ErrorCode::InvalidFetchSessionEpoch);

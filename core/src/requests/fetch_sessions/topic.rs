@@ -23,7 +23,6 @@ impl TopicKey {
         if Self::is_id(version) { Self::Id(TopicId(id)) } else { Self::Name(name) }
     }
 
-    /// Whether this version identifies topics by id.
     pub(crate) fn is_id(version: i16) -> bool {
         version >= 13
     }

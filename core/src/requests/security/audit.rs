@@ -34,7 +34,7 @@ pub(crate) enum Outcome {
     LoggedIn,
     LoginFailed,
     Refused,
-    /// A request that was served only because security is in rehearsal mode.
+    /// A request that was served only because security is in migration mode.
     WouldRefuse,
     /// An allowed read or write.
     Allowed,

@@ -1,8 +1,7 @@
-//! Requests that wait until the other nodes serve a version of the image, so that a revocation holds when its command
-//! returns.
+//! Delays responses until the other nodes serve an image version, so that an acknowledged revocation is in force.
 //!
-//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A node that
-//! restarts does not go back: with security on, it serves nothing before it has registered.
+//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A restart
+//! cannot undo that: with security on, it serves nothing before it has registered.
 
 use std::collections::BTreeMap;
 
@@ -54,8 +53,7 @@ impl Barrier {
         responses
     }
 
-    /// The requests that pass, each with the nodes that have not reported. `others`: each node, and whether it can be
-    /// reached.
+    /// Takes the finished requests, each with the nodes that have not reported. `others`: each node's reachability.
     pub(super) fn take_passed(
         &mut self,
         others: impl Iterator<Item = (NodeId, bool)> + Clone,

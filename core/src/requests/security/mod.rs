@@ -1,7 +1,6 @@
 //! A node's local, unreplicated state for security and quotas.
 //!
-//! Invariant: nothing here is durable. The rules for logins are in [`crate::session`], and those for access in the API
-//! layer.
+//! Invariant: nothing here is durable. Login rules are in [`crate::session`], and access rules in the API layer.
 
 pub(super) mod audit;
 mod barrier;
@@ -94,8 +93,7 @@ impl Security {
     }
 
     pub(crate) fn forget(&mut self, request: RequestId) {
-        // Audit abandoned logins: a cached password is accepted at once, so any delay already tells a client that it
-        // guessed wrong.
+        // Audit abandoned logins: a cached password is accepted at once, so any delay already reveals a wrong guess.
         if let Some((context, user)) = self.unverified.remove(&request) {
             let reason = "the connection closed before the password was verified";
             self.audit.record(&context, Outcome::LoginFailed, "Login", &user, reason);
@@ -131,8 +129,7 @@ impl Security {
         authenticator.verified(now, cluster.image().security(), login, result)
     }
 
-    /// An [`Event::AppliedEverywhere`] follows when every node that can be reached serves this node's image or a newer
-    /// one.
+    /// An [`Event::AppliedEverywhere`] follows when every reachable node serves this node's image or a newer one.
     pub(crate) fn await_all_nodes(&mut self, network: &mut Network, cluster: &Cluster, now: Now, request: RequestId) {
         self.barrier.wait(request, cluster.image().version());
         network

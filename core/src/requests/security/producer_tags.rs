@@ -1,8 +1,7 @@
 //! Ties a producer id to the user or transactional id that it was issued to.
 //!
-//! A batch with another writer's producer id could fence that writer, or make its next batches look like duplicates,
-//! which are acknowledged and dropped. So the high bits of an id are a tag of its holder. Any node can check the tag,
-//! and none stores it.
+//! A batch with another writer's producer id could fence that writer, or get its next batches acknowledged and dropped
+//! as duplicates. So an id's high bits are a tag of its holder. Any node can check the tag, and none stores it.
 //!
 //! Invariant: a tagged id is as unique as the number in its low bits. An id without a tag was issued without a login,
 //! and any client may use it.
@@ -48,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_positive_keeps_its_number_and_fits_its_holder_alone() {
+    fn a_tagged_id_is_positive_keeps_its_number_and_is_valid_only_for_its_holder() {
         let holders = [("bob", None), ("eve", None), ("bob", Some("bob")), ("bob", Some("other"))];
         let holders = holders.map(|(user, id)| Holder::new(UserId::of(user), id));
         for number in (0..1000).chain([1 << 32, (1 << NUMBER_BITS) - 1]) {

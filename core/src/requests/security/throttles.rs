@@ -1,8 +1,7 @@
 //! Token buckets for the quotas of this node's clients.
 //!
-//! A bucket holds [`BURST`] of its rate. A request may overdraw it, and the next one waits until the debt is paid.
-//! Invariant: there are at most [`BUCKETS_MAX`] buckets of client ids, and a bucket is dropped only when it is full or
-//! its rate changes.
+//! A bucket holds [`BURST`] of its rate. A request may overdraw it; the next waits until the debt is paid. Invariant:
+//! client ids have at most [`BUCKETS_MAX`] buckets, and a bucket is dropped only when full or when its rate changes.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -39,7 +38,7 @@ impl Security {
         self.bucket(cluster, client, key).map(|(_, quota)| quota.per_second())
     }
 
-    /// When the client's debt is paid, if it has one.
+    /// When the client's throttling ends, if it is over its quota.
     pub(crate) fn in_debt_until(
         &self,
         cluster: &Cluster,
@@ -52,8 +51,7 @@ impl Security {
         (rate == quota && full_at > now + BURST).then(|| full_at - BURST)
     }
 
-    /// Takes bytes, partitions, connections or nanoseconds from the client's bucket.
-    /// Returns `throttle_time_ms` for the response (KIP-219).
+    /// Charges bytes, partitions, connections or nanoseconds to the client. Returns `throttle_time_ms` (KIP-219).
     pub(crate) fn charge(
         &mut self,
         cluster: &Cluster,

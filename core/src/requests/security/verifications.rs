@@ -35,7 +35,6 @@ impl Verifications {
         self.queues.entry(address).or_default().push_back(request);
     }
 
-    /// Records that the driver has finished a verification.
     pub(in crate::requests) fn ended(&mut self) {
         self.running -= 1;
     }

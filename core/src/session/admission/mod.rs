@@ -1,12 +1,12 @@
 //! The memory of requests: how many bytes the driver may read from each connection.
 //!
 //! Credit has three sources. Every connection has a small *allowance*. A busy one gets a *window* for a short time, so
-//! that it is read without a round trip to the core. Nobody ever waits for these two. A frame that needs more *borrows*
-//! from the shared budget, in pieces no larger than what its client has already sent.
+//! that it is read without a round trip to the core. No connection waits for either. A frame that needs more *borrows*
+//! from the shared budget, in pieces no larger than the bytes already received.
 //!
-//! Invariant: a frame gets a piece only if its whole rest fits beside the pieces of all incomplete frames. So the frame
-//! that got the last piece can always complete, and then the one before it: incomplete frames never deadlock. Complete
-//! frames need no more of this memory. docs/design/requests.md describes how it is reclaimed from slow clients.
+//! Invariant: a frame gets a piece only if all its remaining bytes fit beside the pieces of all incomplete frames. So
+//! the frame that got the last piece can always complete, and then the one before it: incomplete frames never deadlock.
+//! Complete frames need no more of this memory. docs/design/requests.md covers reclaiming it from slow clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,10 +24,10 @@ use crate::{
 
 /// The largest window. A connection with this many bytes of pending requests borrows no more.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// A window is taken back after this time, so that idle and throttled connections keep none.
+/// A credit window is revoked after this time, so that idle and throttled connections keep none.
 const WINDOW_LEASE: Duration = Duration::from_secs(2);
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// A client is overdue if it has not sent its piece, or keeps a complete request waiting, for this long.
+/// A client is overdue after this long without using its borrowed credit, or with a complete request kept waiting.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 /// A frame that has waited this long gets precedence, and overdue clients are closed to make room for it.
 const STARVED_AFTER: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ struct Account {
     credit: usize,
     unanswered: usize,
     window: usize,
-    /// Without a lease, responses repay the window.
+    /// The window has not expired. After it has, credit freed by responses shrinks the window.
     has_lease: bool,
     borrowed: Borrowed,
     last_frame_bytes: usize,
@@ -176,7 +176,6 @@ impl Admission {
         self.wake(now, id);
     }
 
-    /// Handles a credit report from the driver.
     pub(super) fn report(&mut self, now: Monotonic, id: ConnectionId, report: CreditReport) {
         match report {
             CreditReport::Exhausted { length, received, api_key } => self.update(id, |account| {
@@ -263,8 +262,7 @@ impl Admission {
         effects.client_credits.append(&mut self.credits);
     }
 
-    /// The bytes by which the window may grow, if that completes the frame. A client earns a window with a complete
-    /// request.
+    /// How far the window may grow, if that completes the frame. Only complete requests entitle a client to a window.
     fn window_growth(&self, account: &Account, frame: Frame) -> Option<usize> {
         let free = self.budget / 4 - self.window_bytes;
         let earned = (8 * account.last_frame_bytes).max(account.unanswered);
@@ -278,7 +276,7 @@ impl Admission {
         account.scopes().map(|scope| self.free(scope)).fold(earned.min(frame.length - account.credit), usize::min)
     }
 
-    /// The bytes by which the frame's rest, the scope's incomplete frames and `kept` exceed the scope's limit.
+    /// How far the frame's remaining bytes, the scope's incomplete frames and `kept` exceed the scope's limit.
     fn shortage(&self, scope: Scope, account: &Account, frame: Frame, kept: usize) -> usize {
         // Large frames leave room for normal-sized ones.
         let limit = self.limit(scope).min(if self.is_large(frame) { self.budget / 8 * 7 } else { self.budget });
@@ -328,8 +326,7 @@ impl Admission {
         self.limit(scope).saturating_sub(self.borrowed_in(scope).total())
     }
 
-    /// Whether it is time to ask for [`Admission::overdue`] and [`Admission::blocking_holders`]. To be called after
-    /// [`Admission::admit`].
+    /// Whether [`Self::overdue`] and [`Self::blocking_holders`] are due. Call it after [`Self::admit`].
     pub(super) fn begin_review(&mut self, now: Monotonic) -> bool {
         let is_due = self.waiting_frames() > 0 && self.review_at <= now;
         if is_due {
@@ -375,8 +372,7 @@ impl Admission {
             let frame = account.frame.expect("it is in a queue");
             for scope in account.scopes().filter(|_| frame.began + STARVED_AFTER <= now) {
                 let Some(Overdue { sum, needed, .. }) = by_scope.get_mut(&scope) else { continue };
-                // Close connections only if that unblocks the frame, or if they hold over half of the limit and slow
-                // all others.
+                // Close clients only if that unblocks the frame, or they slow others by holding over half the limit.
                 let shortage =
                     Some(self.shortage(scope, account, frame, sum.complete)).filter(|bytes| *bytes <= sum.total());
                 *needed = shortage.unwrap_or(0).max(sum.total().saturating_sub(self.limit(scope) / 2)).max(*needed);
@@ -391,7 +387,6 @@ impl Admission {
         timers.chain((self.waiting_frames() > 0).then_some(self.review_at)).min()
     }
 
-    /// The number of frames that wait for memory.
     pub(super) fn waiting_frames(&self) -> usize {
         self.queue.len() + self.deferred.len()
     }
@@ -471,7 +466,7 @@ fn pop_due(timeline: &mut Timeline, now: Monotonic) -> Option<ConnectionId> {
     timeline.pop_first().map(|(_, id)| id)
 }
 
-/// The first holders that have `needed` bytes together.
+/// The shortest prefix of `holders` that holds `needed` bytes.
 fn covering(
     holders: impl Iterator<Item = (usize, ConnectionId)>,
     mut needed: usize,

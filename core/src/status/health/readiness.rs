@@ -1,8 +1,7 @@
 //! Decides whether a rollout may go on from this node to the next one.
 //!
-//! Invariant: a node becomes ready only when each group that needs its vote can count on it. So while all nodes are
-//! ready, any one of them can stop or lose its disk. No node waits for the readiness of another, so a cold start cannot
-//! deadlock.
+//! Invariant: a node becomes ready only when each group that needs its vote can count on it. So while all are ready,
+//! any one can stop or lose its disk. No node waits for another's readiness, so a cold start cannot deadlock.
 
 use std::cell::Cell;
 
@@ -15,7 +14,6 @@ use crate::{
     replicas::{Replica, is_quorum},
 };
 
-/// Why a node is not ready.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     #[error("the node is starting; a new cluster forms when all its nodes run, and the log names the missing ones")]

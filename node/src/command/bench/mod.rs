@@ -81,7 +81,6 @@ impl Run {
         lock(&self.meter)
     }
 
-    /// Prints the result.
     fn finish(self, json: bool) -> Result<(), Failure> {
         let elapsed = self.start.elapsed();
         self.lines.abort();

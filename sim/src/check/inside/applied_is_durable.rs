@@ -7,7 +7,6 @@ use kauri_core::ids::{GroupId, LogIndex};
 
 use crate::failure::Failure;
 
-/// The applied and durable index of one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Durability {
     pub node: usize,

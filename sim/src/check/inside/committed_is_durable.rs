@@ -1,7 +1,6 @@
 //! A committed entry is durable on a majority of its group's voters.
 //!
-//! The check runs periodically on undamaged disks. It finds a commit that counted an unsynced copy long before a crash
-//! would lose the entry.
+//! The check runs periodically on undamaged disks, so it needs no crash to find a commit that counted unsynced copies.
 
 use kauri_core::ids::{GroupId, LogIndex};
 

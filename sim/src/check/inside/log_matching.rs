@@ -1,7 +1,6 @@
 //! Entries with the same index and term are identical in all logs (Raft's Log Matching property).
 //!
-//! The check periodically compares the entry checksums on disk, including those of uncommitted, damaged and repaired
-//! entries.
+//! The check periodically compares entry checksums on disk, including uncommitted, damaged and repaired entries.
 
 use std::collections::BTreeMap;
 

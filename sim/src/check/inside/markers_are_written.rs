@@ -1,8 +1,7 @@
 //! A decided transaction does not hold back the last stable offset of a partition that can write, even on a full disk.
 //!
-//! Faults may delay a marker indefinitely. So this checks only markers that need no network and wait for no write: one
-//! node leads the coordinator and the partition, and the partition has applied its whole log. Time without turns does
-//! not count.
+//! Faults may delay a marker indefinitely, so this checks only markers that wait for no network or write: one node
+//! leads both coordinator and partition, and the partition has applied its whole log. Process pauses do not count.
 
 use std::collections::BTreeMap;
 

@@ -64,8 +64,7 @@ impl InternalChecks {
         self.acknowledged_is_intact.node_started(node);
     }
 
-    /// Resets the checks that recovery from quorum loss invalidates: it reuses indexes and overrides the voters. It
-    /// never reuses a term.
+    /// Resets the checks that quorum loss recovery breaks: it overrides voters and reuses indexes, though never terms.
     pub fn disaster(&mut self) {
         self.equal_state_hash = EqualStateHash::default();
         self.promoted_has_caught_up = PromotedHasCaughtUp::default();

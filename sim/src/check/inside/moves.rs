@@ -1,15 +1,14 @@
 //! Invariants of replica moves and of the balancer's plans.
 //!
-//! Follows the newest image and the newest memberships that any node has applied. The properties:
+//! The checks follow the newest metadata image and memberships that any node has applied:
 //!
 //! - `keeps_voters`: a group never has fewer voters than the smaller of its old and new replication factors.
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
-//! - `safe_stop_keeps_majority`: if CheckStop's rule allows the stop of one or two nodes, the real voters keep a
-//!   majority.
+//! - `safe_stop_keeps_majority`: if CheckStop allows stopping one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
 //! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
-//! - `planned_within_disk`: the balancer sends no node more than its free space, by the reports that it has.
-//! - `balance_evens`: moves for the sake of replica counts make no topic less even.
+//! - `planned_within_disk`: the balancer moves no more data to a node than its reported free space.
+//! - `balance_evens`: moves that balance replica counts never make a topic less evenly spread.
 //! - `traffic_moves_once`: a partition moves for traffic at most once in six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,9 +31,9 @@ pub struct Moves {
     image: MetadataImage,
     /// Each group's newest membership, with the applied index of the replica that reported it.
     memberships: BTreeMap<GroupId, (LogIndex, Membership)>,
-    /// The number of voters of each target that a group may still follow.
+    /// Per group, the voter count of each target assignment that it may still be moving to.
     factors: BTreeMap<GroupId, BTreeMap<AssignmentNumber, usize>>,
-    /// The reports from which each balancer planned last, and the version of its image then.
+    /// The image version and load reports from which each node's balancer last planned.
     plans: BTreeMap<NodeId, (ImageVersion, Vec<LoadInspection>)>,
     /// Each node's replicas at the last inspection of its current process.
     replicas: BTreeMap<usize, Vec<(GroupId, ReplicaId)>>,
@@ -55,7 +54,7 @@ impl Moves {
         self.replicas.remove(&node);
     }
 
-    /// The balancer on a node has proposed moves.
+    /// Records the inputs of a balancer that has just proposed moves.
     pub fn planned(&mut self, version: ImageVersion, inspection: Inspection) {
         self.plans.insert(inspection.node, (version, inspection.loads));
     }
@@ -225,7 +224,7 @@ fn balance_evens(old: &MetadataImage, topic: &Topic) -> Result<(), Failure> {
     Err(Failure::new("balance_evens", explanation))
 }
 
-/// `load` is one of `loads`.
+/// Checks that the balancer's new moves fit on the node of `load`, which is one of `loads`.
 fn planned_within_disk(
     old: &MetadataImage,
     new: &MetadataImage,

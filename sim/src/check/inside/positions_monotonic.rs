@@ -1,5 +1,4 @@
-//! Within one process, a replica's term, commit index, applied index and offsets never decrease, and it applies only
-//! committed entries.
+//! Within a process, a replica's term, indexes and offsets never decrease, and it applies only committed entries.
 
 use std::collections::BTreeMap;
 

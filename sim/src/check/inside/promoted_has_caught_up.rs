@@ -1,7 +1,6 @@
 //! A replica that becomes a voter holds all entries that its group had applied before the change was proposed.
 //!
-//! An early promotion loses no data at once. But the group then removes the replaced replica, and has one copy fewer
-//! than it reports.
+//! An early promotion loses no data, but leaves one copy fewer than reported once the replaced replica is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,7 +64,6 @@ mod tests {
     use super::{super::story::*, *};
     use crate::world::core::{GroupView, LeaderView};
 
-    /// A leader with these voters.
     fn leader(voters: &[u64], applied: u64, is_changing: bool) -> NodeView {
         let applied = LogIndex(applied);
         let group = GroupView { is_leader: true, applied, commit: applied, last: applied, ..group() };
@@ -101,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_voter_that_a_restarted_leader_shows_again_was_not_promoted() {
+    fn old_voter_replayed_by_a_restarted_leader_is_not_a_promotion() {
         let mut check = PromotedHasCaughtUp::default();
         assert_eq!(check.look(0, &leader(&[1, 2], 10, false), false), Ok(()));
         assert_eq!(check.look(0, &leader(&[1, 2, 9], 8, true), false), Ok(()));

@@ -277,8 +277,7 @@ impl<'a> DurableBytes<'a> {
                 }
             }
         }
-        // A write's head repeats the directory of the previous write. If that write's head is lost too, its records
-        // cannot be identified.
+        // A write's head repeats the previous write's directory. With both heads lost, that directory is gone.
         let before = place.checked_sub(1).map(|before| &log.writes[before]);
         if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
             return DamageImpact::Node("both copies of a directory are damaged");
@@ -292,7 +291,7 @@ impl<'a> DurableBytes<'a> {
         self.pick_payload_of(node, unit_bytes, rng, |_| true)
     }
 
-    /// As [`DurableBytes::pick_payload`], of an entry in whose place another log holds a different one.
+    /// Like [`DurableBytes::pick_payload`], but only for entries that conflict with another node's log.
     pub(crate) fn pick_fork(&self, node: usize, unit_bytes: u64, rng: &mut Rng) -> Option<(FileName, u64)> {
         self.pick_payload_of(node, unit_bytes, rng, |entry| {
             let mut terms = self.logs.iter().filter_map(|log| log.term(entry.group, entry.index));
@@ -347,7 +346,7 @@ impl<'a> DurableBytes<'a> {
         self.disks[node].platter(side, 0, usize::MAX).is_some_and(|side| side.len() as u64 >= end)
     }
 
-    /// Extends a piece to whole pages, because a bad sector makes its whole page unreadable.
+    /// Extends a damaged range to whole pages, because a bad sector makes its whole page unreadable.
     fn widen(&self, node: usize, piece: &mut DamagedData) {
         if let DamagedData::Segment { file, offset, bytes, .. } = piece {
             let pages = pages(*offset, bytes.len());
@@ -357,8 +356,8 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Replicas repair a chunk batch by batch, so damage costs a batch's whole share of the chunk. Where earlier damage
-    /// hides the batch boundaries, the piece extends to the chunk's edges.
+    /// Extends a damaged range to batch boundaries within its chunk, because replicas repair batch by batch. If earlier
+    /// damage hides the boundaries, the range extends to the chunk's edges.
     fn widen_to_batches(&self, node: usize, piece: &mut DamagedData) {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return };
         let content = self.disks[node].platter(*file, 0, usize::MAX).unwrap_or_default();
@@ -434,8 +433,7 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Whether a replica can catch up without a snapshot. If not, its segments may hold a partial transfer that a
-    /// restart would ignore.
+    /// Whether a replica needs no snapshot. If it does, its segments may hold a partial transfer that restarts ignore.
     fn keeps_up(&self, node: usize, group: GroupId) -> bool {
         let newest = self.logs.iter().map(|log| log.covered(group)).max();
         self.logs[node].end(group) >= newest
@@ -469,7 +467,7 @@ impl<'a> DurableBytes<'a> {
         self.copies_among(group, index, |_| true)
     }
 
-    /// As [`DurableBytes::copies`], of some nodes only.
+    /// Like [`DurableBytes::copies`], but only on the nodes that `counts` selects.
     pub(crate) fn copies_among(&self, group: GroupId, index: LogIndex, counts: impl Fn(usize) -> bool) -> usize {
         let mut behind = 0;
         let mut held: BTreeMap<_, usize> = BTreeMap::new();
@@ -587,7 +585,7 @@ impl DamageBudget {
         self.forget(node);
     }
 
-    /// The disk of a removed node is empty now.
+    /// Forgets the damage on a node whose disk is now empty.
     pub(crate) fn forget(&mut self, node: usize) {
         self.hurt.remove(&node);
         self.pieces.retain(|(hurt, _)| *hurt != node);
@@ -601,8 +599,8 @@ impl DamageBudget {
         self.keepers.as_ref().is_none_or(|keepers| keepers.contains(&(group, node)))
     }
 
-    /// Counts the intact copies that will remain, excluding node `lost`. A move may replace an intact voter by a
-    /// learner whose entry was damaged after it had arrived, so each such copy costs one.
+    /// Counts the intact copies that will remain, excluding node `lost`. Subtracts one for each learner with a damaged
+    /// copy of the entry, because a move may promote it in place of an intact voter.
     fn copies_left(&self, durable_bytes: &DurableBytes<'_>, lost: usize, piece: &DamagedData) -> usize {
         let group = piece.group();
         let is_damaged = |node: usize| {
@@ -628,7 +626,7 @@ impl DamageBudget {
         }
     }
 
-    /// Pieces of which no other node is sure to keep an intact copy.
+    /// Reports damaged data of which no other node is sure to keep an intact copy.
     fn missing(&self, durable_bytes: &DurableBytes<'_>, node: usize, pieces: &[DamagedData]) -> Option<OverBudget> {
         let is_missing = |piece: &&DamagedData| {
             let needed =
@@ -673,8 +671,7 @@ impl DamageBudget {
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &durable_bytes.now(*hurt, piece);
-            // An unreadable page may have grown beyond this node's segment. The node then has a part of it, and the
-            // rest in its WAL.
+            // An unreadable page may extend past this node's segment. The node then has the rest in its WAL.
             let may_hold = durable_bytes.holds(node, piece)
                 || durable_bytes.is_unreadable(*hurt, piece)
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);

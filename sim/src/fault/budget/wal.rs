@@ -252,12 +252,10 @@ impl Log {
         written.chain(self.groups.values().flat_map(BTreeMap::values).flatten())
     }
 
-    /// The term of the entry at `index`.
     pub(super) fn term(&self, group: GroupId, index: LogIndex) -> Option<Term> {
         self.groups.get(&group)?.get(&index)?.first().map(|entry| entry.term)
     }
 
-    /// The term of a group's last entry.
     pub(super) fn last_term(&self, group: GroupId) -> Option<Term> {
         let (_, copies) = self.groups.get(&group)?.last_key_value()?;
         copies.first().map(|entry| entry.term)

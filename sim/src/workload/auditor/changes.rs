@@ -1,6 +1,6 @@
 //! The administrator's commands: which change comes next, its request, and its result.
 //!
-//! Invariant: no fact is added twice. Names are few and overlap, so that most rules compete with others.
+//! Invariant: no password, ACL or quota is added twice. Names are few and overlap, so that most rules interact.
 
 use bytes::Bytes;
 use kauri_protocol::{

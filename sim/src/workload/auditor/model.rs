@@ -1,5 +1,4 @@
-//! The reference model: which passwords, ACLs and quotas a node may enforce, and what Kafka's StandardAuthorizer
-//! decides.
+//! The reference model of the passwords, ACLs and quotas that a node may enforce, and of Kafka's StandardAuthorizer.
 //!
 //! Invariant: a fact is added once and removed at most once, so a request that arrives late cannot undo a later one. It
 //! shares no code with the core's evaluation of ACLs.
@@ -132,7 +131,7 @@ impl Model {
         self.changes += 1;
     }
 
-    /// A request for the last change ended without a result.
+    /// Records that a request for the last change has an unknown outcome.
     pub(super) fn doubt(&mut self) {
         if let Some(entry) = self.entries.last_mut().filter(|entry| entry.added + 1 == self.changes) {
             entry.is_permanent = true;

@@ -1,7 +1,6 @@
 //! A consumer with manual assignment that reads all partitions continuously from the beginning.
 //!
-//! If nodes have racks, it follows preferred read replicas, and moves to another rack now and then unless its plan
-//! names one.
+//! With racks, it follows preferred read replicas, and occasionally changes its rack unless the plan pins it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +37,7 @@ const RETRY: Span = Span::milliseconds(100);
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The minimum fetch size per partition, unless the plan sets a smaller one.
 const BYTES_MIN: u32 = 16 << 10;
-/// The last version of Fetch that names topics by their names.
+/// The last Fetch version that identifies topics by name.
 pub(crate) const BY_NAME_MAX: i16 = 12;
 
 /// The context of a Fetch request in flight.
@@ -191,7 +190,7 @@ impl Reader {
         }
     }
 
-    /// Goes to a preferred read replica, and back to the leader after an error.
+    /// Switches to a preferred read replica, or back to the leader after an error.
     fn follow(&mut self, asked: &SentRequest, partition: Partition, told: &FetchPartitionData, history: &mut History) {
         if told.error_code == ErrorCode::None && asked.followed.contains(&partition) {
             history.follower_responded(asked.node, partition);

@@ -41,7 +41,7 @@ impl ClientPlan for MemberPlan {
     }
 
     fn tune(plan: &mut Plan, _: Tuning) {
-        // Committed offsets may legitimately expire then, so drop the clients that rely on them.
+        // Drop these clients if a clock jump may legitimately expire their offsets.
         if plan.agreed_time().may_leap(OFFSETS_RETENTION) {
             plan.workload.members.clear();
         }

@@ -1,8 +1,7 @@
 //! A consumer group member that takes partition assignments and commits offsets, without fetching records.
 //!
-//! It counts up from the committed offset that it finds on assignment. After a commit with an unknown outcome it forces
-//! a new generation, under the same or a new member id, which fences that commit. So committed offsets must never
-//! decrease.
+//! It counts up from the committed offset that it finds on assignment. It fences a commit with an unknown outcome by
+//! forcing a new generation, under the same or a new member id. So committed offsets must never decrease.
 
 use std::collections::BTreeMap;
 
@@ -409,7 +408,6 @@ impl Member {
         Ok(())
     }
 
-    /// Restarts as a new member.
     fn restart_as_new_member(&mut self, now: Instant) {
         self.id = Str::default();
         self.commits.clear();

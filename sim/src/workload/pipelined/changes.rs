@@ -45,7 +45,6 @@ const PARTITIONS_MAX: usize = 3;
 /// How long Metadata is polled rapidly after a change.
 const EAGER: Span = Span::seconds(1);
 
-/// A kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// Changes a setting that does not affect this producer.
@@ -125,7 +124,6 @@ pub(super) struct Changes {
     topics: Vec<Owned>,
     /// The number in the next topic's name.
     number: u32,
-    /// How often a configuration was changed.
     alterations: u32,
     steps: VecDeque<(usize, Step)>,
     asked: bool,

@@ -1,8 +1,7 @@
 //! Models how librdkafka handles responses (`rdkafka_request.c`, `rdkafka_idempotence.c`).
 //!
 //! - A stored batch implies that all earlier ones are stored, so they are reported as delivered too.
-//! - After a retriable error or a leader change, a partition waits for all its batches in flight, then resends in
-//!   order.
+//! - After a retriable error or a leader change, a partition drains its batches in flight, then resends in order.
 //! - OUT_OF_ORDER_SEQUENCE_NUMBER for the next expected batch is fatal. For a later batch, it starts a new epoch for
 //!   all partitions once nothing is in flight, and undelivered batches are resent from sequence 0.
 //!

@@ -1,5 +1,4 @@
-//! An idempotent producer with several batches in flight per partition, which handles responses like a real client
-//! library.
+//! An idempotent producer that pipelines batches per partition and handles responses like a real client library.
 //!
 //! It writes to its own topics while they are reconfigured, grown and recreated ([`changes`]), and uses each new
 //! partition as soon as Metadata shows it. The library's delivery reports ([`librdkafka`], [`java`]) go into the
@@ -233,7 +232,7 @@ impl PipelinedProducer {
             backoff,
             restarts: *rng.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
             leaders_move: plan.rare.contains(Rare::LeadershipMoves) || plan.network.may_silence_nodes(),
-            // Sequence numbers came with version 3, and the ids of topics with version 10 of Metadata.
+            // Sequence numbers need Produce version 3, and topic ids need Metadata version 10.
             produce_version: version(&mut rng, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
             metadata_version: version(&mut rng, MetadataRequest::API).max(10),
             identity_version: version(&mut rng, InitProducerIdRequest::API),
@@ -505,7 +504,7 @@ impl PipelinedProducer {
                 }
                 Report::MayRepeat { records } => history.may_repeat(records),
                 Report::Failed { partition, why } => {
-                    // Late requests for a topic that was deleted may have reached the next one of its name.
+                    // Late requests for a deleted topic may have reached its recreated successor.
                     if !self.topics.is_recreated(partition) {
                         history.refuse(format!("{}: {why}", self.name));
                     }
@@ -569,7 +568,7 @@ impl PipelinedProducer {
     /// retry rely on this.
     fn announced(&mut self, now: Instant, name: &Str, metadata: &MetadataResponse, history: &mut History) {
         let told = metadata.topics.first();
-        // A node that joins creates its replicas late, so elections may collide. One that is removed reaches no leader.
+        // A joining node creates its replicas late, so elections may collide. A removed node reaches no leader.
         let nodes_change = history.nodes_changed().is_some_and(|at| now.since(at) < NODES_SETTLE);
         let has_leaders = told.is_some_and(|topic| {
             let is_led = |leader| metadata.brokers.iter().any(|broker| broker.node_id == leader);
@@ -724,7 +723,7 @@ fn request(place: &(Str, i32), batch: &Batch, identity: Identity, value_bytes: u
     let (topic, index) = place;
     let mut builder = BatchBuilder::new(Compression::None);
     let mut bytes = vec![0; value_bytes];
-    // Earlier than any broker's clock, however wrong that is.
+    // Use a timestamp that no broker's clock, however wrong, sees as in the future.
     let timestamp = i64::try_from(batch.created.0 / 1_000_000).expect("runs are short");
     for (value, _) in &batch.records {
         bytes[..Value::BYTES].copy_from_slice(&value.encode());

@@ -1,8 +1,7 @@
 //! One producer's metadata cache: topic ids, partitions and leaders.
 //!
-//! Invariant: a partition keeps its number in the history when its topic is deleted and created again, and a cached
-//! leader never goes back to an older epoch. For librdkafka that holds across topics of the same name, too (its issue
-//! 4898).
+//! Invariant: a partition keeps its number in the history when its topic is recreated, and a cached leader never goes
+//! back to an older epoch. For librdkafka that also holds across topics of the same name (its issue 4898).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,8 +40,8 @@ struct Topic {
     /// When the id was seen first.
     since: Instant,
     leaders: BTreeMap<i32, Leader>,
-    /// Partitions that kept a leader of the former topic for its higher epoch, and until when. That node may be cut off
-    /// from the controller, and still serve the former topic.
+    /// Partitions that kept the deleted topic's leader because its epoch is higher, and until when. That node may be
+    /// cut off from the controller, and still serve the deleted topic.
     misled: BTreeMap<i32, Instant>,
 }
 

@@ -1,7 +1,7 @@
 //! A driver for sequential clients: send a request, wait for its result, pause, repeat.
 //!
-//! The driver times the requests, and stops once the client has finished its work after the chaos. The [`SequentialClient`]
-//! builds the requests and checks the responses.
+//! The driver times the requests, and stops once the client has finished its work after the chaos. The
+//! [`SequentialClient`] builds the requests and checks the responses.
 
 use std::fmt;
 
@@ -49,7 +49,6 @@ pub(crate) trait SequentialClient {
 
     fn has_done_everything(&self) -> bool;
 
-    /// The last error code received.
     fn last_error(&self) -> Option<ErrorCode>;
 }
 

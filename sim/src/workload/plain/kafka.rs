@@ -19,7 +19,7 @@ use crate::{
     time::{Instant, Span},
 };
 
-/// The last version of Produce that has the names of topics.
+/// The last Produce version that identifies topics by name.
 pub(crate) const PRODUCE_BY_NAME: i16 = 12;
 
 /// The purpose of a request in flight.

@@ -1,5 +1,4 @@
-//! Clients that speak Kafka's protocol directly, in random API versions. They cover the older versions, which the SDK
-//! never sends.
+//! Clients that speak Kafka's protocol directly, in random API versions, including old ones that the SDK never sends.
 
 pub(super) mod errands;
 pub(super) mod kafka;

@@ -34,14 +34,14 @@ pub(crate) fn metadata(name: Str) -> MetadataRequest {
     MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() }
 }
 
-/// With acks=all, for versions that name the topic.
+/// A Produce request with acks=all, for versions that identify the topic by name.
 pub(crate) fn produce(name: Str, index: i32, records: Option<Bytes>) -> ProduceRequest {
     let partition_data = vec![PartitionProduceData { index, records }];
     let topic_data = vec![TopicProduceData { name, partition_data, ..Default::default() }];
     ProduceRequest { transactional_id: None, acks: -1, timeout_ms: TIMEOUT_MS, topic_data }
 }
 
-/// Waits for records of partition 0.
+/// A long-poll Fetch request for partition 0.
 pub(crate) fn fetch(topic: Str, topic_id: Uuid, fetch_offset: i64) -> FetchRequest {
     let partitions = vec![FetchPartition { fetch_offset, partition_max_bytes: FETCH_BYTES, ..Default::default() }];
     let topics = vec![FetchTopic { topic, topic_id, partitions }];

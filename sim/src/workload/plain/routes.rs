@@ -99,8 +99,7 @@ impl Routes {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    /// Applies a Metadata response. Fails if it denies an existing topic, because real clients would then drop their
-    /// records.
+    /// Applies a Metadata response. Fails if it denies an existing topic, which makes real clients drop records.
     pub(crate) fn learn(
         &mut self,
         now: Instant,

@@ -38,8 +38,7 @@ use crate::{
 
 /// The maximum number of unacknowledged batches per partition.
 const QUEUED_MAX: usize = 20;
-/// The maximum number of processes per producer. Each is a separate producer in the history, and the last never
-/// restarts.
+/// The maximum incarnations per producer. Each is a separate producer in the history, and the last never restarts.
 const PROCESSES_MAX: u32 = 1_000;
 
 /// The initial sequence numbers. A partition accepts any from a new producer; the large one tests the wrap to 0.
@@ -328,8 +327,7 @@ impl Writer {
         }
     }
 
-    /// Drops all pending batches and bumps the epoch. Their outcomes stay unknown, but they must not be stored after
-    /// newer batches.
+    /// Drops all pending batches and bumps the epoch. They may still be stored, but not after newer batches.
     fn give_up(&mut self, now: Instant, history: &mut History) {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}

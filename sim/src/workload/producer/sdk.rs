@@ -26,8 +26,7 @@ use crate::{
     },
 };
 
-/// The maximum number of processes per producer. Each is a separate producer in the history, and the last never
-/// restarts.
+/// The maximum incarnations per producer. Each is a separate producer in the history, and the last never restarts.
 const PROCESSES_MAX: u32 = 1_000;
 /// The retry delay for failed writes after the chaos.
 const HEAL_RETRY: Span = Span::milliseconds(200);

@@ -1,6 +1,6 @@
 //! The SDK's drivers in one simulated process, with their sockets.
 //!
-//! Invariant: a driver is polled only after its waker, an input or its deadline asked for that, as on tokio.
+//! Invariant: as on tokio, a driver is polled only after a wake-up, an input or its deadline.
 
 use std::{
     sync::{
@@ -52,7 +52,7 @@ pub struct Drivers {
 }
 
 impl Drivers {
-    /// `process` differs among the processes of one client.
+    /// `process` must be unique among the processes of one client.
     pub fn new(process: u32) -> Self {
         Self { running: Vec::new(), sockets: Sockets::of_process(process), inputs: Vec::new() }
     }
@@ -72,7 +72,7 @@ impl Drivers {
         self.inputs.push(input);
     }
 
-    /// Returns whether a driver was due.
+    /// Polls the drivers that are due, and returns whether there were any.
     pub fn poll(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
         for input in std::mem::take(&mut self.inputs) {
             if let Some(running) = self.running.iter_mut().find(|running| running.sockets.has(&input)) {

@@ -42,8 +42,7 @@ pub fn instant(at: Monotonic) -> Instant {
     Instant(at.0)
 }
 
-/// The SDK's clocks. The wall clock starts in 1970, because brokers refuse future timestamps, and their clocks may be
-/// wrong by decades.
+/// The SDK's clocks. Wall time starts in 1970, because brokers reject future timestamps and may be decades behind.
 pub fn now(at: Instant) -> Now {
     Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
 }
@@ -139,7 +138,7 @@ impl Sockets {
         }
     }
 
-    /// The process ends: its machine closes its connections.
+    /// Closes all connections, as when the process exits.
     pub(super) fn restart(&mut self, out: &mut ClientEffects) {
         for connection in std::mem::take(&mut self.open) {
             out.closes.push(self.socket(connection));

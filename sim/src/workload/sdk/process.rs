@@ -1,8 +1,7 @@
 //! A process that runs an async program on the SDK's handles, in virtual time.
 //!
-//! Owns the program's future, its drivers and their sockets. Invariant: a future or a driver is polled only after its
-//! waker, an input or its deadline asked for that, as on tokio. So a lost wake-up in the SDK stops the program until
-//! the next event.
+//! Owns the program's future, its drivers and their sockets. Invariant: as on tokio, a future or driver is polled only
+//! after a wake-up, an input or its deadline. So a lost wake-up in the SDK stalls the program until the next event.
 
 use std::{
     future::{pending, poll_fn},
@@ -105,7 +104,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// `number` differs among the processes of one client.
+    /// `number` must be unique among the processes of one client.
     pub(crate) fn new<F: Future<Output = ()> + 'static>(number: u32, program: impl Fn(Runtime) -> F + 'static) -> Self {
         let runtime = Runtime::default();
         Self {

@@ -1,8 +1,7 @@
 //! Tracks the outcomes of a client's transactions, and checks read_committed fetches against them.
 //!
-//! Invariant: a transaction has one result. The first response or read that shows it settles it, and all later ones
-//! must agree. That finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with
-//! records.
+//! Invariant: the first response or read that reveals a transaction's result fixes it, and all later ones must agree.
+//! This finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with records.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -127,7 +126,7 @@ impl Ledger {
         }
     }
 
-    /// No transaction has records on both sides of its producer's marker.
+    /// Checks that no transaction has records on both sides of its producer's marker.
     fn judge_marker(&self, partition: i32, marker: i64, producer_id: i64) -> Result<(), String> {
         let is_its = |(_, written): &(i64, Written)| written.producer_id == producer_id;
         match (self.of(partition, 0..marker).rfind(is_its), self.of(partition, marker..i64::MAX).find(is_its)) {

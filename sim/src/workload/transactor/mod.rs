@@ -27,8 +27,7 @@ const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 plan_line! {
     pub struct TransactorPlan {
-        /// A plain client also crashes, times out and sends late requests. The SDK runs two copy loops in one consumer
-        /// group.
+        /// A plain client also crashes, times out and sends late requests. The SDK runs two copiers in one group.
         pub client: ClientKind,
         /// The mean pause between requests or input records.
         pub pause: Span [PAUSES],

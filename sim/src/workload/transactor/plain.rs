@@ -5,9 +5,8 @@
 //! replayed later on a separate connection. A batch may race the marker of its aborted transaction, and a producer may
 //! repeat a batch after a pause in which partitions forget idle producers. The [`ledger`] checks the results.
 //!
-//! The producers check two more properties. A transaction is not aborted before its timeout, unless another instance
-//! fences it. And a group's committed offset stays while a transaction has another one pending, because an abort
-//! returns to it.
+//! The producers also check that a transaction is not aborted before its timeout unless it is fenced, and that a
+//! group's committed offset is kept while a transaction has another one pending, because an abort returns to it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -82,7 +81,7 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    /// Whether it may open a transaction, or needs an open one.
+    /// Whether the operation opens a transaction or needs an open one.
     fn is_in_transaction(self) -> bool {
         !matches!(self, Self::Init { .. } | Self::ProduceAfterAbort { .. } | Self::FetchOffset | Self::WatchOffset)
     }
@@ -121,7 +120,7 @@ struct Instance {
 }
 
 impl Instance {
-    /// The attempt at the first operation has failed, or its result is unknown.
+    /// Handles a failed or unknown outcome of the first operation in `todo`.
     fn miss(&mut self) {
         if matches!(self.todo.front(), Some(Operation::ProduceAfterAbort { .. })) {
             self.todo.pop_front();

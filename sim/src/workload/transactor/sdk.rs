@@ -1,4 +1,4 @@
-//! Five processes that use the SDK as applications do, by its async handles.
+//! Five processes that use the SDK's async API, as applications do.
 //!
 //! A writer sends numbered records to an input topic. A worker processes them at least once, with automatic commits.
 //! Two copiers copy them to an output topic exactly once, and a reader checks the output. All drop futures at random
@@ -302,8 +302,8 @@ impl Program {
         builder
             .create_topics(false)
             .producer_config(|config| {
-                // As docs/reference/compatibility.md demands: a partition that has forgotten the producer would store a
-                // retry again.
+                // Stop retrying before the producer expires, or retries are duplicated
+                // (docs/reference/compatibility.md).
                 if let Some(after) = self.common.producers_expire {
                     config.delivery_timeout = Duration::from_nanos(after.0 / 2);
                 }

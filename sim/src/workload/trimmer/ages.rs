@@ -35,8 +35,7 @@ impl Ages {
         }
     }
 
-    /// The topic's retention settings. If the brokers' time may be wrong, the topic also accepts timestamps in their
-    /// future.
+    /// The topic's retention settings. If the brokers' time may be wrong, they also allow future timestamps.
     pub(super) fn configs(&self) -> Vec<CreatableTopicConfig> {
         let config = |name, value: i64| CreatableTopicConfig {
             name: Str::from_static(name),
@@ -54,7 +53,7 @@ impl Ages {
     /// The timestamp of a record written now.
     pub(super) fn timestamp(&self, now: Instant) -> i64 {
         match self.dated {
-            // Earlier than any broker's clock, however wrong that is.
+            // Use a timestamp that no broker's clock, however wrong, sees as in the future.
             Dated::Never => 0,
             Dated::Now => true_wall(now),
             Dated::Formerly => true_wall(now) - 2 * YEAR,

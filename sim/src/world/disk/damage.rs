@@ -143,8 +143,7 @@ impl Disk {
         file.has_dropped_writes |= dropped > 0;
     }
 
-    /// Syncs a file, but persists one of its writes at a random position on the disk. Returns false if there is no such
-    /// write.
+    /// Syncs a file, but persists one of its writes at a random disk position. Returns false if it has no such write.
     pub(super) fn misdirect(&mut self, rng: &mut Rng, file: FileName, through: Sequence) -> bool {
         let victims: Vec<(FileName, u64)> =
             self.durable_files(Place::Any).into_iter().filter(|(_, size)| *size > 0).collect();
@@ -190,7 +189,6 @@ impl Disk {
         file.reload_cache();
     }
 
-    /// Makes the sector at `offset` unreadable.
     pub(crate) fn make_unreadable(&mut self, file: FileName, offset: u64) {
         let Some(inode) = self.entries.find_durable(file) else { return };
         if let Some(file) = self.files.get_mut(&inode) {
@@ -198,7 +196,6 @@ impl Disk {
         }
     }
 
-    /// Evicts all clean pages from the page cache.
     pub(crate) fn evict_clean_pages(&mut self) {
         self.files.values_mut().filter(|file| file.has_dropped_writes).for_each(File::reload_cache);
     }

@@ -1,7 +1,6 @@
 //! A snapshot of a file's durable content, used to find the first position that has changed since.
 //!
-//! Invariant: content and readability before that position are unchanged. The position may be earlier than the first
-//! real change.
+//! Invariant: content and readability are unchanged before that position, which may precede the first real change.
 
 use std::collections::BTreeSet;
 

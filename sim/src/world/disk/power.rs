@@ -1,8 +1,7 @@
 //! Power loss modes: which unsynced changes survive.
 //!
-//! Invariant: synced changes survive, with one exception that real devices share. In mode E, a sector that was being
-//! written may hold garbage, even in its previously synced bytes. So the core must not rewrite a sector that holds data
-//! it needs.
+//! Invariant: synced changes survive, with one exception that real devices share: in mode E, a sector being written may
+//! hold garbage, even in its synced bytes. So the core must not rewrite a sector that holds data it needs.
 
 use super::{
     Disk, REMAINS_MAX,

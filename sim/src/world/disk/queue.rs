@@ -22,7 +22,6 @@ use crate::{
 };
 
 plan_line! {
-    /// How fast a disk is.
     pub struct DiskSpeed {
         /// The mean latency of a write, a read or a directory operation.
         pub operation: Span [Span::ZERO..=DISK_TIME_MAX],
@@ -82,7 +81,6 @@ struct InFlight {
     wal: bool,
 }
 
-/// An operation that ended.
 #[derive(Debug)]
 pub struct Completion {
     pub operation: OperationId,
@@ -255,8 +253,7 @@ impl Queue {
         self.troubles.set_broken(read_only);
     }
 
-    /// Limits the total growth of all files to `room` bytes, unless an earlier limit is lower. `None` removes the
-    /// limit.
+    /// Limits the total growth of all files to `room` bytes, unless an earlier limit is lower. `None` lifts it.
     pub fn set_room(&mut self, room: Option<u64>) {
         let used = self.disk.room_used();
         self.troubles.set_capacity(room.map(|room| used + room));

@@ -57,7 +57,6 @@ impl fmt::Display for Delay {
     }
 }
 
-/// The error from parsing a [`Delay`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "\"{0}\" is not a delay: constant:SPAN, exponential:LEAST:MEAN, heavy-tail:LEAST:MOST or bimodal:FAST:SLOW:PPM"

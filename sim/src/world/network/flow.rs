@@ -1,7 +1,6 @@
 //! Bytes go from the sender's process through the buffers and over the path, and arrive as frames.
 //!
-//! Invariant: both buffers of a direction together hold no more than the limit, and a receiver without credit reads
-//! nothing.
+//! Invariant: a direction's two buffers together stay within the limit, and a receiver without credit reads nothing.
 
 use bytes::Bytes;
 
@@ -15,7 +14,6 @@ use crate::{
     world::schedule::Schedule,
 };
 
-/// The maximum size of a segment.
 const SEGMENT_BYTES_MAX: usize = 64 << 10;
 
 impl Network {

@@ -170,7 +170,7 @@ impl Network {
         }
     }
 
-    /// The owner of a socket closes it. Nothing arrives at it any more, and nothing is reported.
+    /// Closes a socket. Its owner gets no further bytes or events for it.
     pub fn close<E: From<Wake>>(
         &mut self,
         socket: Socket,

@@ -9,8 +9,7 @@ use super::{BATCH_BYTES, Client, Consumer, FETCH_PARTITION_BYTES, PARTITIONS, Pr
 
 pub struct Krafka(krafka::producer::Producer, String);
 
-/// A poll waits for the fetches of all brokers, so with the default of 500 ms one idle broker delays every record by
-/// that much.
+/// A poll waits for all brokers' fetches, so one idle broker would delay every record by the default of 500 ms.
 const FETCH_MAX_WAIT: Duration = Duration::from_millis(10);
 
 /// Buffers the records of the last `poll`, which returns many per call.

@@ -16,7 +16,6 @@ pub(crate) const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
-/// One change of a file.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
     Write { offset: u64, bytes: Bytes },

@@ -11,14 +11,12 @@ use crate::random::Random;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keep {
     Nothing,
-    /// All changes up to a random point, which may fall between two sectors of a write. Models order-preserving
-    /// storage.
+    /// All changes up to a random point, possibly between two sectors of a write. Models order-preserving storage.
     Prefix,
     /// A random subset of changes and sectors. Models storage that reorders freely between syncs.
     Torn,
 }
 
-/// The outcome of a power cut.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CutReport {
     /// Number of unsynced file and directory changes.

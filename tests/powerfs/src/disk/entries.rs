@@ -179,7 +179,6 @@ impl Disk {
         self.entry_changes.push((sequence, change));
     }
 
-    /// Makes all entries of all directories durable.
     pub(crate) fn sync_all_entries(&mut self) -> Result<(), DiskError> {
         let changes = mem::take(&mut self.entry_changes).into_iter().map(|(_, change)| change).collect();
         self.make_durable(changes)

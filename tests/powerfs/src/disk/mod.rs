@@ -1,9 +1,8 @@
 //! A disk as processes see it, and as it will be after a power cut.
 //!
-//! Owns the tree of files and directories. Each node has a *place*, where processes find it, and a *home*, where the
-//! backing directory has it. Invariant: the backing directory holds what was synced and nothing else: the data of a
-//! file since the last sync of that file, and the entries of a directory since the last sync of that directory, are in
-//! memory only. A node with synced content but no durable name is kept in a hidden directory, the *limbo*.
+//! Owns the tree of files and directories. Each node has a *place*, where processes see it, and a *home* in the backing
+//! directory. Invariant: the backing directory holds exactly the synced state; unsynced file data and directory entries
+//! are only in memory. A node with synced content but no durable name is kept in a hidden directory, the *limbo*.
 //!
 //! This module is independent of FUSE. Hard and symbolic links are not supported.
 

@@ -278,7 +278,7 @@ fn a_directory_cannot_move_into_itself() {
 }
 
 #[test]
-fn a_prefix_keeps_the_order() {
+fn prefix_cut_preserves_the_order_of_changes() {
     let mut lengths = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let mut fixture = Fixture::new();

@@ -33,7 +33,7 @@ use crate::kafka::{Connection, metadata};
 pub(super) const SHARED: &str = "orders";
 const SHARED_PARTITIONS: i32 = 6;
 const SHARED_PARTITIONS_MAX: i32 = 16;
-/// New topics that are written to at the same time.
+/// The maximum number of new topics written to at once.
 const NEW_TOPICS_MAX: usize = 4;
 const NEW_PARTITIONS_MAX: i32 = 4;
 const CREATED_AGAIN: [&str; 2] = ["again-0", "again-1"];
@@ -56,7 +56,6 @@ pub(super) struct Changes {
     done: ChangeCounts,
 }
 
-/// How many changes there were.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ChangeCounts {
     configurations: u32,
@@ -67,7 +66,7 @@ pub(super) struct ChangeCounts {
     unanswered: u32,
 }
 
-/// The topics whose records are judged.
+/// The topics whose records are checked.
 pub(super) struct Topics {
     pub(super) partitions: BTreeMap<String, i32>,
     pub(super) created_again: BTreeSet<String>,

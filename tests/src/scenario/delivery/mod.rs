@@ -1,13 +1,11 @@
-//! Runs third-party producers and consumer groups under faults and topic changes, and compares their delivery reports
-//! with the stored records.
+//! Runs third-party producers and consumer groups under faults and topic changes, and checks their delivery reports.
 //!
 //! A round applies the faults of one seed (`kauri_sim::real`) to three processes, plus lost responses and paused
 //! leaders, while [`changes`] alters topics. Then the cluster heals, all partitions are read, and [`verdict`] compares.
 //! A seed fixes the schedule of faults, but not the outcome.
 //!
 //! The checked guarantees:
-//! - *Delivered*: the record is stored, once, and after every record that the same producer sent to the partition
-//!   before it.
+//! - *Delivered*: the record is stored once, after all that its producer sent to the partition earlier.
 //! - *Failed*: the record is stored at most once.
 //! - Each record is reported as delivered or failed, within the client's delivery timeout.
 //!
@@ -279,7 +277,7 @@ impl Watch {
     }
 }
 
-/// The members of one client.
+/// The consumer group of one client library.
 struct Group {
     name: String,
     members: Vec<Member>,

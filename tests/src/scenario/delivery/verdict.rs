@@ -14,7 +14,7 @@ pub(super) type Partition = (String, i32);
 pub(super) struct SenderReports {
     /// Record number N is at index N - 1.
     pub(super) records: Vec<Sent>,
-    /// For each topic how many records had been sent when the sender was told to write to it, and when that was.
+    /// Per topic, the number of records sent so far and the time at each instruction to write to it.
     pub(super) told: BTreeMap<String, Vec<(usize, Instant)>>,
 }
 
@@ -86,7 +86,7 @@ impl Verdict {
     }
 }
 
-/// Judges the sender at this position. `majorities` are the times in which a majority was up.
+/// Checks the sender at index `position`. `majorities` are the intervals in which a majority was up.
 pub(super) fn judge(
     position: usize,
     account: &SenderReports,
@@ -100,7 +100,7 @@ pub(super) fn judge(
         for (offset, (_, number)) in log.iter().enumerate().filter(|(_, (sender, _))| *sender == position) {
             let copies = places.entry(*number).or_default();
             copies.push((partition, offset));
-            // A second copy is a finding already, and says nothing about order.
+            // A duplicate is already reported, so skip its order check.
             if copies.len() == 1 && *number < last && account.is_promised(*number, stored) {
                 verdict.out_of_order += 1;
                 verdict.example(format!("{}-{}: number {number} is stored behind {last}", partition.0, partition.1));

@@ -43,7 +43,7 @@ pub(super) async fn topics(bootstrap: &str) -> Result<()> {
     admin.delete_topic(TOPIC).await?;
     shows(false, is_listed).await;
     assert_eq!(admin.delete_topic("never-created").await.expect_err("it is missing").kind(), ErrorKind::NotFound);
-    // The producer has sequence numbers and an id of the old topic.
+    // The producer still holds the deleted topic's id and sequence numbers.
     admin.create_topic(NewTopic::new(TOPIC).partitions(2)).await?;
     assert_eq!(client.send(TOPIC, "again").partition(1).await?.offset, Some(0));
     assert_eq!(next(&mut client.subscribe(TOPIC).partitions([1]).await?).await?.text()?, "again");

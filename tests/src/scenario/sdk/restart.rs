@@ -80,7 +80,7 @@ async fn write(client: Client, sent: Arc<AtomicU64>, stops: Arc<AtomicBool>) -> 
     client.flush().await
 }
 
-/// `name` is that of the group, the transactional id and the copy.
+/// `name` is the group id, the transactional id and the output topic.
 async fn copy(client: Client, name: &'static str, copied: Arc<AtomicU64>) -> Result<()> {
     let mut transactions = client.transactions(name).await?;
     let mut records = client.subscribe(TOPIC).group(name).transactional().await?;

@@ -16,8 +16,7 @@ pub struct CompactionPolicy {
     pub settled_before: Option<i64>,
     /// An older uncompacted record makes compaction due regardless of `ratio`. Milliseconds since 1970.
     pub due_before: i64,
-    /// The last stable offset. The batch before it stays even if it is a marker, so that a consumer gets to that
-    /// offset.
+    /// The last stable offset. The batch before it is kept, even a marker, so that consumers reach that offset.
     pub stable: Offset,
 }
 

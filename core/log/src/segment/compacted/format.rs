@@ -18,7 +18,6 @@ const VERSION: u16 = 1;
 /// The position of a chunk in which no batch starts.
 const NO_BATCH: u32 = u32::MAX;
 
-/// The fields of the trailer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Trailer {
     pub(super) compaction: Compaction,

@@ -26,7 +26,7 @@ pub(super) fn capacity(bytes: usize) -> usize {
 /// A hash table with linear probing, at most three quarters full. `HashMap` would round its size up to a power of two.
 #[derive(Default)]
 pub(super) struct Keys {
-    /// The digest, and the offset plus one. A free slot is all zeros, so the system provides only the pages in use.
+    /// The digest, and the offset plus one. A free slot is all zeros, so the OS allocates only the pages in use.
     slots: Vec<[u64; 3]>,
     len: usize,
 }

@@ -211,7 +211,7 @@ impl Compacted {
 
     fn begin(&mut self, settings: &LogSettings, source: Source) {
         assert!(self.making.is_none(), "one file is made at a time");
-        // The scratch file has the lower number, so a start that finds the finished file removes it.
+        // The scratch file has the lower number, so startup removes it once the finished file exists.
         let [scratch, file] = [1, 2].map(|step| FileName::Compacted {
             group: settings.group,
             replica: settings.replica,

@@ -65,8 +65,7 @@ impl CompactedFile {
         later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
     }
 
-    /// The largest timestamp from the chunk of an offset on, and the offset of a batch at or before the one that has
-    /// it.
+    /// The largest timestamp from the chunk of `from` on, and the offset of a batch at or before the one that has it.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
         let later = self.firsts.iter().skip(self.first_of(from));
         let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));

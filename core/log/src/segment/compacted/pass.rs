@@ -81,7 +81,6 @@ pub(super) enum PassInput {
     Nothing,
 }
 
-/// The result of a step.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     /// Batches for the compacted file. They are copied, because a small slice would keep a whole read in memory.

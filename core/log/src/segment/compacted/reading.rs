@@ -1,8 +1,7 @@
 //! Reads of the compacted file, for clients, the scrubber and other replicas.
 //!
-//! Invariant: a read of a removed offset returns the next remaining batch, from this file or the segments. Client reads
-//! are verified. Reads for a copy are verified by the receiver, and whole chunks here too, so the leader notices its
-//! own damage.
+//! Invariant: a read of a removed offset returns the next batch, from this file or the segments. Client reads are
+//! verified. Copies are verified by the receiver, and whole chunks here too, so the leader notices its own damage.
 
 use std::ops::{
     ControlFlow::{self, Break, Continue},

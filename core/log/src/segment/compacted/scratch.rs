@@ -1,8 +1,7 @@
 //! The scratch file of a pass whose keys do not fit into memory.
 //!
-//! It has the name of a compacted file and never gets a trailer, so a start removes it like any unfinished one.
-//! Invariant: one operation runs at a time, and a read follows all earlier writes. Nothing relies on the file being
-//! durable.
+//! It is named like a compacted file but has no trailer, so startup removes it as unfinished. Invariant: one operation
+//! runs at a time, and a read follows all earlier writes. The file need not be durable.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -84,8 +83,7 @@ impl Scratch {
         }
     }
 
-    /// Takes the result of an operation that it [owns](Self::owns). Returns false if the disk is full or a block is
-    /// damaged.
+    /// Completes an [owned](Self::owns) operation. Returns false if the disk is full or a block is damaged.
     pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.block, result) {

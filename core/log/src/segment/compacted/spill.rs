@@ -16,8 +16,7 @@ use super::keys::{self, ENTRY_BYTES, Entry, Keys};
 
 /// More buckets would make their blocks too small for a disk.
 const BUCKETS_MAX: usize = 1024;
-/// Up to this many buckets are used although fewer would fit: a table of [`CACHED_KEYS`] stays in the processor's
-/// cache.
+/// Up to this many buckets are used even if fewer would do, so that a table of [`CACHED_KEYS`] fits the CPU cache.
 const BUCKETS_FOR_SPEED: usize = 32;
 const CACHED_KEYS: usize = 1 << 16;
 const BLOCK_BYTES_MIN: usize = 64;

@@ -15,7 +15,6 @@ use super::{
 };
 use crate::segment::store::{LogSettings, Read, ReadResult};
 
-/// The state of a compaction pass.
 #[derive(Debug)]
 pub(super) enum Progress {
     Ready(Box<Pass>),

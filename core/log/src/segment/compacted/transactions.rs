@@ -1,7 +1,6 @@
 //! The transactions that a compaction pass meets. The pass reads their markers itself and needs no index.
 //!
-//! Invariant: a transaction is open from its first batch until its marker, and only aborted ones are remembered
-//! afterwards.
+//! Invariant: a transaction is open from its first batch until its marker. Only aborted ones are kept after that.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +11,19 @@ const TRANSACTION_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
-    /// By producer id: the first offset.
+    /// The first offset of each open transaction, by producer id.
     open: BTreeMap<i64, i64>,
-    /// By producer id and marker offset: the first offset.
+    /// The first offset of each aborted transaction, by producer id and marker offset.
     aborted: BTreeMap<(i64, i64), i64>,
 }
 
 impl Transactions {
-    /// Takes a transactional batch.
+    /// Opens the batch's transaction, unless it is already open.
     pub(super) fn note(&mut self, header: &BatchHeader) {
         self.open.entry(header.producer.id).or_insert(header.base_offset);
     }
 
-    /// Takes a marker.
+    /// Ends the transaction that the marker belongs to.
     pub(super) fn end(&mut self, marker: &BatchView) {
         let header = marker.header();
         let Some(first) = self.open.remove(&header.producer.id) else { return };

@@ -1,7 +1,6 @@
 //! Applied batches, and the header fields that storage needs.
 //!
-//! Batches are validated before they are proposed. A bad header is therefore a broken invariant in memory, and damage
-//! on disk.
+//! Batches are validated before they are proposed, so a bad header is a bug in memory, and damage on disk.
 
 use bytes::Bytes;
 use kauri_base::{

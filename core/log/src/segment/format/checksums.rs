@@ -1,8 +1,7 @@
 //! The checksum file of a segment: a CRC-32C and an index entry for each finished chunk of its raw bytes.
 //!
-//! Invariant: an entry is written only after its chunk and all earlier writes of entries are synced. So a valid entry
-//! *proves* that its chunk is durable. An invalid entry is damage if a later write follows it, and otherwise a torn
-//! write.
+//! Invariant: an entry is written only after its chunk and all earlier entry writes are synced, so a valid entry
+//! *proves* its chunk durable. An invalid entry is damage if a later write follows it, and otherwise a torn write.
 //!
 //! The layout (version 2) is in docs/reference/segment-format.md. Entries take 32 bytes and never straddle a sector.
 //! Only a closed segment's last entry covers a partial, possibly empty, chunk.

@@ -80,7 +80,6 @@ pub(crate) struct AppliedImage {
     pub(crate) rest_crc: Option<u32>,
 }
 
-/// Why a log image cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogImageError {
     #[error("the image of a log has version {version}, which this build does not know")]

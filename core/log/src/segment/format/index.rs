@@ -65,8 +65,7 @@ impl Index {
         self.stretches.push(stretch);
     }
 
-    /// Inserts a rebuilt entry. It replaces the partial one that startup creates by re-appending a partly written
-    /// batch.
+    /// Inserts a rebuilt entry, replacing the partial one that startup creates for a partly written batch.
     pub(crate) fn insert(&mut self, stretch: IndexEntry) {
         let place = self.stretches.partition_point(|known| known.chunk() < stretch.chunk());
         match self.stretches.get_mut(place).filter(|known| known.chunk() == stretch.chunk()) {

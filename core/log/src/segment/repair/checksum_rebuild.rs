@@ -48,7 +48,6 @@ struct Open {
     expected: u32,
 }
 
-/// The result of scanning a chunk.
 #[derive(Debug)]
 pub(crate) enum Step {
     More,

@@ -11,9 +11,8 @@ use kauri_protocol::records::BatchView;
 
 use crate::segment::format::BatchHeader;
 
-/// `copies` start at the chunk's first byte. They may end early, and hold zeros for unreadable pages. `first` is the
-/// position and base offset of the first batch that starts in the chunk. Returns `None` if a batch is intact in no
-/// copy.
+/// `copies` start at the chunk's first byte, may end early, and hold zeros for unreadable pages. `first` is the
+/// position and base offset of the first batch that starts in the chunk. `None` if a batch is intact in no copy.
 pub(crate) fn merge(
     copies: &[&[u8]],
     length: usize,

@@ -22,7 +22,6 @@ pub(crate) struct RepairPlanner {
     rebuild: Option<Rebuild>,
 }
 
-/// The next step of a repair.
 #[derive(Debug)]
 #[must_use]
 pub enum RepairStep {

@@ -30,7 +30,7 @@ fn copied_bytes(want: &DamagedRange) -> usize {
     want.copies.iter().map(Bytes::len).sum()
 }
 
-/// Walks forwards from `first` if that `is_anchored`, and backwards from `end`. They are the two ends of every source.
+/// Scans forwards from `first`, if `is_anchored`, and backwards from `end`. Every source spans that range.
 fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offset) -> Vec<(BatchHeader, Bytes)> {
     let length = sources.first().map_or(0, Bytes::len);
     let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);

@@ -58,7 +58,6 @@ pub struct SegmentDigest {
     pub crc: u32,
 }
 
-/// The result of one scrub read.
 #[derive(Debug, Default)]
 pub struct Scrubbed {
     pub damage: Option<ReadError>,

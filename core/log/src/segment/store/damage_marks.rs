@@ -143,6 +143,6 @@ impl Marks {
 #[derive(Debug, Default)]
 pub(crate) struct Rescued {
     pub(crate) batches: BTreeMap<Offset, (BatchHeader, Bytes)>,
-    /// By chunk: the total size of the copies in the last attempt. A retry needs more.
+    /// The total size of the copies in each chunk's last rescue. It is retried only if more bytes are available.
     pub(crate) attempts: BTreeMap<usize, usize>,
 }

@@ -1,4 +1,4 @@
-//! The owners of a log's batches: the list of segments, the tail in memory, and their reads, writes and removals.
+//! Stores a log's batches: the list of segments, the tail in memory, and their reads, writes and removals.
 
 mod damage_marks;
 mod file;

@@ -65,7 +65,7 @@ impl CrcCursor {
 impl Segments {
     pub(crate) fn new(image: &LogImage, mut segments: Vec<Segment>) -> Self {
         if let Some((_, before)) = segments.split_last_mut() {
-            // Some of them may still need their closing entry.
+            // The segments before the last may still need their closing entry.
             before.iter_mut().for_each(|segment| segment.rolled = true);
         }
         let imaged = CrcCursor {

@@ -12,8 +12,7 @@ use crate::segment::format::BatchHeader;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batches {
     pub slices: Vec<Bytes>,
-    /// Sum of the slices' lengths. Zero means that the first batch is larger than the read allowed, or that it ends
-    /// after the upper bound.
+    /// The total length of the slices. Zero if the first batch exceeds the size limit or ends after the upper bound.
     pub bytes: usize,
     /// The total size of the allocations that the slices keep alive.
     pub held_bytes: usize,
@@ -49,8 +48,8 @@ impl Selection {
         Self { allowance, wanted_bytes: 0, batches: Batches::default() }
     }
 
-    /// Whether the next batch belongs to the result; if so its slices must be given to [`Selection::take`]. After the
-    /// first "no" nothing more may be offered.
+    /// Whether the next batch belongs to the result; if so, pass its slices to [`Selection::take`]. Must not be called
+    /// again after it returns false.
     pub(crate) fn wants(&mut self, batch: &BatchHeader) -> bool {
         let first_of_all = self.wanted_bytes == 0 && self.allowance.at_least_one;
         let fits = self.wanted_bytes + batch.bytes <= self.allowance.max_bytes || first_of_all;
@@ -72,7 +71,6 @@ impl Selection {
         self.batches.held_bytes += allocation_bytes;
     }
 
-    /// How many slices were taken.
     pub(crate) fn taken(&self) -> usize {
         self.batches.slices.len()
     }

@@ -228,8 +228,7 @@ impl Tail {
         }
     }
 
-    /// Drops the oldest pieces that end at or before `synced` until at most `keep` bytes are held. The free rest of a
-    /// chunk goes with it.
+    /// Drops the oldest pieces that end by `synced`, with their spare capacity, until at most `keep` bytes are held.
     pub(crate) fn release(&mut self, synced: Position, keep: usize) {
         while self.bytes > keep && self.pieces.front().is_some_and(|piece| piece.end <= synced) {
             let piece = self.pieces.pop_front().expect("the front was looked at");

@@ -6,8 +6,7 @@ use super::*;
 
 const SEGMENT_BYTES: u64 = 300 * KIB as u64;
 
-/// Small, middle and large batches over several segments; one that ends exactly with a chunk, and one larger than a
-/// segment.
+/// Batches of all sizes over several segments. One ends at a chunk boundary, and one is larger than a segment.
 pub(super) fn workload() -> Vec<AppliedBatch> {
     let mut sizes = vec![100, 40 * KIB, CHUNK_BYTES - 40 * KIB - 100, 70 * KIB, 200, 5 * KIB];
     sizes.extend([900; 80]);

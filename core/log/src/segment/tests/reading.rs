@@ -61,7 +61,7 @@ fn mixed_sizes() -> Vec<usize> {
 }
 
 #[test]
-fn every_offset_can_be_read_at_every_state() {
+fn every_offset_can_be_read_in_every_state() {
     for seed in sample(0..10, 10) {
         let batches = batches_of(&mixed_sizes(), seed);
         let mut world = World::new(SEGMENT_BYTES, seed);
@@ -85,7 +85,7 @@ fn every_offset_can_be_read_at_every_state() {
 }
 
 #[test]
-fn outside_of_the_log_there_is_nothing_to_read() {
+fn reads_outside_the_log_return_no_batches() {
     let batches = batches_of(&[100; 10], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
     let nothing = world.read_from(Offset(0));

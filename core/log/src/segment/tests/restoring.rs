@@ -346,8 +346,7 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
     check_whole(&mut restored, &batches);
 }
 
-/// Restarts several times from recent images. Each run is (crash, operations, segment size, percent appended, image
-/// age).
+/// Restarts repeatedly from recent images. A run is (crash, operations, segment size, percent appended, image age).
 fn live_many_times(seed: u64, lives: &[(usize, usize, u64, usize, usize)], unproven: usize) {
     let batches = workload();
     let mut disk = Disk::default();

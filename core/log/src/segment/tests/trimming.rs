@@ -344,7 +344,7 @@ fn a_segment_ends_when_its_first_record_is_old() {
     let image = image(&mut world.log);
     let bases = |log: &PartitionLog| log.segments().iter().map(|segment| segment.base.0).collect::<Vec<_>>();
     assert_eq!(bases(&world.log), [0, 4, 6]);
-    // The same holds after a restart.
+    // Segments also roll by age after a restart.
     let mut world = World::restore(world.disk, 1 << 30, image, 1).expect("no damage");
     world.log.limit_segments(1 << 30, 1_000);
     for (offset, timestamp) in [(7, 8_002), (8, 8_003)] {

@@ -20,7 +20,7 @@ fn a_segment_rolls_before_it_would_grow_too_large_and_never_splits_a_batch() {
 }
 
 #[test]
-fn a_segment_rolls_before_its_offsets_leave_32_bits() {
+fn a_segment_rolls_before_its_offset_deltas_overflow_32_bits() {
     let mut world = World::new(1 << 30, 1);
     let records = i32::MAX as u32;
     let first = batch(Offset(0), records, 100, 1, &mut rng(1));

@@ -97,8 +97,7 @@ impl ClassicGroup {
         self.members.is_empty() && self.offsets.is_empty()
     }
 
-    /// Whether this rebalance started from an empty group. It then waits `group.initial.rebalance.delay.ms` for more
-    /// members.
+    /// Whether this rebalance started from an empty group, so that `group.initial.rebalance.delay.ms` applies.
     pub fn is_first_generation(&self) -> bool {
         self.phase == Phase::PreparingRebalance && self.protocol.is_none()
     }

@@ -1,8 +1,7 @@
 //! The group coordinator, for consumers, Kafka Connect and Kafka Streams.
 //!
-//! Owns the classic protocol (KIP-62, KIP-345, KIP-394, KIP-814) and committed offsets as a replicated state machine.
-//! Joins, syncs, commits and leaves are replicated commands, so a failover needs no rebalance. Heartbeats are not: they
-//! change nothing.
+//! Owns the classic protocol (KIP-62, KIP-345, KIP-394, KIP-814) and committed offsets. Joins, syncs, commits and
+//! leaves are replicated commands, so a failover needs no rebalance. Heartbeats are not: they change nothing.
 //!
 //! The state has no timers. The Raft leader runs them and proposes [`ExpireMember`](commands::ExpireMember),
 //! [`CompleteJoin`](commands::CompleteJoin) and [`ExpireSync`](commands::ExpireSync). Each is ignored if the state that

@@ -1,6 +1,6 @@
 //! Offsets that open transactions have sent (KIP-98, KIP-447). They count as committed only after a commit marker.
 //!
-//! Invariant: a marker takes all pending offsets of its transaction away, in every consumer group.
+//! Invariant: a marker removes all pending offsets of its transaction, in every consumer group.
 
 use std::collections::BTreeMap;
 

@@ -33,8 +33,7 @@ pub struct Joined {
     /// All members in the leader's response; empty in the others.
     pub members: Vec<JoinedMember>,
     /// The previous id of a static member that rejoined a stable group. It keeps its assignment and, as leader, must
-    /// skip assigning (KIP-814). JoinGroup before version 9 has no flag for that, so the response names the previous id
-    /// as the leader.
+    /// skip assigning (KIP-814). JoinGroup before v9 has no flag for that, and names the previous id as the leader.
     pub replaced: Option<MemberId>,
 }
 

@@ -1,8 +1,8 @@
 //! The session and rebalance timers of the group coordinator.
 //!
-//! The timers exist only on the partition's leader, and produce commands. A new leader restarts all sessions, so that
-//! no member expires because of a failover. Long silences are logged, and a member also expires after two sessions of
-//! silence under any number of leaders. Frequent elections would otherwise keep it for ever.
+//! The timers exist only on the partition's leader, and produce commands. A new leader restarts all sessions, so a
+//! failover expires no member. Long heartbeat gaps are replicated, and a member also expires after two session timeouts
+//! of silence across leaders. Frequent elections would otherwise keep it for ever.
 //!
 //! Invariant: a group with pending work has one deadline, no later than that work is due.
 
@@ -27,10 +27,9 @@ use super::{
 
 /// The retry interval for a proposed command that was not applied.
 const REPEAT: Duration = Duration::from_secs(1);
-/// The shortest gap between heartbeats that is replicated, and the interval of doing so. Clients send a heartbeat every
-/// 3 s by default.
+/// Heartbeat gaps are replicated from this length on, at this interval. Clients send a heartbeat every 3 s by default.
 const SILENCE_STEP: Duration = Duration::from_secs(5);
-/// A pending member id keeps its group's name in memory, so each such number of name bytes counts as one more id.
+/// A pending member id keeps its group's name in memory, so this many bytes of the name count as one more id.
 const NAME_BYTES_PER_ID: usize = 256;
 
 #[derive(Debug)]

@@ -28,10 +28,9 @@ record! {
             spare: ProducerIdentity,
             user: Option<UserId>,
         } = INIT,
-        /// Opens a transaction if there is none, and adds participants to it. Without `adds` it only checks that they
-        /// are in it.
+        /// Adds participants, opening a transaction if needed. Without `adds`, only checks that they were added.
         Join { producer: ProducerIdentity, participants: Vec<GroupId>, adds: bool } = 2,
-        /// With `spare` it also raises the epoch (version 2 of transactions).
+        /// Commits or aborts. With `spare` it also bumps the epoch (transaction version 2).
         End { producer: ProducerIdentity, is_commit: bool, spare: Option<ProducerId> } = 3,
         /// The transaction has timed out.
         Expire { number: u64 } = 4,
@@ -52,7 +51,7 @@ record! {
         Producer(ProducerIdentity) = 2,
         /// The number of the open transaction.
         Joined(u64) = 3,
-        /// The coordinator will send no further marker: the transaction ended like this.
+        /// The transaction's result. The coordinator will send no further marker.
         Ended { is_commit: bool } = 4,
     }
 }

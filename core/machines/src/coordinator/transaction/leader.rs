@@ -17,7 +17,7 @@ use kauri_base::{
 use super::{Action, Refusal, Reply, TransactionCommand, TransactionalId, TransactionsState, state::Intent};
 use crate::coordinator::{Coordinator, Leader, LeaderContext};
 
-/// The pause between two [`Action::Age`] of a transaction. Most transactions end before the first one.
+/// Bounds on the interval between a transaction's [`Action::Age`] commands. Most transactions end before the first.
 const AGE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const AGE_PAUSE_MAX: Duration = Duration::from_secs(10);
 

@@ -16,14 +16,14 @@ use kauri_replication::command::{ApplyOutput, Entry, Response, StateMachine, Wai
 use super::{Action, Phase, Refusal, Reply, Transaction, TransactionCommand, TransactionalId};
 use crate::coordinator::batch;
 
-/// The image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
+/// The size limit of the image of one partition of `__transaction_state`. New ids are refused at two thirds of it.
 const TRANSACTIONS_BYTES_MAX: usize = 24 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransactionsState {
     level: FeatureLevel,
     ids: BTreeMap<TransactionalId, Transaction>,
-    /// The latest stamp of any entry. A leader with a slow clock must not make ids look old to the next one.
+    /// The latest timestamp of any entry. A leader with a slow clock must not make ids look old to the next one.
     time: Wall,
     bytes: Shares,
 }
@@ -94,7 +94,7 @@ impl TransactionsState {
             Action::Resolve { producer, number, aborts } => {
                 if number > known.number || producer.id == known.producer.id && producer.epoch > known.producer.epoch {
                     // This coordinator was restored from an older backup than the participant. Its next epochs and
-                    // numbers are used up.
+                    // transaction numbers were already used.
                     known.expire(known.number, term);
                     known.retire_producer();
                 } else if aborts {

@@ -1,4 +1,4 @@
-//! The responses of the coordinator, case by case, and what holds for any sequence of commands.
+//! Tests of the coordinator's responses, and of its invariants under any sequence of commands.
 
 use kauri_base::{
     ids::{GroupId, LogIndex, ProducerId, Term},
@@ -21,7 +21,7 @@ use crate::{
 struct Log {
     state: TransactionsState,
     index: u64,
-    /// Each takes a second.
+    /// The number of elections so far. Each takes a second.
     elections: u32,
 }
 

@@ -18,7 +18,7 @@ pub const LAST_EPOCH: ProducerEpoch = ProducerEpoch(i16::MAX - 1);
 
 /// More transactions than one id can run in a millisecond.
 const NUMBERS_PER_MS: u64 = 64;
-/// 139 years. A broken clock cannot use up the numbers.
+/// 139 years. The cap keeps a broken clock from exhausting the transaction numbers.
 const SKIPPED_MS_MAX: u64 = 1 << 42;
 const EARLIER_TERMS_MAX: usize = 3;
 
@@ -37,8 +37,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Transaction {
         pub producer: ProducerIdentity,
-        /// The previous id and epoch. They may retry the request that bumped the epoch, or continue after a timeout
-        /// (KIP-360).
+        /// The previous id and epoch, which may retry the epoch bump, or continue after a timeout (KIP-360).
         previous: Option<ProducerIdentity>,
         pub timeout_ms: u32,
         /// The number of the current or last transaction; 0 before the first.
@@ -58,7 +57,7 @@ record! {
         pub(super) age_ms: u32,
         /// The last command that changed the id.
         pub(super) changed: (LogIndex, Wall),
-        /// The id counts for this user's share of the coordinator.
+        /// The user whose share of the coordinator is charged for this id.
         pub(super) owner: Option<UserId>,
     }
 }
@@ -204,8 +203,7 @@ impl Transaction {
             Phase::Open => self.decide(is_commit, true, term),
             Phase::Empty | Phase::Complete { .. } | Phase::Ending(_) if is_commit => return Err(Refusal::InvalidState),
             Phase::Ending(_) => return Err(Refusal::Ending),
-            // The producer cannot know whether a batch opened a transaction. The new epoch fences a batch that is still
-            // in flight.
+            // The producer cannot know whether a batch opened a transaction. The new epoch fences batches in flight.
             Phase::Empty | Phase::Complete { .. } => {
                 self.raise_epoch();
                 self.phase = Phase::Complete { is_commit };
@@ -257,8 +255,8 @@ impl Transaction {
         (self.producer.epoch, self.previous) = (ProducerEpoch(i16::MAX), None);
     }
 
-    /// Skips every number that a lost history may have used since the last transaction began. Any new term may follow a
-    /// restore.
+    /// Skips the numbers that lost entries may have used since the last transaction began. Called for every new term,
+    /// because any term may follow a restore.
     fn skip_numbers(&mut self, now: Wall, term: i32) {
         if self.commits != 0 {
             self.earlier_commits.insert(0, (self.number, self.commits));

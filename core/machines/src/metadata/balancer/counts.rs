@@ -1,5 +1,4 @@
-//! Evens the numbers of replicas and of preferred leaders. Of the moves that do so, it prefers those that even the
-//! bytes too.
+//! Evens the numbers of replicas and of preferred leaders, preferring moves that also even the bytes.
 //!
 //! Invariant: every move lowers a sum of squares of counts. Plans no move for bytes alone.
 
@@ -111,8 +110,7 @@ impl Pass<'_> {
         move |from, to| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
     }
 
-    /// The source and destination of the move with the lowest `rank` that evens the counts. Pairs without a rank are
-    /// skipped.
+    /// The source and destination of the lowest-ranked move that evens the counts. Unranked pairs are skipped.
     fn best_move<R: Ord>(
         self,
         draft: &Draft<'_>,

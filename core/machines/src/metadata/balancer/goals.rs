@@ -181,8 +181,7 @@ fn keeps_racks(draft: &Draft<'_>, number: usize, from: Slot, to: Slot) -> bool {
     draft.in_rack(number, to, Some(from)) <= draft.in_rack(number, from, Some(from))
 }
 
-/// Whether moving a replica keeps the goals for racks and disks. `disk_ends`: the fill at which a disk counts as
-/// relieved.
+/// Whether moving a replica keeps the rack and disk goals. `disk_ends`: the usage at which moves off a disk stop.
 pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to: Slot, disk_ends: u64) -> bool {
     let limit = disk_ends.max(draft.fill(from, 0).unwrap_or(0).saturating_add(DISK_TOLERANCE));
     keeps_racks(draft, number, from, to)

@@ -140,8 +140,7 @@ pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
     draft.finish()
 }
 
-/// The bytes of records per second that each node receives and sends, once the moves under way have ended and the
-/// preferred leaders lead.
+/// Each node's record bytes in and out per second, once running moves have ended and the preferred leaders lead.
 pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<NodeId, u64> {
     Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
@@ -203,8 +202,7 @@ impl Plan {
             let leaving = partition.leaving().iter().map(|replica| replica.node);
             partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes, cause));
         }
-        // Later moves were planned on the result of earlier ones, so none overtakes a move that waits for one of its
-        // nodes.
+        // Later moves build on earlier ones, so none overtakes a move that waits for one of its nodes.
         let mut waiting = BTreeSet::new();
         let mut next = Vec::new();
         for planned in &self.moves {

@@ -158,8 +158,7 @@ fn candidates(draft: &Draft<'_>, movable: &[usize], from: Slot) -> Vec<usize> {
     candidates
 }
 
-/// The highest pressure of the nodes that gain traffic if the partition gets these nodes. `None`: the move gains too
-/// little.
+/// The highest pressure of the nodes that gain traffic by a move to `slots`. `None` if the move helps too little.
 fn peak_after(draft: &Draft<'_>, number: usize, from: Slot, slots: &[Slot]) -> Option<u64> {
     let (partition, before) = (&draft.partitions[number], draft.pressure(from));
     let shed = before.saturating_sub(draft.pressure_with(from, number, slots));

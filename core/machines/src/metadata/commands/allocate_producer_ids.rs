@@ -1,4 +1,4 @@
-//! A node needs producer ids to hand out to idempotent producers.
+//! Allocates producer ids for a node to hand out to idempotent producers.
 
 use kauri_base::{
     ids::{NodeId, ProducerId},

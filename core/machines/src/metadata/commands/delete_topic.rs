@@ -10,8 +10,7 @@ record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct DeleteTopic {
         pub topic: TopicId,
-        /// The highest term of its partitions that the proposer knows: topics that come later begin with higher leader
-        /// epochs.
+        /// The highest term of its partitions that the proposer knows. Later topics start with higher leader epochs.
         pub last_term: Term,
     }
 }

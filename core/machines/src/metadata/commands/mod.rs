@@ -155,7 +155,7 @@ impl MetadataCommand {
     }
 }
 
-/// Announces a [`Refusal`]. No [`MetadataOutcome`] may have this tag.
+/// Marks a [`Refusal`]. No [`MetadataOutcome`] may have this tag.
 const REFUSED: u8 = 0;
 
 impl MetadataResponse {

@@ -30,8 +30,7 @@ record! {
 
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Change {
-        /// The new target, the preferred leader first. It replaces that of a move under way. [`MoveCause::Operator`]
-        /// pins the partition.
+        /// The new target, preferred leader first. Replaces a running move. [`MoveCause::Operator`] pins the partition.
         To(Vec<NodeId>, MoveCause) = 0,
         /// Returns the partition to the nodes that it had before the move.
         Cancel = 1,

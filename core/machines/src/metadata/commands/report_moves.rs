@@ -15,8 +15,7 @@ record! {
     pub enum MoveReport {
         /// The group has committed the assignment with this number, so no leader follows an older one again.
         Reached(AssignmentNumber) = 1,
-        /// The target names a replica that the group has removed, or that its node has given up. Its node needs a new
-        /// one.
+        /// The target names a replica that the group has removed or its node has abandoned. The node needs a new one.
         Spent(ReplicaId) = 0,
     }
 }

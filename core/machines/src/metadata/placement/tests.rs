@@ -152,7 +152,7 @@ fn an_assignment_of_the_client_is_taken_as_it_is() {
 }
 
 #[test]
-fn replicas_of_a_partition_lie_in_different_racks() {
+fn replicas_of_a_partition_are_in_different_racks() {
     let image = cluster(&["a", "a", "a", "a", "b", "c"]);
     for nodes in numbers(&image, 50, 3).unwrap() {
         assert_eq!(racks_of(&image, &nodes), 3);

@@ -17,7 +17,6 @@ use kauri_protocol::acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_
 
 use super::code;
 
-/// One rule.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Acl {
     pub resource: Resource,
@@ -76,8 +75,7 @@ impl Host {
             _ if text.contains('/') => Some(text.parse::<IpNet>().ok()?),
             _ => Some(text.parse::<IpAddr>().ok()?.to_canonical().into()),
         };
-        // IPv4-mapped client addresses are converted to IPv4, so a network within ::ffff:0:0/96 would never match
-        // either.
+        // IPv4-mapped client addresses are converted to IPv4, so a network in ::ffff:0:0/96 would never match.
         let is_mapped = network.is_some_and(|it| it.network().to_canonical() != it.network());
         (!is_mapped).then(|| Self { text: text.into(), network })
     }

@@ -1,8 +1,7 @@
 //! The replicated part of security: access rules, users and quotas.
 //!
-//! Invariant: their number and their size in the image stay within the limits, and applying a [`Change`] twice is the
-//! same as applying it once. Knows no connections: the session layer logs clients in, and the broker enforces the
-//! rules.
+//! Invariant: their number and size in the image stay within the limits, and applying a [`Change`] is idempotent. Knows
+//! no connections: the session layer logs clients in, and the broker enforces the rules.
 
 mod acls;
 mod quotas;

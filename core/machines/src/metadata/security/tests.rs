@@ -1,4 +1,4 @@
-//! The indexed rules against a plain list of them, the order of quotas, and the limits.
+//! Tests the ACL index against a plain list, the precedence of quotas, and the limits.
 
 use kauri_protocol::acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_NAME};
 use proptest::{prelude::*, sample::select};

@@ -1,5 +1,4 @@
-//! Random valid messages, written from the schema and not with the codec, so that the codec is checked against
-//! something else.
+//! Random valid messages, generated from the schema without the codec, so that they check it independently.
 
 use kauri_protocol::schema::{Struct, Type};
 

@@ -111,7 +111,7 @@ impl Disk {
         WriteNumber(self.durable as u64)
     }
 
-    /// Loses what is not durable but for the first `kept` writes, which happened to reach the disk.
+    /// Drops the unsynced writes, except for the first `kept`.
     pub(super) fn crash(&mut self, kept: usize) {
         self.items.truncate(self.durable + kept);
         self.durable = self.items.len();

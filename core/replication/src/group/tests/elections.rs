@@ -67,7 +67,7 @@ fn election_timeouts_come_from_the_seeded_stream() {
 }
 
 #[test]
-fn a_vote_is_refused_while_a_leader_was_heard_of_unless_the_lease_is_ignored() {
+fn a_vote_is_refused_during_the_leader_lease_unless_it_is_ignored() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.isolate(1);

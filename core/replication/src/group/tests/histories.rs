@@ -1,4 +1,4 @@
-//! Logs that Raft takes for equal, because disks were rolled back and a term was used twice.
+//! Different logs that look equal to Raft, because disks were rolled back and a term was used twice.
 
 use kauri_base::{ids::ReplicaId, limits::HEARTBEAT_TICKS};
 use raft::prelude::MessageType;

@@ -188,8 +188,7 @@ impl Member {
         self.group.as_ref().is_some_and(Group::is_leader)
     }
 
-    /// Polls the group until it is idle: writes are queued, not synced; messages wait in the outbox; committed entries
-    /// are applied.
+    /// Polls until idle: queues writes without a sync, leaves messages in the outbox, and applies committed entries.
     pub(super) fn pump(&mut self) {
         let mut out = GroupOutput::default();
         loop {

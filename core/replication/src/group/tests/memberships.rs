@@ -37,7 +37,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_newcomer_learns_and_then_votes() {
+fn a_new_replica_is_a_learner_before_it_votes() {
     let mut cluster = Cluster::new(1);
     cluster.elect(1);
     cluster.propose(1, "a");

@@ -234,7 +234,7 @@ fn a_large_uncommitted_entry_does_not_keep_out_the_one_that_commits_it() {
     assert_eq!(cluster.group(2).step(small), Ok(()));
 }
 
-/// A follower that applies slowly takes no more than its bound, but still learns where its log has to be cut.
+/// A follower that applies slowly accepts entries only up to its limit, but still learns where to truncate its log.
 #[test]
 fn a_follower_that_lags_with_apply_drops_appends() {
     let mut cluster = follower();

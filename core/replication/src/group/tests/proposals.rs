@@ -14,7 +14,7 @@ use super::{
     member::{GROUP, command},
 };
 
-/// raft-rs's own batching merges appends past the size limit; several commands in one step are split by it instead.
+/// raft-rs's own batching merges appends past the size limit. Commands proposed in one step are split at the limit.
 #[test]
 fn messages_keep_their_size_limit() {
     let mut cluster = Cluster::new(2);

@@ -285,7 +285,7 @@ fn a_connection_that_comes_back_at_once_is_no_alarm() {
 }
 
 #[test]
-fn an_echo_from_before_the_loss_does_not_save_the_pair() {
+fn an_echo_from_before_a_lost_connection_does_not_keep_the_peer_up() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
     let echo = |ping: Ping| ReceivedPing {
@@ -449,7 +449,7 @@ fn a_long_hold_time_does_not_extend_liveness() {
 }
 
 #[test]
-fn a_peer_that_never_was_there_is_reported_once() {
+fn a_peer_that_never_responds_is_reported_once() {
     let mut detector = Detector::new(BootNumber(1));
     detector.set_peers(at(0), [B]);
     assert_eq!(detector.next_deadline(), Some(at(500)));

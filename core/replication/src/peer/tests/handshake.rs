@@ -447,7 +447,7 @@ fn extreme_header_values_do_not_panic() {
 }
 
 #[test]
-fn guests_are_dialled_at_the_address_that_they_tell_and_are_bounded_and_forgotten() {
+fn guests_are_dialled_at_their_hello_address_and_are_bounded_and_expire() {
     let mut door = Listener::new();
     door.peers.admit_guests(addresses(&[A, B, C]));
     let guests = 100..100 + limits::PEER_GUESTS_MAX as i32;

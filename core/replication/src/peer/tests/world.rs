@@ -65,16 +65,16 @@ struct Connection {
 
 #[derive(Debug)]
 enum NetworkEvent {
-    /// A dial arrives.
     Dial,
     /// The dialler learns that it was accepted.
     Accepted,
-    /// A frame arrives.
     Frame(Bytes),
     /// The dialler's socket took bytes.
     Written(usize),
     /// One end learns that the connection is gone.
-    Gone { at_dialler: bool },
+    Gone {
+        at_dialler: bool,
+    },
 }
 
 pub(super) struct World {

@@ -470,8 +470,7 @@ fn event() -> impl Strategy<Value = Event> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(kauri_base::testing::cases(64)))]
 
-    /// After any sequence of faults the transfer completes. `deliver` asserts that each batch is appended once and in
-    /// order.
+    /// The transfer completes after any faults. `deliver` asserts that each batch is appended once and in order.
     #[test]
     fn faults_delay_a_transfer_and_nothing_else(events in proptest::collection::vec(event(), 0..120)) {
         let mut pair = Pair::new(15, b"0123456789");

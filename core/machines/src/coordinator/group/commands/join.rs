@@ -72,8 +72,7 @@ impl Join {
         group.members.insert(self.member, member);
     }
 
-    /// Gives a restarted static member its new id and fences the old one. A stable group does not rebalance unless its
-    /// protocol changes.
+    /// Replaces and fences a restarted static member's old id. A stable group rebalances only if its protocol changes.
     fn replace(self, before: &MemberId, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         let old = group.members.remove(before).expect("the static member was just found");
         if let Some(waiter) = old.waiter() {

@@ -84,7 +84,7 @@ pub(super) struct ApplyContext {
 /// The immediate response; `Ok(None)` if the response is sent separately, perhaps by a later command.
 type Verdict = Result<Option<GroupReply>, Refusal>;
 
-/// Announces a user id before the action. No [`Action`] may have this tag.
+/// Marks a user id before the action. No [`Action`] may have this tag.
 const USER_TAG: u8 = 13;
 
 impl Codec for GroupCommand {

@@ -332,7 +332,7 @@ fn clients_without_membership_can_commit_offsets() {
 }
 
 #[test]
-fn the_last_member_leaves_an_empty_group_at_once() {
+fn a_group_is_empty_as_soon_as_its_last_member_leaves() {
     let mut group = Coordinator::stable(&["a", "b"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     assert_eq!(group.answer(Action::DeleteGroup(DeleteGroup)), Err(Refusal::NotEmpty));
@@ -390,7 +390,7 @@ fn a_full_group_refuses_new_members() {
 }
 
 #[test]
-fn offsets_of_a_topic_that_is_read_are_not_deleted() {
+fn offsets_of_a_subscribed_topic_are_not_deleted() {
     let mut group = Coordinator::stable(&["a"]);
     group.answer(commit(Some("a"), 1, 10)).unwrap();
     let delete =
@@ -483,8 +483,7 @@ fn any_action() -> impl Strategy<Value = (u8, u8, bool, bool, u8)> {
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, ..ProptestConfig::default() })]
-    /// For any sequence of commands, the invariants hold, images round-trip, and each request has a response or is
-    /// pending.
+    /// After any commands, the invariants hold, images round-trip, and each request has a response or is pending.
     #[test]
     fn every_request_has_a_response_or_is_pending(steps in proptest::collection::vec(any_action(), 1..60)) {
         let mut group = Coordinator::default();

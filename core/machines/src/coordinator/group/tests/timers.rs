@@ -88,7 +88,7 @@ fn the_next_generation_forms_as_soon_as_everybody_has_joined() {
 }
 
 #[test]
-fn a_generation_waits_for_a_client_that_was_given_an_id() {
+fn a_rebalance_waits_for_a_pending_member_id() {
     let mut group = Timed::new(Coordinator::stable(&["a"]));
     let name = Coordinator::name();
     assert!(group.timers.add_pending_id(group.now, None, &name, id("b"), Duration::from_secs(10)));
@@ -110,7 +110,7 @@ fn a_generation_waits_for_a_client_that_was_given_an_id() {
 }
 
 #[test]
-fn an_id_that_is_given_to_a_group_without_members_is_forgotten() {
+fn a_pending_member_id_of_an_empty_group_expires() {
     let mut group = Timed::new(Coordinator::default());
     let name = Coordinator::name();
     group.timers.add_pending_id(group.now, None, &name, id("a"), Duration::from_secs(10));

@@ -128,7 +128,7 @@ fn a_partition_moves_for_traffic_once_in_six_hours() {
 
 proptest! {
     #[test]
-    fn steady_traffic_comes_to_rest_and_the_busiest_node_gets_no_busier(
+    fn moves_stop_under_steady_traffic_and_the_busiest_node_gets_no_busier(
         has_racks: bool,
         capacities in proptest::collection::vec(proptest::sample::select(vec![50u32, 100, 100, 200]), 3..7),
         topics in proptest::collection::vec((1i32..12, 1i16..4), 1..6),

@@ -8,8 +8,7 @@ const FOLLOWER: ReplicaId = ReplicaId(2);
 const BATCHES: u64 = 2000;
 const ROUND_TRIP: Duration = Duration::from_millis(10);
 
-/// Completes a move. `follower` turns the leader's reply into the follower's. Returns the time, and the requests to the
-/// leader.
+/// Runs a move; `follower` maps the leader's reply to its own. Returns the time and the requests to the leader.
 fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize) {
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
