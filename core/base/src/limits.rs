@@ -35,7 +35,6 @@ pub const USER_TURN: Duration = Duration::from_millis(5);
 
 /// Largest record batch, regardless of max.message.bytes. It exceeds most budgets, so each always admits one batch.
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
-pub const UNPACKED_RATIO_MAX: usize = 64;
 /// The absolute limit of decompressed bytes per request. A request is validated within one turn, and peers consider a
 /// node down after half a second of silence.
 pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
@@ -77,7 +76,6 @@ pub const PREFERRED_LEADER_AFTER: Duration = Duration::from_secs(15);
 pub const PREFERRED_LEADER_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Time between two checkpoints if little changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-pub const CHECKPOINT_GROWTH_INTERVAL: Duration = Duration::from_secs(5);
 /// Checkpoints that recovery can start from once a newer one is done.
 pub const CHECKPOINTS_KEPT: usize = 2;
 /// The read size for checkpoints, unless a single group is larger.

@@ -3,12 +3,9 @@
 //! Each request has a fixed allowance plus one in proportion to its size. Once a turn has decompressed
 //! [`UNPACKED_TURN_BYTES`], it starts no further request with records, so that other requests are served in between.
 
-use crate::{
-    ids::RequestId,
-    limits::{UNPACKED_BYTES_MAX, UNPACKED_RATIO_MAX},
-    session::RequestContext,
-};
+use crate::{ids::RequestId, limits::UNPACKED_BYTES_MAX, session::RequestContext};
 
+const UNPACKED_RATIO_MAX: usize = 64;
 /// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
 /// compresses a hundredfold, and clients fill batches by their compressed size.
 const UNPACKED_BYTES_FREE: usize = 16 << 20;

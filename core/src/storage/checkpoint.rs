@@ -21,7 +21,7 @@ use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
-    limits::{CHECKPOINT_GROWTH_INTERVAL, CHECKPOINTS_KEPT},
+    limits::CHECKPOINTS_KEPT,
     log::{
         checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
         record::{EntryFile, EntryLocation},
@@ -33,6 +33,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
+const CHECKPOINT_GROWTH_INTERVAL: Duration = Duration::from_secs(5);
 /// WAL growth that triggers a checkpoint once [`CHECKPOINT_GROWTH_INTERVAL`] has passed. It bounds replay at start-up.
 const CHECKPOINT_GROWTH_BYTES: u64 = 64 << 20;
 /// The image of a state machine above this size gets a file of its own.
