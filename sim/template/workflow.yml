@@ -29,4 +29,4 @@ jobs:
         uses: actions/upload-artifact@v4
         with:
           name: failed-seeds
-          path: target/debug/kauri-sim
+          path: target/debug/simulations

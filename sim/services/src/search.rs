@@ -157,7 +157,7 @@ impl Search {
         let program = env::current_exe().expect("the test has a program");
         // Cargo's test programs are target/PROFILE/deps/NAME-HASH.
         let profile = program.ancestors().nth(2).unwrap_or(Path::new("."));
-        let directory = profile.join("kauri-sim").join(self.test.replace("::", "."));
+        let directory = profile.join("simulations").join(self.test.replace("::", "."));
         let [trace, page] = ["txt", "html"].map(|extension| directory.join(format!("seed-{}.{extension}", case.seed)));
         fs::create_dir_all(&directory).unwrap_or_else(|error| panic!("cannot create {}: {error}", directory.display()));
 
