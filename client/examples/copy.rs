@@ -23,7 +23,7 @@ async fn run(kauri: &Client, input: &str, output: &str, id: &str) -> kauri_clien
     while let Some(batch) = records.next_batch(1000).await {
         match copy(transactions.begin_with(&records).await?, &batch?, output).await {
             Ok(()) => {}
-            // The subscription hands the records out again.
+            // The transaction has aborted, so the subscription returns the same records again.
             Err(error) if error.is_retriable() => eprintln!("{error}"),
             Err(error) => return Err(error),
         }
@@ -70,7 +70,7 @@ mod tests {
             }
         }
 
-        // A duplicate would come before this record.
+        // Send one last record. Any duplicate would reach the output before it, so the check below would see it.
         kauri.send("in", format!("record {RECORDS}")).await?;
         let read = async {
             for number in 0..=RECORDS {

@@ -55,7 +55,7 @@ fn open(path: &str, schema: &str) -> Result<Connection> {
     Ok(database)
 }
 
-/// Works while the cluster is down.
+/// Stores an order and its event. It uses only SQLite, so it works while the cluster is down.
 fn place_order(shop: &mut Connection, customer: &str, cents: u32) -> Result<()> {
     let transaction = shop.transaction()?;
     transaction.execute("INSERT INTO orders VALUES (?1, ?2)", (customer, cents))?;
@@ -120,7 +120,7 @@ mod tests {
         let cluster = Cluster::start(3).await?;
         let kauri = kauri_client::connect(cluster.bootstrap()).await?;
         let (mut shop, mut billing) = (open(":memory:", SHOP_SCHEMA)?, open(":memory:", BILLING_SCHEMA)?);
-        // Equal orders are not duplicates.
+        // Two orders with the same content are distinct, and both must be billed.
         place_order(&mut shop, "alice", 100)?;
         place_order(&mut shop, "alice", 100)?;
 

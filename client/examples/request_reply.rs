@@ -48,7 +48,7 @@ async fn serve(kauri: Client) -> Result<()> {
 
 type Waiting = Mutex<BTreeMap<Bytes, oneshot::Sender<Record>>>;
 
-/// Makes calls. A process needs only one, because its clones can make concurrent calls.
+/// Sends requests and awaits their replies. One per process is enough: its clones can call concurrently.
 #[derive(Clone)]
 struct Caller {
     kauri: Client,
@@ -56,7 +56,7 @@ struct Caller {
 }
 
 impl Caller {
-    /// The task receives replies until the client is closed. If the task fails, calls get no more replies.
+    /// Spawns a task that receives replies until the client closes. If it fails, calls get no more replies.
     async fn start(kauri: Client) -> Result<(Self, JoinHandle<Result<()>>)> {
         // Without a group every caller sees every reply. Once this returns, no later reply is missed.
         let mut replies = kauri.subscribe(REPLIES).start(Start::Latest).await?;
@@ -65,7 +65,7 @@ impl Caller {
         let receiving = tokio::spawn(async move {
             while let Some(reply) = replies.next().await {
                 let reply = reply?;
-                // No call waits for a duplicate, a late reply, or a reply to another process.
+                // Duplicates, late replies and replies to other processes match no waiting call, and are ignored.
                 if let Some(call) = reply.header(ID).and_then(|id| waiting.lock().unwrap().remove(&id)) {
                     let _ = call.send(reply);
                 }
@@ -78,7 +78,7 @@ impl Caller {
     async fn call(&self, request: &str, patience: Duration) -> Result<Record> {
         let id = Bytes::from(Uuid::new_v4().to_string());
         let (sender, reply) = oneshot::channel();
-        // The reply may arrive before the request's acknowledgement.
+        // Register the call before sending: the reply may arrive before the request is acknowledged.
         self.waiting.lock().unwrap().insert(id.clone(), sender);
         let _entry = RemoveOnDrop(&self.waiting, &id);
         let exchange = async {

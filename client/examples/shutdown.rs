@@ -82,7 +82,7 @@ async fn consume(
     // A pod is ready without partitions, too: the group may have more members than partitions.
     phase.send_replace(Phase::Ready);
     loop {
-        // Only the wait is cancelled, which takes no record. The work is outside of `select!`.
+        // Shutdown cancels only `next()`, which loses no record. Processing runs outside of `select!`.
         let record = tokio::select! {
             biased;
             () = stopping() => break,
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     const PATIENCE: Duration = Duration::from_secs(60);
-    /// Set in the child process.
+    /// An environment variable that is set only in the child process, to its grace period.
     const GRACE_VARIABLE: &str = "POD_GRACE_SECONDS";
 
     /// Runs the calling test again in a child process, where it calls [`be_the_pod`]. Returns once the first record is

@@ -12,7 +12,7 @@ const TOPIC: &str = "prices";
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let kauri = Builder::from_env()?.connect().await?;
-    // Sending or subscribing would create a topic that is not compacted.
+    // Create the topic first: sending or subscribing would auto-create it without compaction.
     kauri.admin().ensure_topic(topic()).await?;
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["set", key, value] => drop(kauri.send(TOPIC, value).key(key).await?),
@@ -61,7 +61,7 @@ impl Table {
 
     fn apply(&mut self, record: Record) {
         match (record.key, record.value) {
-            // Keys and values are slices of a whole fetch response, which a row would keep in memory.
+            // Copy the key and value: as slices of the fetch response they would keep all of it in memory.
             (Some(key), Some(value)) => self.rows.insert(Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)),
             (Some(key), None) => self.rows.remove(&key),
             // A keyless record, written before compaction was enabled.

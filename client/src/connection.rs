@@ -114,7 +114,7 @@ impl Connection {
 
     /// The first frame of the connection.
     pub fn hello(&mut self) -> Vec<Bytes> {
-        // Version 5 would cost brokers before Kafka 4.4 a second round trip.
+        // Use ApiVersions version 4. Brokers before Kafka 4.4 reject version 5, which costs a second round trip.
         self.hello_in(4)
     }
 
@@ -140,7 +140,7 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        // Later versions of these have topic ids only, and producers and groups know their topics by name.
+        // Later versions of these APIs need topic ids, but producers and groups know their topics only by name.
         let newest = match api {
             ApiKey::Produce => 12,
             ApiKey::TxnOffsetCommit => 5,
@@ -227,7 +227,7 @@ impl Connection {
     ) -> Result<Received, ConnectionError> {
         let malformed = |error: kauri_protocol::wire::DecodeError| ConnectionError::Malformed(error.to_string());
         let response = match ApiVersionsResponse::decode(&mut reader, version) {
-            // A broker that lacks this version responds in version 0, which may also decode as this version.
+            // A broker that lacks our version responds in version 0. That may decode by chance, so check the code.
             Ok(response) if response.error_code != ErrorCode::UnsupportedVersion => response,
             Ok(_) | Err(_) => {
                 let mut reader = Reader::new(frame);

@@ -1,8 +1,8 @@
 //! The interface between a [`Client`](crate::Client) and its runtime: a clock, and a way to run drivers.
 //!
-//! Applications do not need this module: the crate has a [`Host`] for tokio. Kauri's simulator is another one, and
-//! polls the same futures in virtual time. A handle shares a state machine with a [`Driver`], and both only use wakers.
-//! Invariant: the state machine is locked for short, synchronous steps, never across an await.
+//! Applications do not need this module: the crate has a [`Host`] for tokio. Kauri's simulator is another host, and
+//! polls the same futures in virtual time. A handle shares a state machine with a [`Driver`]; they signal each other
+//! only through wakers. Invariant: the state machine is locked for short, synchronous steps, never across an await.
 
 use std::{
     collections::BTreeMap,
@@ -85,7 +85,7 @@ impl Driver {
         self.deadline
     }
 
-    /// Whether its handles were closed or dropped and nothing is left to do, as of the last poll.
+    /// Whether the driver's handles were closed or dropped and no work is left, as of the last poll.
     pub fn is_done(&self) -> bool {
         self.is_done
     }
@@ -96,7 +96,7 @@ impl Driver {
         self.needs_backpressure
     }
 
-    /// Ready once after a handle has done something that needs a poll.
+    /// Returns `Ready` if a handle has changed the state machine since the last `Ready`, so that it needs a poll.
     pub fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         self.shared.poll_changed(context)
     }
@@ -126,7 +126,7 @@ pub(crate) trait Machine: Send + 'static {
     fn handle(&mut self, now: Now, input: Input);
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// Takes the last poll's `tracing` event, to be emitted unlocked: a subscriber may send it as a record.
+    /// Takes the last poll's `tracing` event. Emit it after unlocking: a log subscriber may use this client.
     fn take_event(&mut self) -> Option<Box<dyn FnOnce()>> {
         None
     }
@@ -134,11 +134,11 @@ pub(crate) trait Machine: Send + 'static {
     fn needs_backpressure(&self) -> bool {
         false
     }
-    /// No more work will come. Called before every poll from then on.
+    /// Signals that no more work will be submitted. Once closing has begun, it is called before every poll.
     fn close(&mut self, _now: Now) {}
     /// Whether nothing is left to do after `close`.
     fn is_done(&self) -> bool;
-    /// The driver is gone. The state machine is not intact if one of its steps has panicked.
+    /// Called when the driver is dropped. `_is_intact` is false if the state machine has panicked.
     fn end(&mut self, _is_intact: bool) {}
 }
 
@@ -248,7 +248,7 @@ impl<M> State<M> {
         self.has_changed = true;
     }
 
-    /// Whether `deadline` has passed. If not, waiters are woken then at the latest.
+    /// Whether `deadline` has passed. If not, sets an alarm that wakes the waiting futures by the deadline.
     pub(crate) fn has_passed(&mut self, now: Now, deadline: Monotonic) -> bool {
         if now.monotonic < deadline && self.alarm.is_none_or(|alarm| deadline < alarm) {
             self.alarm = Some(deadline);
@@ -259,7 +259,7 @@ impl<M> State<M> {
 }
 
 impl<M> Shared<M> {
-    /// Read this within [`Shared::with`] when passing it to the state machine, so that its time never goes back.
+    /// The current time. Read it inside [`Shared::with`], so that the state machine never sees time go back.
     pub(crate) fn now(&self) -> Now {
         self.host.now()
     }
@@ -273,7 +273,7 @@ impl<M> Shared<M> {
         result
     }
 
-    /// Pending until the driver's next poll if `look` returns `None`, which it must not once the driver has ended.
+    /// If `look` returns `None`, waits for the driver's next poll. After the driver ends, `look` must return `Some`.
     pub(crate) fn poll_for<T>(
         &self,
         context: &mut Context<'_>,

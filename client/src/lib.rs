@@ -54,8 +54,9 @@
 //!
 //! # The modules
 //!
-//! Applications need the modules only for detailed settings and descriptions. They hold the handles' state machines,
-//! which take the time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a simulator.
+//! Applications need the modules only for detailed settings and result types. The modules hold the state machines,
+//! which take the current time and return [effects](io). [`driver`] runs a [`Client`] on another runtime or in a
+//! simulator.
 #![forbid(unsafe_code)]
 
 pub mod admin;

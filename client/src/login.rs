@@ -23,7 +23,7 @@ pub(crate) enum Exchange {
     ScramSignature(Secret),
     /// The result of PLAIN or OAUTHBEARER.
     Verdict,
-    /// The error code after a refused token. Holds the broker's explanation.
+    /// The token was refused, and the error code follows in the next response. Holds the broker's explanation.
     TokenRefusal(String),
 }
 

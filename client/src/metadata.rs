@@ -62,7 +62,7 @@ impl Metadata {
         partition.leader.filter(|leader| self.nodes.contains_key(leader))
     }
 
-    /// Takes a `Str`, because looking up a `&str` validates the map's keys as UTF-8.
+    /// The partition's leader. Takes a `Str`, because a lookup by `&str` would validate the map's keys as UTF-8.
     pub(crate) fn leading(&self, topic: &Str, partition: i32) -> Option<PartitionLeader> {
         let topic = self.topics.get(topic)?;
         let partition = topic.partitions.get(&partition)?;

@@ -182,7 +182,7 @@ impl Offsets {
                 continue;
             }
             let plan = plans.entry(leader).or_default();
-            // A request names a partition once.
+            // A request may list a partition only once, so a second search of it waits for another request.
             if plan.places.insert((search.topic.clone(), search.partition)) {
                 plan.topics.entry(search.topic.clone()).or_default().push(ListOffsetsPartition {
                     partition_index: search.partition,

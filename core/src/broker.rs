@@ -241,7 +241,8 @@ impl Broker {
             self.repair.advance_quarantines(host!(self, repair), effects);
             if let Some(id) = self.repair.take_diverged(&mut self.process) {
                 self.remove_group(id, "it has diverged");
-                // The removed replica's group id may belong to another partition by now.
+                // Create a new replica if the image places one here. The group id may belong to another partition by
+                // now.
                 self.replicas.expect_replica(id);
             }
             self.repair.poll(host!(self, repair), now, effects);
@@ -594,7 +595,8 @@ impl Broker {
                 for response in out.responses.into_iter().filter(|response| response.origin == own) {
                     match self.replicas.take_origin(id, response.token, response.term) {
                         Some(ProposalOrigin::Call(call)) => {
-                            // The served image catches up with the state machine later in this turn.
+                            // Pass the command's own image version: the image that this node serves reaches it later in
+                            // this turn.
                             let (version, result) = (response.response.version, Forwarded::Applied(response.response));
                             self.cluster.controller_client_mut().on_result(call, result, version);
                         }
@@ -654,7 +656,8 @@ impl Broker {
         let result = if never_proposed { Forwarded::NotProposed } else { Forwarded::Lost };
         match owner {
             ProposalOrigin::Nobody => {}
-            // Retriable either way; an idempotent producer repeats the batch without writing it twice.
+            // Return a retriable error even if the batch may still commit: an idempotent producer's retry is
+            // deduplicated.
             ProposalOrigin::Produce(waiter) => self.waits.notify(
                 waiter.request,
                 Event::Appended { part: waiter.part, outcome: Err(ErrorCode::NotLeaderOrFollower) },
@@ -701,7 +704,7 @@ impl Broker {
         }
         sometimes!(ReplicaMovedAway);
         self.remove_group(id, "the partition has moved away");
-        // The node may have a newer replica of the group by now.
+        // The metadata may have assigned this node a new replica of the group meanwhile. If so, create it.
         self.replicas.expect_replica(id);
     }
 
@@ -835,7 +838,7 @@ impl Broker {
             && self.cluster.controller_client().may_serve_metadata()
     }
 
-    /// Whether a Produce request may start. With a full disk it is refused at once and needs no budget.
+    /// Whether a Produce request may start. True if the disk is full: the request is then refused and needs no budget.
     pub(crate) fn has_proposal_room(&self) -> bool {
         self.replicas.has_full_disk() || self.replicas.proposed_bytes().has_room() && self.decompression.has_room()
     }

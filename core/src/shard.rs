@@ -1,7 +1,7 @@
 //! The core's interface to a driver. Routes inputs and makes no decisions.
 //!
-//! Contract with the driver: call [`Shard::handle`] any number of times, then [`Shard::poll`] once, unless all inputs
-//! could wait, and carry out the effects. Then wait for inputs, but not past [`Shard::next_deadline`]. After
+//! Contract with the driver: call [`Shard::handle`] any number of times, then [`Shard::poll`] once, unless no input was
+//! urgent, and carry out the effects. Then wait for inputs, but not past [`Shard::next_deadline`]. After
 //! [`crate::io::Effects::exit`] the shard must not be used.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub struct Shard {
     too_early: Vec<LinkId>,
     grace: StartupGrace,
     readiness: Readiness,
-    /// Calls of [`Shard::assert_invariants`] since the last one that checked.
+    /// Calls of [`Shard::assert_invariants`] that were skipped since the last real check.
     unchecked_turns: usize,
 }
 
@@ -48,10 +48,10 @@ struct Started {
     pending: Pending,
 }
 
-/// Whether clients wait while this node takes no requests.
+/// The grace period at start-up, during which clients are kept waiting rather than disconnected.
 #[derive(Clone, Copy, Debug)]
 enum StartupGrace {
-    /// The first turn is not over.
+    /// The grace period has not started yet. The first poll starts it.
     New,
     Until(Monotonic),
     /// Clients are disconnected, so that they try another node.
@@ -212,7 +212,7 @@ impl Shard {
             forget(&mut self.requests, broker, connection);
         }
         broker.advance(now, effects);
-        // Grant read credit first, before a new request renews a quota debt that has just ended.
+        // Grant read credit first: starting a request could throttle a client again whose throttle has just ended.
         self.sessions.admit(now, effects, |client, key| api::over_byte_rate_until(broker, now, client, key));
         loop {
             let mut moved = false;

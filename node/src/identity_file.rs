@@ -1,4 +1,4 @@
-//! Reads the identity file of a data directory for commands and settings. A running node reads it through its disk.
+//! Reads a data directory's identity file for commands and settings. A running node uses disk operations instead.
 
 use std::{
     fs, io,

@@ -27,7 +27,7 @@ use crate::settings::LogFormat;
 
 /// The maximum number of queued lines.
 const LINES_MAX: usize = 8192;
-/// One request may change thousands of access rules, and each gets a line.
+/// The most queued audit lines. Large, because one request may change thousands of ACLs and each gets a line.
 const AUDIT_LINES_MAX: usize = 1 << 17;
 /// How long a flush waits for queued lines.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -195,7 +195,7 @@ impl Pairs {
             Level::Info => "info",
             Level::Debug | Level::Trace => "debug",
         };
-        // Not one `json!` object, which would sort the members.
+        // Format the object by hand, because `json!` would sort its members.
         let (time, message) = (Timestamp(time), json!(record.msg().to_string()));
         write!(line, r#"{{"time":"{time}","level":"{level}","message":{message}"#)?;
         for (position, (key, value)) in self.pairs.iter().enumerate() {

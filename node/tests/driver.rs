@@ -1,6 +1,6 @@
 //! The driver around scripted cores: real sockets, real files, real threads.
 //!
-//! No test sleeps. To show that something does not happen, a test completes other work that would follow it.
+//! No test sleeps. To show that an event does not happen, a test waits for work that would finish after that event.
 
 use std::{
     io::{self, Read, Write},

@@ -144,7 +144,7 @@ fn a_cluster_grows_at_a_start_and_outlives_the_removal_of_a_node() {
     // The command removes its only bootstrap node.
     run(&grown, "node remove 1");
     grown.stop();
-    // The node's directory remains if Ctrl-C arrives before the node learns of its removal.
+    // Restore the directory, as if Ctrl-C had stopped the node before it learned of its removal.
     if !link.exists() {
         symlink(&files, &link).unwrap();
     }
@@ -210,7 +210,7 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     let sentence = fails_with(&large, &produce, 1);
     assert!(sentence.ends_with("over the limit of 1048576; --batch-bytes allows more"), "{sentence}");
 
-    // Without --exit a topic is followed; the count ends it.
+    // Without --exit the consumer keeps waiting for records, so --count is what stops it.
     let text = "first\nsecond\nthird";
     kauri(text, &["produce", "created-by-use", "--compression", "zstd"]);
     assert_eq!(kauri("", &["consume", "created-by-use", "--count", "2"]), "first\nsecond\n");

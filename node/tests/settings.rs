@@ -212,7 +212,7 @@ fn a_node_that_joins_derives_its_peer_address() {
     assert_eq!(place(&[(Key::PeerAdvertised, "outer:7"), (Key::PeerListen, "0.0.0.0:8")]), "0.0.0.0:8 outer:7");
 }
 
-/// A node that loses its disk gets its id back only if every build derives the same one.
+/// Every build must derive the same node id, or a node that loses its disk would restart under another id.
 #[test]
 fn an_automatic_id_is_listed_or_derived_from_the_peer_address() {
     let empty = tempfile::tempdir().unwrap();

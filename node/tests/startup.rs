@@ -1,11 +1,11 @@
-//! How soon a new cluster takes a record. It needs an optimised build: `.ci/run startup`.
+//! How soon a new cluster accepts its first record. The test needs an optimised build: `.ci/run startup`.
 #![expect(clippy::disallowed_methods, reason = "this test runs real nodes, and measures real time")]
 
 use std::time::{Duration, Instant};
 
 use kauri::testing::Cluster;
 
-/// Checks the fastest start: other load on the machine slows some starts, but a wait in the code slows all.
+/// Asserts on the fastest of several starts: machine load slows only some, but a delay in the code slows all.
 #[tokio::test]
 async fn the_first_record_is_delivered_within_200_ms() {
     let mut times = Vec::new();

@@ -1,4 +1,4 @@
-//! `kauri::testing::Cluster`, used as the test of a service uses it.
+//! Tests `kauri::testing::Cluster` in the way that an application's tests use it.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ const SILENCE: Duration = Duration::from_millis(1500);
 /// Tests that inspect the whole process hold the write lock.
 static PROCESS: RwLock<()> = RwLock::const_new(());
 
-/// Returns the offset.
+/// Produces one record and returns its offset.
 async fn send(bootstrap: &str, value: &str) -> i64 {
     let client = connect(bootstrap).await.expect("a node responds");
     client.send(TOPIC, value).await.expect("it is delivered").offset.expect("it is acknowledged")
@@ -89,7 +89,7 @@ async fn a_killed_leader_is_replaced_and_returns_with_its_records() {
     send(&cluster.bootstrap(), "after").await;
 
     cluster.restart(leader).await.unwrap();
-    // Without the restarted node there is no majority now.
+    // Kill a second node, so that a majority must include the restarted one.
     cluster.kill(leader % 3 + 1);
     send(&address, "last").await;
     assert_eq!(values(&address).await, ["before", "after", "last"]);
@@ -173,7 +173,7 @@ async fn a_dropped_cluster_leaves_nothing_whatever_state_its_nodes_are_in() {
     assert_eq!(node_threads(), 0, "a start that is cancelled ends its nodes");
 }
 
-/// The system lists a thread for a moment after it was joined, with the flag PF_EXITING.
+/// Counts node threads, except those flagged PF_EXITING: Linux briefly lists a thread even after it is joined.
 fn node_threads() -> usize {
     const EXITING: u64 = 4;
     let tasks = fs::read_dir("/proc/self/task").expect("the system lists threads").flatten();
@@ -208,7 +208,7 @@ async fn wrong_settings_are_named() {
     assert!(matches!(Cluster::start(0).await, Err(Error::Nodes(0))));
 }
 
-/// Runs itself in a process of its own, to see what the harness prints.
+/// Re-executes this test in a child process to capture the test harness's output.
 #[tokio::test]
 async fn the_log_is_shown_only_for_a_test_that_fails() {
     const OUTCOME: &str = "TEST_OUTCOME";

@@ -37,7 +37,7 @@ pub enum ClientInput {
 /// The actions that a client requests. The world drains them.
 #[derive(Debug, Default)]
 pub struct ClientEffects {
-    /// Sockets to connect to a host, as the cluster advertises it or as [`host`] names it.
+    /// Sockets to connect, each with a host name that the cluster advertised or that [`host`] returned.
     pub dials: Vec<(ClientSocket, String)>,
     pub sends: Vec<(ClientSocket, Vec<Bytes>)>,
     pub closes: Vec<ClientSocket>,

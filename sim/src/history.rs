@@ -34,7 +34,7 @@ pub enum Outcome {
         offset: Offset,
         at: Instant,
     },
-    /// The client library reported the record as delivered because of another response, and does not know its offset.
+    /// The client library inferred the delivery from a later batch's response, so the offset is unknown.
     Delivered,
     /// The record was acknowledged, and its topic was later deleted.
     Deleted,
@@ -54,7 +54,7 @@ pub struct Send {
 }
 
 impl Send {
-    /// The time that producers give the record, in milliseconds.
+    /// The record's timestamp: its send time in milliseconds.
     pub fn timestamp(&self) -> i64 {
         i64::try_from(self.invoked.0 / 1_000_000).expect("a run ends within centuries")
     }
@@ -180,7 +180,7 @@ pub struct CommitNumber(usize);
 pub struct History {
     sends: Vec<Send>,
     reads: Vec<Read>,
-    /// Successful responses to redirected consumers, per node and partition.
+    /// The number of successful follower fetches, per node and partition.
     follower_responses: BTreeMap<(usize, Partition), u64>,
     probes: Vec<Probe>,
     searches: Vec<Search>,
@@ -196,7 +196,7 @@ pub struct History {
     /// The committed offsets that members observed, as generation, offset and time.
     known_commits: BTreeMap<Partition, Vec<(i32, i64, Instant)>>,
     processed: BTreeMap<Partition, Processed>,
-    /// Records that their clients sent once more although they may have been stored.
+    /// Records that may be duplicated, because their producer resent them without deduplication.
     repeatable: BTreeSet<Value>,
     refusals: Vec<String>,
     breaches: Vec<String>,

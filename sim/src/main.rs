@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 mod command;
 
-/// Runs allocate heavily, and spent a quarter of their time in the system allocator.
+/// Uses mimalloc, because simulations spent a quarter of their time in the system allocator.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

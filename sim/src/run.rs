@@ -125,8 +125,8 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
         world.run_until(until)?;
     }
     let mut segments = check_segments(world, *healed);
-    // Allow more time: replicas with damage in the same chunk wait for each other, up to ten seconds per attempt, and
-    // consumers may not have read the newest records.
+    // Allow more time for segment repairs: replicas with damage in the same chunk wait up to ten seconds per attempt
+    // for each other, and consumers may not have read the newest records yet.
     while *healed && (segments.is_err() || !is_quiet(world)) && has_time(world) {
         until = until + HEAL_STEP;
         world.run_until(until)?;

@@ -1,4 +1,4 @@
-//! Copies the Rust blocks of each page into a module. Doc tests would not run the test functions in them.
+//! Copies the Rust code blocks of Markdown files into modules, because doc tests would not run their `#[test]`s.
 
 use std::{env, fs, io, path::Path};
 

@@ -1,4 +1,4 @@
-//! Moves partitions, changes the intent of nodes, and describes the balance of a cluster.
+//! Moves partitions, sets the requested state (intent) of nodes, and describes the balance of a cluster.
 //!
 //! Reassignments and features are Kafka's (KIP-455, KIP-584). Only Kauri supports the other operations.
 
@@ -122,7 +122,7 @@ pub struct Outage {
     pub partitions: Vec<(Str, i32)>,
     /// Other nodes of these groups that are down, behind or in maintenance.
     pub missing_nodes: Vec<i32>,
-    /// A group has too few other replicas, so it does not help to wait for the missing nodes.
+    /// A Raft group has too few replicas on other nodes for a majority, even if `missing_nodes` recover.
     pub has_too_few_replicas: bool,
 }
 
@@ -221,9 +221,9 @@ impl Admin {
 
     /// The Raft groups that a stop of these nodes would make unavailable. It changes nothing.
     ///
-    /// Before a stop, check, set [`NodeIntent::Maintenance`], and check again. The first check finds replicas that are
-    /// behind: the maintenance moves leaders, and a new leader needs up to 2 s to notice them. The second check finds
-    /// nodes whose maintenance began meanwhile, which count as stopped.
+    /// Before stopping nodes, call this, set [`NodeIntent::Maintenance`], and call this again. The first check finds
+    /// lagging replicas, which the second may miss: maintenance moves leaders, and a new leader needs up to 2 s to
+    /// notice lag. The second check finds other nodes that entered maintenance meanwhile, which count as stopped.
     ///
     /// A partition counts as unavailable during an election, so repeat a check that finds an outage, up to a deadline.
     /// That does not help with [`Outage::has_too_few_replicas`].

@@ -91,12 +91,13 @@ impl Call {
         Self { route, redirect: None, deadline: now + timeout, not_before: now, last_failure, is_uncertain: false }
     }
 
-    /// Sends only the next attempt to `node`, because that node may be gone.
+    /// Sends the next attempt to `node`. Later attempts use the normal route again, in case that node is down.
     pub(super) fn redirect(&mut self, node: i32) {
         self.redirect = Some(node);
     }
 
-    /// Fails with an explanation if `error` equals `of_repeat` and an earlier attempt may have caused it.
+    /// Fails with a hint if `error` is `of_repeat`, the code for a duplicate, and an earlier attempt may have
+    /// succeeded.
     pub(super) fn check_repeat(&self, error: ErrorCode, of_repeat: ErrorCode, effect: &str) -> Result<(), Failure> {
         if self.is_uncertain && error == of_repeat {
             let message = Some(format!("an earlier attempt of this call may have {effect}").into());

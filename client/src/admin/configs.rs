@@ -106,7 +106,7 @@ impl Admin {
             config_operation: if value.is_some() { SET } else { DELETE },
             value: value.map(Str::from),
         };
-        // Brokers refuse duplicate keys, so the last value wins.
+        // Brokers refuse duplicate keys, so send only the last value of each key.
         let configs = BTreeMap::from_iter(changes).into_iter().map(config).collect();
         let resources =
             vec![ChangedResource { resource_type: resource.code(), resource_name: resource.name(), configs }];

@@ -1,7 +1,7 @@
 //! The state machine behind [`Admin`](super::Admin): it finds the broker for each attempt and sends the request once.
 //!
-//! Owns the connections, the attempts and the offset searches in progress. Invariant: each ends by its deadline even if
-//! its future is not polled, so an idle future cannot keep the client from closing.
+//! Owns the connections, the attempts and the offset searches in progress. Invariant: an attempt or search ends by its
+//! deadline even if its future is not polled, so an idle future cannot keep the client from closing.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -55,7 +55,7 @@ pub(super) struct Attempt {
     pub(super) request: Request,
     pub(super) not_before: Monotonic,
     pub(super) deadline: Monotonic,
-    /// The reason that a timeout reports.
+    /// The latest failure, for the error message if the attempt times out.
     pub(super) last_failure: String,
     pub(super) reply: Reply,
 }
@@ -189,8 +189,8 @@ impl Attempt {
         if let Route::Coordinator(coordinator) = &self.route { Some(coordinator) } else { None }
     }
 
-    /// `None` while the attempt must wait. A controller, leader or coordinator is chosen only once it is connected, so
-    /// that the attempt follows the role to another broker.
+    /// The broker to send to, or `None` to wait. A controller, leader or coordinator is chosen only once it is
+    /// connected, so that a waiting attempt can switch brokers if the role moves.
     fn target(&mut self, now: Now, cluster: &mut Cluster) -> Result<Option<Target>, AdminError> {
         if self.deadline <= now.monotonic {
             let last = self.coordinator().and_then(Coordinator::last_failure).unwrap_or(&self.last_failure);
@@ -204,7 +204,7 @@ impl Attempt {
             Route::Node(node) => Some(Target::Node(*node)),
             Route::Controller => match cluster.metadata().controller {
                 Some(node) => cluster.prepare(node).then_some(Target::Node(node)),
-                // Brokers may know a controller that the metadata lacks.
+                // The metadata names no controller. Try any broker, which may know one.
                 None => Some(Target::Any),
             },
             Route::Coordinator(coordinator) => coordinator.reach(now, cluster),

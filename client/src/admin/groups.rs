@@ -87,7 +87,7 @@ impl Admin {
         let request = DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() };
         self.call(Route::group(group), request, |response| {
             let group = only(response.groups)?;
-            // Older versions have no error for a group that does not exist.
+            // Older versions of DescribeGroups report a missing group as "Dead", without an error.
             let is_missing = group.error_code.is_ok() && group.group_state == "Dead";
             let error = if is_missing { ErrorCode::GroupIdNotFound } else { group.error_code };
             check(error, group.error_message.as_ref()).map(|()| description(group))

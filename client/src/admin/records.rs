@@ -57,7 +57,7 @@ impl Admin {
 
     /// Deletes a partition's records before an offset. Returns the first offset that is left.
     pub async fn delete_records(&self, topic: &str, partition: i32, before: i64) -> Result<i64> {
-        // -1 means the high watermark when the request arrives, so a retry would delete more.
+        // Brokers read -1 as the current high watermark, so a retry could delete more records. Refuse it.
         if before < 0 {
             return Err(Error::Config(format!("{before} is no offset; Admin::offsets knows where the partition ends")));
         }

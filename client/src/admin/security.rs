@@ -1,6 +1,6 @@
 //! ACLs, SCRAM users and client quotas. Each operation is one request to any broker.
 //!
-//! Invariant: every change states its result and not a difference, so it is safe to repeat after a timeout.
+//! Invariant: every change sets an absolute value, not a delta, so it is safe to repeat after a timeout.
 
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ impl AclFilter {
     }
 }
 
-/// A change that was made.
+/// The result of a successful change to ACLs, users or quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changed {
     /// A message from the broker, for example that a node is down and applies the change later.
@@ -183,7 +183,7 @@ impl QuotaTarget {
         [(USER, self.user), (CLIENT_ID, self.client)].into_iter().filter_map(entity).collect()
     }
 
-    /// `None` for other kinds, such as Kafka's quotas by address.
+    /// `None` for entity types other than user and client id, such as Kafka's quotas by IP address.
     fn decode(entities: &[QuotaEntity]) -> Option<Self> {
         let mut target = Self::default();
         for entity in entities {

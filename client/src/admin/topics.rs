@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{Error, Result};
 
-/// Kafka reports a topic as unknown while it creates it. These attempts take about a second.
+/// Attempts to describe a topic that Kafka may still be creating. Together they take about a second.
 const CREATION_ATTEMPTS: u8 = 10;
 
 /// A result for each topic.
@@ -242,7 +242,7 @@ impl<T> Progress<T> {
             match result {
                 Ok(value) => self.done.extend(self.open.take(name).zip(Some(Ok(value)))),
                 Err(Failure::Final(error)) => self.done.extend(self.open.take(name).zip(Some(Err(error.into())))),
-                // The call must learn of a timeout, because that attempt may still take effect.
+                // Keep another topic's timeout as the retry reason: it shows that this attempt may still take effect.
                 Err(_) if matches!(retry, Failure::Retriable(ErrorCode::RequestTimedOut)) => {}
                 Err(failure) => retry = failure,
             }

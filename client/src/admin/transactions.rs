@@ -79,7 +79,7 @@ impl Admin {
 
     /// Fences the producer with this transactional id, and aborts its transaction unless the commit was decided.
     pub async fn fence_producer(&self, id: &str) -> Result<()> {
-        // The new epoch never writes, so any timeout will do.
+        // Nothing is written in the new producer epoch, so the transaction timeout does not matter.
         let request = InitProducerIdRequest {
             transactional_id: Some(id.into()),
             transaction_timeout_ms: 1,

@@ -145,7 +145,7 @@ impl Cluster {
         }
     }
 
-    /// Handles a close by the broker, which is the only sign that a client gets of missing TLS or a missing login.
+    /// Handles a connection closed by the broker. That is the only symptom of missing TLS or a missing login.
     pub(super) fn hang_up(&mut self, now: Now, id: ConnectionId) {
         let link = self.links.get(&id).filter(|link| !self.was_answered && link.connection.in_flight() > 0);
         match link.map(|link| link.connection.is_ready()) {

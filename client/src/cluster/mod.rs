@@ -87,9 +87,9 @@ pub struct ClusterConfig {
     /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
-    /// Brokers close connections that lack TLS or a login, but also when they stop. If all connections have been closed
-    /// for this long, calls fail with [the likely cause](AccessError::is_guess). With `None`, calls wait and their
-    /// timeout errors name that cause.
+    /// How long brokers may keep closing all connections before calls fail with [the likely
+    /// cause](AccessError::is_guess), missing TLS or login. A stopping broker closes connections too, hence the wait.
+    /// With `None`, calls run into their timeouts, whose errors name that cause.
     pub hang_up_patience: Option<Duration>,
 }
 
@@ -332,8 +332,8 @@ impl Cluster {
         self.metadata.learn_leader(topic, partition, leader.leader_id, leader.leader_epoch)
     }
 
-    /// Whether a call to the broker would be sent by the next `poll`, or fail there because the broker rejects this
-    /// client. If not, that one `poll` tries to connect or to log in.
+    /// Whether a call to the broker would be sent (or fail with a cached rejection) in the next `poll`, without
+    /// waiting. If not, the next `poll` starts to connect or to log in.
     pub fn prepare(&mut self, node: i32) -> bool {
         self.prepare_endpoint(Endpoint::Node(node))
     }
@@ -429,7 +429,7 @@ impl Cluster {
         self.send_control_frames(effects);
         self.send_queued(now, effects);
         let wanted = std::mem::take(&mut self.wanted);
-        // The cluster may be polled several times in one turn, each time with different wanted brokers.
+        // Several polls at the same instant may want different brokers, so keep the flag from the earlier polls.
         self.reaches_out = !wanted.is_empty() || is_again && self.reaches_out;
         for endpoint in wanted {
             if endpoint.node().is_none_or(|node| self.metadata.nodes.contains_key(&node)) {
@@ -590,7 +590,8 @@ impl Cluster {
                     self.answer(now, id, Err(CallError::Unreachable(self.last_failure.clone())));
                 }
                 CallState::Sent(connection) => {
-                    // A refresh has a short timeout, which may expire behind a slow request on a healthy connection.
+                    // A metadata refresh may time out behind a slow request. That does not mean that the connection is
+                    // stuck.
                     let link = &self.links[&connection];
                     let stuck = self.refresh.call != Some(id) || link.connection.oldest() == Some(id);
                     self.answer(now, id, Err(CallError::TimedOut));
@@ -639,7 +640,7 @@ impl Cluster {
         self.refresh.call = Some(self.enqueue(now, Route::To(endpoint), request.into(), timeout));
     }
 
-    /// Names all topics, or only the topics to create automatically, so that deleted topics are not created again.
+    /// Requests all tracked topics or, with auto-creation, only those never seen, so that none is recreated.
     fn metadata_request(&mut self) -> MetadataRequest {
         let is_turn = self.refresh.has_new_topic || self.refresh.named_all;
         let creates = self.creates_topics && is_turn && self.topics.values().any(|was_seen| !was_seen);

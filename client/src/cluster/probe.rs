@@ -26,7 +26,7 @@ pub(crate) struct Probe {
     cluster: Cluster,
     /// Failed connections are retried until this time.
     retry_until: Monotonic,
-    /// Ends the probe if bootstrap brokers respond but advertise no broker.
+    /// When the probe gives up if bootstrap brokers respond but advertise no broker.
     deadline: Monotonic,
     result: Option<Result<(), ProbeError>>,
 }

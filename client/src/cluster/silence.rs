@@ -73,7 +73,7 @@ impl Roles {
 }
 
 impl Cluster {
-    /// Another broker has taken over from this coordinator.
+    /// Notes that another broker has replaced `node` as the coordinator.
     pub(crate) fn replace_coordinator(&mut self, node: i32) {
         self.mark_replaced(Endpoint::Coordinator(node));
     }
@@ -106,7 +106,7 @@ impl Cluster {
             return;
         }
         link.silence.checked = Some(now.monotonic);
-        // The ApiVersions probes have no deadlines of their own.
+        // ApiVersions probes are not in `calls` and have no deadlines, so check their timeout here.
         let is_overdue = link.connection.oldest().is_some_and(|call| !self.calls.contains_key(&call))
             && now.monotonic.since(link.silence.since) >= self.config.request_timeout;
         if link.silence.is_replaced || is_overdue {

@@ -1,7 +1,7 @@
 //! The followers that leaders have sent this consumer to (KIP-392).
 //!
-//! Invariant: no follower stalls a partition. After an error the partition returns to its leader. Leaders cannot tell
-//! that a follower is unreachable from here, so the consumer then omits its rack for a while.
+//! Invariant: a failing follower never stalls a partition: after an error the consumer fetches from the leader. If a
+//! follower is unreachable, the consumer also omits its rack for a while, or the leader would redirect it again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,11 +10,11 @@ use kauri_protocol::wire::Str;
 use super::{config::ConsumerConfig, session::TopicPartition};
 use crate::{cluster::Cluster, io::Monotonic, metadata::PartitionLeader};
 
-/// A partition returns to its leader after this time, as in Kafka's consumer.
+/// How long a redirect to a follower lasts before the leader is used again, as in Kafka's consumer.
 const REDIRECT_LIFETIME: Duration = Duration::from_secs(300);
 /// A follower without a ready connection for this long counts as unreachable.
 const CONNECT_MAX: Duration = Duration::from_secs(3);
-/// Requests name no rack for this long after a follower was unreachable.
+/// After a follower was unreachable, fetches omit the rack for this long, so that leaders serve them.
 const SUSPENSION: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ impl Followers {
         self.redirects.remove(place);
     }
 
-    /// All partitions return to their leaders, and stay there for a while.
+    /// Fetches all partitions from their leaders for the next [`SUSPENSION`].
     pub(super) fn suspend(&mut self, now: Monotonic) {
         *self = Self { suspended_until: now + SUSPENSION, ..Self::default() };
     }

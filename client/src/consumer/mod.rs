@@ -61,7 +61,7 @@ impl Broker {
 #[derive(Debug)]
 struct Fetch {
     call: CallId,
-    /// The generation and offset requested for each partition, to detect stale responses.
+    /// Each partition's generation (a seek changes it) and requested offset, to detect stale responses.
     asked: BTreeMap<TopicPartition, (u64, i64)>,
     /// The partitions fetched from this broker as a follower.
     followed: BTreeSet<TopicPartition>,
@@ -77,7 +77,7 @@ pub struct Consumer {
     config: ConsumerConfig,
     cluster: Cluster,
     offsets: Offsets,
-    /// Offset searches for start positions. The results of other searches go to the caller.
+    /// Offset searches for start positions, as opposed to searches that the caller began with `find_offset`.
     starts: BTreeMap<SearchId, TopicPartition>,
     searched: VecDeque<(SearchId, SearchResult)>,
     partitions: BTreeMap<TopicPartition, Partition>,
@@ -162,7 +162,7 @@ impl Consumer {
         self.changed = true;
     }
 
-    /// Reads a partition from `start` on. An assigned partition starts over.
+    /// Reads a partition from `start` on. If it is already assigned, its position is reset.
     pub fn assign(&mut self, topic: &str, partition: i32, start: Start) {
         let place = (Str::from(topic), partition);
         self.cluster.want_topic(&place.0);
@@ -231,7 +231,7 @@ impl Consumer {
         self.partitions.get(&(Str::from(topic), partition))?.position
     }
 
-    /// The last fetched high watermark. With a rack, the highest from any replica since the position was set.
+    /// The last fetched high watermark. If a rack is configured, the highest from any replica since the last seek.
     pub fn high_watermark(&self, topic: &str, partition: i32) -> Option<i64> {
         self.partitions.get(&(Str::from(topic), partition))?.high_watermark
     }
@@ -251,7 +251,7 @@ impl Consumer {
         }
     }
 
-    /// The next record, over all partitions. An error ends its partition, see [`Consumer::next_error`].
+    /// The next record of any partition. An error stops the affected partition; see [`Consumer::next_error`].
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
         loop {
             let (mut batch, generation) = self.take_current()?;
@@ -306,7 +306,8 @@ impl Consumer {
         records
     }
 
-    /// The next batch of any partition. The position moves past it at once; only the batch reports damaged records.
+    /// The next batch of any partition. The position moves past it at once; damaged records surface when it is
+    /// iterated.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
         let (batch, _) = self.take_current()?;
         let place = (batch.topic.clone(), batch.partition);
@@ -455,7 +456,8 @@ impl Consumer {
                 let id = self.offsets.search(now, &place.0, place.1, at, None);
                 *search = Some(id);
                 self.starts.insert(id, place.clone());
-                // The partition counts as failing until its start is found. The search supplies the reason.
+                // The partition counts as failing until its start offset is found. `failing` gets the reason from the
+                // search.
                 partition.failed(now, String::new());
             }
         }
@@ -528,7 +530,7 @@ impl Consumer {
         plans.sort_by_key(|(node, _)| self.brokers.get(node).map_or(0, |broker| broker.asked));
         for (node, wants) in plans {
             if free < bytes {
-                // Keep freed space for this broker, which has waited longest.
+                // The buffer has no room. This broker has waited longest, so no other may fetch before it.
                 break;
             }
             let broker = self.brokers.entry(node).or_default();
@@ -703,7 +705,7 @@ impl Consumer {
                     OffsetReset::Fail => return self.stop(place, ConsumeError::OutOfRange { offset }),
                 };
                 if partition.position == Some(offset) {
-                    // This also drops the batch that was read last, which would set the old position again.
+                    // `assign` also drops the current batch, which would otherwise restore the old position.
                     self.assign(&place.0, place.1, start);
                 } else {
                     // Retry after the buffered records are consumed.

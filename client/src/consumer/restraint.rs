@@ -16,12 +16,12 @@ pub(super) struct FetchSizeLimit {
 }
 
 impl FetchSizeLimit {
-    /// Scales the configured size down to the current limit.
+    /// Returns the configured fetch size `bytes`, halved `halvings` times.
     pub(super) fn limit(&self, bytes: usize) -> usize {
         (bytes >> self.halvings).max(1)
     }
 
-    /// Records a response with `bytes` of records, out of `allowed`.
+    /// Notes a timely fetch response that held `bytes` of records when the size limit was `allowed`.
     pub(super) fn came_in_time(&mut self, bytes: usize, allowed: usize) {
         if bytes < allowed / 2 {
             return;

@@ -226,7 +226,7 @@ impl Commits {
         self.call.is_some_and(|asked| asked.id == call)
     }
 
-    /// `generation` is the current generation, if known.
+    /// Handles the outcome of OffsetCommit. `generation` is the group's current generation, if known.
     pub(super) fn take_answer(
         &mut self,
         now: Now,

@@ -28,7 +28,7 @@ pub struct GroupConfig {
     /// If it leads the group, partitions added during its absence are assigned only by the next rebalance.
     pub instance_id: Option<Str>,
     /// The supported assignors, in order of preference. The group picks one that all members support. Rebalances are
-    /// cooperative only if all of these are.
+    /// cooperative only if all listed assignors are cooperative.
     pub assignors: Vec<Assignor>,
     pub commits: CommitMode,
     /// The start of partitions without a committed offset. The default is the earliest offset, unlike in Kafka's

@@ -37,7 +37,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const TOPICS_MAX: Duration = Duration::from_secs(5);
 /// How often the leader checks whether a missing topic has been created.
 const MISSING_PAUSE: Duration = Duration::from_secs(1);
-/// The minimum timeout of JoinGroup, which coordinators hold for seconds even if all members are quick.
+/// The minimum timeout of JoinGroup. Coordinators may delay the response for seconds even in a healthy group.
 const JOIN_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 
 /// The fields that identify this member in requests to the coordinator.
@@ -88,13 +88,13 @@ struct LeaderState {
     skip: bool,
     /// The deadline for the metadata of subscribed topics.
     until: Monotonic,
-    /// Metadata of this generation or older may be stale.
+    /// The metadata refresh count when this member became leader. It waits for a later refresh before it assigns.
     metadata_after: u64,
     /// The partition counts that were assigned. `compared` is the metadata generation last checked against them.
     partitions: BTreeMap<Str, i32>,
     compared: u64,
-    /// The coordinator keeps the first assignment of a generation, even if its response is lost. A repeated request
-    /// must carry the same one, or `partitions` would count unassigned partitions.
+    /// The assignment sent in SyncGroup. A retry must repeat it: the coordinator keeps a generation's first assignment,
+    /// so a recomputed one could make `partitions` count partitions that no member got.
     sent: Option<Vec<SyncGroupRequestAssignment>>,
 }
 
@@ -228,7 +228,7 @@ impl Membership {
         self.abandon();
     }
 
-    /// Sends the next request that is due. `owned` is `Some` if the member may join, and returns its partitions.
+    /// Sends the next request that is due. `owned` lists the member's partitions; `None` forbids joining.
     pub(super) fn advance(
         &mut self,
         now: Now,
@@ -263,7 +263,7 @@ impl Membership {
             Phase::Member if self.beat_at <= now.monotonic => Step::Heartbeat,
             Phase::Outside | Phase::Member | Phase::Left => return Ok(()),
         };
-        // A join may be held on the coordinator's own connection.
+        // A pending JoinGroup may block the coordinator connection. In that case use the shared connection.
         let reach =
             if step == Step::Leave || self.identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
         let Some(target) = reach(coordinator, now, cluster) else { return Ok(()) };
@@ -273,7 +273,7 @@ impl Membership {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 (self.identity.joins, self.repeats_join) = (true, false);
-                // Rebalances may take `processing_time_max`. Repeat the join sooner, to detect dead connections.
+                // Time out and rejoin before a long rebalance ends, or a dead connection would go unnoticed.
                 (request, patience.max(JOIN_TIMEOUT_MIN))
             }
             Step::Sync => match self.sync(now, cluster)? {
@@ -345,7 +345,7 @@ impl Membership {
         Ok(request.into())
     }
 
-    /// `None` for a leader that has to wait for metadata.
+    /// Builds the SyncGroup request. `None` if this member leads the group and still waits for metadata.
     fn sync(&mut self, now: Now, cluster: &mut Cluster) -> Result<Option<Request>, GroupError> {
         let assignments = match &mut self.lead {
             None => Vec::new(),
@@ -448,7 +448,7 @@ impl Membership {
             }
         };
         if step == Step::Leave && !error.is_retriable() {
-            // Success and all non-retriable errors end the membership.
+            // LeaveGroup ends the membership, whether it succeeds or fails with a non-retriable error.
             self.phase = Phase::Left;
             self.identity.member_id = Str::default();
             return Ok(None);
@@ -543,7 +543,7 @@ impl Membership {
         Ok(None)
     }
 
-    /// The coordinator does not know this member in its generation.
+    /// Handles an error which says that the coordinator no longer knows this member in its generation.
     pub(super) fn lose(&mut self, error: ErrorCode) -> Change {
         if error == ErrorCode::UnknownMemberId {
             self.identity.member_id = Str::default();
@@ -553,7 +553,7 @@ impl Membership {
     }
 }
 
-/// Whether it is known that the topic exists, or that it does not.
+/// Whether the metadata has a definite result for the topic, as opposed to none or a transient error.
 fn is_settled(cluster: &Cluster, topic: &Str) -> bool {
     let error = cluster.metadata().topics.get(topic).map(|topic| topic.error);
     error.is_some_and(|error| !error.is_retriable() || error == ErrorCode::UnknownTopicOrPartition)

@@ -46,7 +46,7 @@ use crate::{
 
 /// How long the final commit may delay the release of partitions.
 const LAST_COMMIT_MAX: Duration = Duration::from_secs(10);
-/// The time limit for closing. After it, the member's session has to expire.
+/// The time limit for closing. If it passes, the group removes the member only when its session expires.
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 
 /// A fatal error of a group consumer.
@@ -74,7 +74,7 @@ pub enum Rebalance {
     Lost(BTreeSet<(Str, i32)>),
 }
 
-/// The member that commits offsets in a transaction. They are refused if it has missed a rebalance (KIP-447).
+/// Identifies a group member in a transactional offset commit, which fails if it has missed a rebalance (KIP-447).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMetadata {
     pub group: Str,
@@ -163,7 +163,7 @@ pub struct GroupConsumer {
     in_progress: Vec<(TopicPartition, i64)>,
     /// The consumer was closed while the application held records, so these are not committed.
     has_abandoned: bool,
-    /// The membership in which the last record was returned.
+    /// The member id and generation at the time when the last record was returned.
     handed_out_to: GroupMetadata,
     /// Since when the application has had records or events to process.
     busy_since: Option<Monotonic>,
@@ -228,7 +228,7 @@ impl GroupConsumer {
         self.membership.identity().map(|identity| (&identity.member_id, identity.generation))
     }
 
-    /// The membership in which the last record was returned, for committing its offset in a transaction.
+    /// The member id and generation as of the last returned record, for committing its offset in a transaction.
     pub fn group_metadata(&self) -> &GroupMetadata {
         &self.handed_out_to
     }
@@ -267,8 +267,8 @@ impl GroupConsumer {
         self.changed = true;
     }
 
-    /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application had its records:
-    /// the next owner then begins at this offset, or at the last commit if `start` is not an offset.
+    /// See [`Consumer::seek`]. It also works for a partition that was revoked while the application was processing its
+    /// records: the next owner then begins at `start`, or at the last commit if `start` is not an offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
         let place = (Str::from(topic), partition);
         let release = self.release.as_mut().filter(|release| release.stage < Stage::Returned);
@@ -375,7 +375,7 @@ impl GroupConsumer {
         if self.has_lost() || !offsets.keys().all(is_ours) {
             return self.commits.refuse();
         }
-        // The next automatic commit must not go back to the start of the batch.
+        // Advance `in_progress` too, or the next automatic commit would go back to the start of the batch.
         for (place, from) in &mut self.in_progress {
             *from = offsets.get(place).map_or(*from, |offset| *offset.max(from));
         }
@@ -397,7 +397,7 @@ impl GroupConsumer {
                 self.in_progress.clear();
             }
             self.has_abandoned = !self.in_progress.is_empty();
-            // The final commits belong to the current generation.
+            // Stop rejoining, so that the final commits are sent in the current generation.
             self.membership.stop_joining();
         }
     }
@@ -449,7 +449,7 @@ impl GroupConsumer {
             self.busy_since.map(|since| since + self.config.processing_time_max),
             if let Lifecycle::Closing { until } = self.lifecycle { until } else { None },
         ];
-        // Deadlines up to the last poll are blocked on other events.
+        // Skip past deadlines: the last poll saw them, so their work waits for another event, not for a timer.
         let mine = mine.into_iter().flatten().filter(|at| *at > polled);
         mine.chain(self.consumer.next_deadline()).min()
     }
@@ -495,7 +495,7 @@ impl GroupConsumer {
                 (known.generation, known.member_id) = (now.generation, now.member_id.clone());
                 known.instance_id.clone_from(&now.instance_id);
             }
-            // The member has no generation, so use an invalid one that the coordinator refuses.
+            // The member is not in the group. An invalid generation makes a transactional commit fail.
             None => known.generation = i32::MAX,
         }
         if self.in_progress.iter().all(|(busy, _)| *busy != place) {
@@ -558,7 +558,7 @@ impl GroupConsumer {
     fn take_assignment(&mut self, assignment: BTreeSet<TopicPartition>) {
         let given_back: BTreeSet<TopicPartition> =
             self.reading.keys().filter(|place| !assignment.contains(*place)).cloned().collect();
-        // A revoked partition that was never started reaches its new owner only after this member rejoins.
+        // Rejoin even if a revoked partition was not being read yet: only then does its new owner get it.
         if self.starting.iter().any(|place| !assignment.contains(place)) {
             self.membership.join_again();
         }
@@ -639,7 +639,7 @@ impl GroupConsumer {
             return self.commits.give_up();
         }
         self.check_processing_time(now);
-        // Must precede the release: an eager member revokes all partitions even if it starts the rebalance.
+        // This may start a rebalance, so it precedes `advance_release`: an eager member must revoke before joining.
         self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
         self.advance_release(now);
@@ -670,9 +670,9 @@ impl GroupConsumer {
         }
     }
 
-    /// Leaves the group if the application exceeds `processing_time_max`, and rejoins when it returns.
+    /// Leaves the group if the application exceeds `processing_time_max`, and rejoins when it reads again.
     fn check_processing_time(&mut self, now: Now) {
-        // Unread records start the timer too. A waiting application takes them at once, which resets it.
+        // Unread records start the processing timer too. If the application is waiting, it takes them and resets it.
         if !self.rebalances.is_empty() || self.consumer.has_records() {
             self.busy_since.get_or_insert(now.monotonic);
         }

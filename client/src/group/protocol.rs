@@ -64,7 +64,7 @@ pub(super) fn encode_assignment(partitions: &BTreeSet<TopicPartition>) -> Result
     Ok(writer.into_bytes())
 }
 
-/// A member that the leader left out gets empty bytes.
+/// Decodes a member's assignment. Empty bytes mean that the group's leader assigned it nothing.
 pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     if bytes.is_empty() {
         return Ok(BTreeSet::new());

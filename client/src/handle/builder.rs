@@ -17,7 +17,7 @@ use crate::{
 };
 
 const DEFAULT_PORT: u16 = 9092;
-/// More than the header of a batch and the framing of a record.
+/// An upper bound for the size of a batch header plus the framing of one record.
 const RECORD_OVERHEAD_BYTES: usize = 1024;
 
 /// The settings of a [`Client`]; made by [`Client::builder`] or `Builder::from_env`.

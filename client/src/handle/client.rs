@@ -34,7 +34,7 @@ pub(super) struct Inner {
     pub(super) drivers: Drivers,
     producer: OnceLock<Owner<ProducerTask>>,
     admin: OnceLock<Admin>,
-    /// How many failed records some clone has reported.
+    /// The highest count of failed records that any clone of the client has reported from `flush`.
     reported: AtomicU64,
 }
 
@@ -108,8 +108,8 @@ impl Client {
     /// Sends all buffered records without lingering, and waits for their results.
     ///
     /// # Errors
-    /// [`Error::Flush`] if records have failed that were [enqueued](Sending::enqueue) or whose future was dropped,
-    /// through any clone. Each clone reports a failure once, so give each task that flushes a clone of its own.
+    /// [`Error::Flush`] if a record has failed that was [enqueued](Sending::enqueue) or whose future was dropped,
+    /// whichever clone sent it. Each clone reports a failure once, so give each task that flushes its own clone.
     ///
     /// # Cancel safety
     /// Cancel safe: the records are still sent, and the next call reports the failures.
@@ -189,7 +189,7 @@ impl Inner {
 }
 
 impl Clone for Client {
-    /// The clone's first flush reports the failures that no clone had reported when it was made, and later ones.
+    /// The new clone's `flush` reports all failures except those that were reported before this call.
     fn clone(&self) -> Self {
         Self { inner: Arc::clone(&self.inner), reported: self.inner.reported.load(Ordering::Acquire).into() }
     }

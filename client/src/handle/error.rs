@@ -189,7 +189,7 @@ impl Error {
         match self {
             Self::Produce(failure) => failure.outcome == Outcome::Unknown,
             Self::Transaction(error) => error.is_fatal(),
-            // These may be about several records or partitions.
+            // These errors may cover several records or partitions, some of which may have succeeded.
             Self::Flush { .. } | Self::Commit(_) => true,
             Self::Admin(AdminError::TimedOut { .. } | AdminError::Closed) => true,
             _ => false,

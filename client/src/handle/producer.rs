@@ -201,7 +201,7 @@ impl Drop for Deliveries<'_> {
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.task.with(|state| {
-            // A smaller record behind it may fit.
+            // Wake the driver: the next queued record may be small enough to fit into the send buffer.
             if state.machine.line.remove(&self.number).is_some() {
                 state.wake_driver();
             }
@@ -236,9 +236,9 @@ pub(super) struct ProducerTask {
     /// Records that wait for room, by ticket.
     line: BTreeMap<u64, Queued>,
     next_ticket: u64,
-    /// How many records have failed for `flush` to report, and the last failure.
+    /// The total number of failed records that `flush` must report, and the last failure.
     failures: Option<(u64, Error)>,
-    /// The count and the last of the failures for the next `tracing` event.
+    /// The number of failures not logged yet, and the last of them, for the next `tracing` event.
     unlogged: Option<(usize, Error)>,
     is_closing: bool,
     budget: Budget,
@@ -305,7 +305,7 @@ impl ProducerTask {
             };
             any |= entered.is_ok();
             let entered = entered.map(|id| drop(self.waiting.insert(id, first.waiter)));
-            // The receiver lives as long as the ticket.
+            // The receiver still exists: dropping its `Ticket` would have removed the record from the queue.
             let _ = first.told.send(entered);
         }
         any

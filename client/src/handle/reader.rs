@@ -36,7 +36,7 @@ pub(super) enum Source {
 /// The offsets returned since the last transaction ended.
 #[derive(Debug)]
 pub(super) struct Consumed {
-    /// The membership as of the first record, so that the group refuses the offsets if it has rebalanced since.
+    /// The member id and generation as of the first record, so that the commit fails after any later rebalance.
     pub(super) member: GroupMetadata,
     pub(super) offsets: BTreeMap<(Str, i32), Range<i64>>,
 }
@@ -50,7 +50,7 @@ pub(super) struct ReaderTask {
     consumed: Option<Consumed>,
     /// The subscription was rewound after an abort and has returned no record since.
     pub(super) is_rewound: bool,
-    /// The number of ending transactions that carry this subscription's offsets.
+    /// The number of committing or aborting transactions that include this subscription's offsets.
     pub(super) holds: usize,
     /// The last logged failure of a group request.
     last_failure: Option<String>,
@@ -94,7 +94,7 @@ impl ReaderTask {
         }
     }
 
-    /// An error that has stopped a partition. A missing topic is waited for: a broker may lag behind its creation.
+    /// The next error that has stopped a partition. Skips missing-topic errors: a broker may not know a new topic yet.
     pub(super) fn next_error(&mut self) -> Option<PartitionError> {
         loop {
             let error = self.consumer().next_error()?;
@@ -165,7 +165,7 @@ impl Shared<ReaderTask> {
         })
     }
 
-    /// Undoes `hold`, and rewinds to the records of `aborted`.
+    /// Undoes `hold`. After an abort, rewinds so that the records in `aborted` are returned again.
     pub(super) fn release(&self, aborted: Option<Consumed>) {
         self.with(|state| {
             state.machine.holds -= 1;

@@ -18,7 +18,7 @@ use crate::{
     group::{CommitMode, GroupConfig, GroupConsumer},
 };
 
-/// A process that is killed and restarted waits this long for its own partitions. Kafka's Java client has 45 seconds.
+/// A consumer that restarts after a crash waits this long to get its partitions back. Kafka's default is 45 s.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The settings of a [`Subscription`]; made by [`Client::subscribe`](crate::Client::subscribe). Await it to start.
@@ -36,7 +36,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Subscribe {
     client: Arc<Inner>,
     consumer: ConsumerConfig,
-    /// Also holds the topics and the start of a subscription without a group.
+    /// The group's settings. Its topics and start position also apply to a subscription without a group.
     group: GroupConfig,
     has_group: bool,
     /// The name of a chosen setting that requires a group.

@@ -103,8 +103,8 @@ impl Subscription {
 
     /// As [`Subscription::next`], but returns `None` once the subscription has caught up: its position has reached each
     /// of these offsets, given as topic, partition and offset. That may happen without a record, because transaction
-    /// markers take offsets, too. Until then, records beyond the offsets may come. A partition that is not assigned is
-    /// waited for.
+    /// markers take offsets, too. Until then, records beyond the offsets may come. If a listed partition is not
+    /// assigned, the call waits until it is.
     ///
     /// # Errors
     /// The errors of the stream, and [`Error::Closed`] if it has ended.
@@ -147,8 +147,8 @@ impl Subscription {
         self.wait_for_commit(|member, now| member.commit_offsets(now, offsets, self.timeout)).await
     }
 
-    /// Sets a partition's position. Automatic commits follow it, so seeking to a failed record keeps that record
-    /// uncommitted, even if the partition was revoked meanwhile. Fails if the partition is not assigned.
+    /// Sets a partition's position, which automatic commits then store. So seeking back to a failed record keeps it
+    /// uncommitted, even if the partition was revoked during its processing. Otherwise the partition must be assigned.
     pub fn seek(&self, topic: &str, partition: i32, start: Start) -> Result<()> {
         self.change(topic, partition, |source| match source {
             Source::Group(member) => member.seek(topic, partition, start),
@@ -211,9 +211,9 @@ impl Subscription {
         Some((self.task.now().monotonic.since(failing.since), failing.last))
     }
 
-    /// Asks a partition's leader up to which offset this subscription could read now. That is before the first open
-    /// transaction, unless it reads uncommitted records; [`Admin::offsets`](crate::Admin::offsets) has the end of all
-    /// acknowledged records. [`Subscription::next_until`] reads up to either.
+    /// Fetches the offset up to which this subscription could read now: the last stable offset, or the high watermark
+    /// if it reads uncommitted records. [`Admin::offsets`](crate::Admin::offsets) always returns the high watermark.
+    /// [`Subscription::next_until`] can read up to either offset.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -234,8 +234,8 @@ impl Subscription {
     /// last record has failed, use [`Subscription::abandon`] instead.
     ///
     /// # Errors
-    /// The last commit failed, or the subscription had ended without it, so some records will be delivered again. The
-    /// subscription is closed in any case.
+    /// The final commit failed, or the subscription had already ended without one, so some records will be delivered
+    /// again. The subscription is closed in any case.
     ///
     /// # Cancel safety
     /// Once polled, closing goes on in the background. Before that, dropping the future drops the subscription.
@@ -296,7 +296,7 @@ impl Subscription {
                 return None;
             }
             let next = task.next_error().map(|error| Err(error.into())).or_else(|| take(task).map(Ok));
-            // A damaged batch is found when it is opened.
+            // Check for errors again: trying to take a record may have revealed a damaged batch.
             let next = next.or_else(|| task.next_error().map(|error| Err(error.into())));
             let next = next.or_else(|| Some(Err(task.member()?.failure()?.clone().into())));
             if task.wants_poll() {

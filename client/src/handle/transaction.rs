@@ -2,7 +2,7 @@
 //!
 //! Invariant: a subscription hands out no record while a transaction with its offsets ends, and rewinds to the
 //! committed offsets unless the transaction commits. The driver does both, so no dropped future skips or repeats a
-//! record. A subscription's lock is taken within the producer's, never the other way round.
+//! record. Lock order: the producer first, then the subscription.
 
 use std::{
     pin::Pin,
@@ -220,8 +220,8 @@ impl<'t> Transaction<'t> {
     /// Commits, after all records are acknowledged.
     ///
     /// # Errors
-    /// The transaction has aborted, unless [`Error::may_have_succeeded`]. Then this producer is of no further use, and
-    /// the next one with the same id settles the transaction.
+    /// An error means that the transaction has aborted, unless [`Error::may_have_succeeded`] is true. In that case this
+    /// producer is unusable, and the next producer with the same id completes the transaction.
     ///
     /// # Cancel safety
     /// The commit begins with this call and continues if the future is dropped; see [`Transactions::last_result`].
@@ -329,7 +329,7 @@ struct Ending {
 struct TransactionTask {
     producer: TransactionalProducer,
     ending: Option<Ending>,
-    /// The last commit had records and no offsets, while its subscription was about to hand out aborted records again.
+    /// The last commit was refused: after an abort, the application resent its output without rereading the input.
     is_repeated: bool,
     closes_until: Option<Monotonic>,
     is_given_up: bool,

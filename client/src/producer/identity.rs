@@ -1,7 +1,7 @@
 //! Obtains and renews the producer id and epoch of an idempotent producer (KIP-98).
 //!
-//! An abandoned identity keeps its id and gets a higher epoch (KIP-360). A partition that has seen the new epoch
-//! refuses a failed batch still in transit. With a new id, that batch could be written after later records.
+//! To reset its sequence numbers, the producer keeps its id and raises its epoch (KIP-360). A partition that has seen
+//! the new epoch refuses a failed batch still in transit. With a new id, that batch could be written late.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -39,7 +39,7 @@ impl IdentityState {
         }
     }
 
-    /// Whether batches cannot be numbered yet.
+    /// Whether the producer still lacks the id that it needs to give batches sequence numbers.
     pub(super) fn is_missing(&self) -> bool {
         matches!(self, Self::Wanted { .. } | Self::Asked(_))
     }

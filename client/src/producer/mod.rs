@@ -47,7 +47,7 @@ use crate::{
     io::{Effects, Input, Monotonic, Now, milliseconds},
 };
 
-/// The memory overhead of a record that waits for its partition.
+/// The memory overhead of a record whose partition has not been chosen yet.
 const UNPLACED_OVERHEAD_BYTES: usize = size_of::<Unplaced>();
 /// The interval between metadata requests for an unknown topic.
 const PAUSE_FOR_TOPIC: Duration = Duration::from_millis(100);
@@ -62,12 +62,12 @@ struct Topic {
     slots: BTreeMap<i32, Slot>,
     /// 0 while unknown.
     partition_count: i32,
-    /// The highest count ever seen. These partitions may return if the topic is created again.
+    /// The highest partition count ever seen. A deleted topic may be created again with that many partitions.
     partition_count_max: i32,
     sticky: Sticky,
     /// Records that wait for the partition count, and all records sent after them.
     unplaced: VecDeque<(Monotonic, Unplaced)>,
-    /// When brokers first reported the topic as unknown. That request may have started its creation.
+    /// When a Metadata response first reported the topic as unknown. Auto-creation may have begun then.
     missing_since: Option<Monotonic>,
     /// When to refresh the metadata of an unknown topic.
     ask_at: Monotonic,
@@ -173,7 +173,7 @@ impl Producer {
         let id = SendId(self.next_id);
         let timestamp = record.timestamp.unwrap_or(now.wall_ms);
         let partition = match (record.partition, record.key) {
-            // A record with an explicit partition also waits, because an earlier one may get that partition.
+            // A record with an explicit partition also queues, or it could overtake an earlier unplaced record.
             (partition, _) if partition.is_none() && topic.partition_count == 0 || !topic.unplaced.is_empty() => {
                 let charge = bytes + UNPLACED_OVERHEAD_BYTES;
                 topic.unplaced.push_back((now.monotonic, Unplaced::new(id, &record, timestamp, charge)));
@@ -396,8 +396,8 @@ impl Producer {
 
     /// Handles a metadata refresh, and fails the records of topics and partitions that do not exist.
     ///
-    /// Any one response may be outdated. So each record waits for [`MISSING_TIMEOUT`] itself, and a partition must be
-    /// missing from as many responses as there are brokers, which are asked in turn.
+    /// A single Metadata response may be stale. So a record fails only after waiting for [`MISSING_TIMEOUT`], and a
+    /// partition must be absent from as many responses as there are brokers, which are queried round-robin.
     fn follow_metadata(&mut self, now: Now) {
         let (mut changed, brokers) = (Vec::new(), self.cluster.metadata().nodes.len());
         for (name, topic) in &mut self.topics {

@@ -1,9 +1,9 @@
 //! The batches of one partition on their way to the broker, and the sequence numbers that they carry.
 //!
-//! Invariant: batches are sent in the order in which they were filled. A batch that was sent before is sent again only
-//! at the head and alone, with the bytes it had, so that the broker recognises it. A batch gets another producer
-//! identity only if every response so far proves that it was not written; otherwise it fails with an unknown outcome,
-//! because sending it under another identity might write it twice.
+//! Invariant: batches are sent in the order in which they were filled. A batch that was sent before is resent
+//! unchanged, only from the head of the queue and with no other batch in flight, so that the broker recognises it. A
+//! batch gets another producer identity only if every response so far proves that it was not written; otherwise it
+//! fails with an unknown outcome, because sending it under another identity might write it twice.
 //!
 //! Brokers accept any sequence number from an unknown producer. So the first batch under an identity, or after a long
 //! silence, is sent alone: if it were refused, the next batch would be accepted out of order.
@@ -76,7 +76,7 @@ enum Content {
     Fresh(BatchBuilder),
     /// Carries the partition's identity, or none if the producer is not idempotent.
     Stamped { bytes: Bytes, producer: Producer },
-    /// Certainly not written under its abandoned identity, and waiting for a new one.
+    /// Known not to be written under the old producer id and epoch, and waiting to be stamped with new ones.
     Unstamped(Bytes),
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Partition {
     in_flight: usize,
     in_flight_node: Option<i32>,
     identity: Option<Identity>,
-    /// New batches do not get the identity, which is dropped with the last batch that carries it.
+    /// The producer id and epoch are not used for new batches, and are dropped once no batch carries them.
     abandoned: bool,
     next_sequence: i32,
     /// When the broker last acknowledged a batch under this identity.
@@ -122,7 +122,7 @@ pub(super) struct Partition {
 /// The metadata responses that lacked a partition while its oldest unsent record waited.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Missing {
-    /// The time of the first such response, at which the open batch was sealed.
+    /// When the first metadata response lacked the partition. The open batch was sealed at that time.
     pub(super) since: Monotonic,
     pub(super) responses: usize,
 }
@@ -249,7 +249,7 @@ impl Partition {
         self.queue.iter().any(|batch| batch.call.is_none()) || self.open.as_ref().is_some_and(|open| open.due)
     }
 
-    /// Handles the linger and delivery timeouts. Returns an identity that has been abandoned.
+    /// Handles the linger and delivery timeouts. Returns the producer id and epoch if they must be replaced.
     pub(super) fn wake(&mut self, now: Now, config: &ProducerConfig, results: &mut Results) -> Option<Identity> {
         if let Some(open) = &mut self.open
             && open.created + config.linger <= now.monotonic
@@ -296,7 +296,7 @@ impl Partition {
             return false;
         }
         if self.abandoned {
-            // The batch needs another identity, which it gets once no batch carries the old one.
+            // The batch needs a new producer id or epoch, which it gets once no batch carries the old one.
             return false;
         }
         let proven =
@@ -369,7 +369,7 @@ impl Partition {
         self.in_flight_node = Some(node);
     }
 
-    /// Handles the outcome of an attempt. Returns an identity that has been abandoned.
+    /// Handles the outcome of sending a batch. Returns the producer id and epoch if they must be replaced.
     pub(super) fn settle(
         &mut self,
         now: Now,
@@ -421,7 +421,7 @@ impl Partition {
         results: &mut Results,
     ) {
         match error {
-            // Only for the first batch is this a lost sequence. A later one is just ahead of its predecessor.
+            // An earlier batch is still pending, which explains the sequence gap. Retry after that batch.
             ErrorCode::OutOfOrderSequenceNumber if at > 0 && self.identity.is_some() => self.back_off(now, config),
             ErrorCode::OutOfOrderSequenceNumber
             | ErrorCode::UnknownProducerId
@@ -444,7 +444,7 @@ impl Partition {
         }
     }
 
-    /// Fails orphaned batches that may be written or were overtaken. The others are retried under a new identity.
+    /// Fails the batches behind a sequence gap if a retry could duplicate or reorder them. The others are retried.
     fn give_up_orphans(&mut self, results: &mut Results) {
         let mut at = 0;
         while at < self.queue.len() {
@@ -497,7 +497,7 @@ impl Partition {
                 self.next_sequence = producer.base_sequence;
             }
         }
-        // After an unknown outcome the broker's response to the next batch shows whether there is a gap.
+        // If the batch may be written, keep the sequence numbers: the next response shows whether there is a gap.
         self.finish(at, Err(ProduceFailure { outcome, reason }), results);
     }
 

@@ -28,7 +28,7 @@ pub struct SendId(pub u64);
 /// Why a record was not accepted into the buffer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
-    /// Try again after a result was taken.
+    /// Try again after reading a record's result, which frees buffer space.
     #[error("the producer's buffer is full")]
     QueueFull,
     #[error("a record of {bytes} bytes is over the limit of {bytes_max}")]

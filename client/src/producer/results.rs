@@ -20,7 +20,7 @@ pub(super) struct Finished {
     pub(super) partition: i32,
     pub(super) records: Vec<Accepted>,
     pub(super) outcome: Result<Written, ProduceFailure>,
-    /// Memory that is accounted for until the last result was taken.
+    /// The bytes that count against the send buffer until the batch's last result is read.
     pub(super) charge: usize,
 }
 

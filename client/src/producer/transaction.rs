@@ -33,7 +33,7 @@ use crate::{
 
 /// The first version of EndTxn that gives the next transaction its own epoch.
 const END_TXN_VERSION_MIN: i16 = 5;
-/// A coordinator responds within a few Raft commits. After this time another one has probably taken over.
+/// The timeout of coordinator requests. They take a few Raft commits, so a silent coordinator was likely replaced.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
@@ -205,7 +205,7 @@ impl TransactionalProducer {
         }
     }
 
-    /// The last transaction's result, once ended. An error or timeout may end it early. EndTxn is retried forever.
+    /// The last transaction's result, once known. A failure may abort it before `commit`. EndTxn is retried forever.
     pub fn ended(&self) -> Option<&Result<(), TransactionError>> {
         self.ended.as_ref()
     }
@@ -225,7 +225,7 @@ impl TransactionalProducer {
         self.results.pop_front()
     }
 
-    /// See [`Producer::wants_poll`]; after `send` and `add_offset` only.
+    /// As [`Producer::wants_poll`], but valid only after `send` and `add_offset`. Other changes always need a poll.
     pub fn wants_poll(&self) -> bool {
         self.producer.wants_poll()
     }
@@ -258,7 +258,7 @@ impl TransactionalProducer {
     pub fn next_deadline(&self) -> Option<Monotonic> {
         let coordinators = self.group_coordinators.values().chain([&self.coordinator]).map(Coordinator::next_deadline);
         let own = coordinators.chain([Some(self.not_before), self.deadline]).flatten();
-        // Deadlines up to the last poll are blocked on other events.
+        // Skip past deadlines: the last poll saw them, so their work waits for another event, not for a timer.
         own.filter(|at| *at > self.producer.polled).chain(self.producer.next_deadline()).min()
     }
 
@@ -309,7 +309,7 @@ impl TransactionalProducer {
         };
         let cluster = &mut self.producer.cluster;
         let Some(target) = coordinator.reach(now, cluster) else { return Ok(()) };
-        // If the broker has rejected this client, the call reports that instead.
+        // Skip the version check if the broker has rejected this client: the call then reports the rejection.
         if !cluster.is_rejected_by(target) && cluster.version_at(target, ApiKey::EndTxn) < Some(END_TXN_VERSION_MIN) {
             return Err(CallSendError::Unsupported(ApiKey::EndTxn).into());
         }
@@ -362,7 +362,7 @@ impl TransactionalProducer {
                     self.ended = Some(result);
                 }
             }
-            // Try an abort: the coordinator accepts it after a timeout, but not if another producer has started.
+            // The commit was refused. An abort succeeds if the transaction timed out, and fails if we were fenced.
             (None, _)
                 if matches!(self.stage, Stage::Ending(Ok(())))
                     && (is_fenced || error == ErrorCode::InvalidTxnState) =>

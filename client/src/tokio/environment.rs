@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Builder {
-    /// Reads the settings from the environment. Empty variables count as unset. The prefix differs from a node's.
+    /// Reads the settings from `KAURI_SDK_*` environment variables. Empty variables count as unset.
     ///
     /// | Variable | Meaning |
     /// |---|---|

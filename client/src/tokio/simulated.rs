@@ -1,6 +1,6 @@
 //! Lets a simulator replace tokio's sockets, so that a simulated service calls `connect` as in production.
 //!
-//! Invariant: TLS and the login are left out together, so no secret is sent without protection.
+//! Invariant: a simulated client disables both TLS and the login, so no secret is sent in plain text.
 
 use std::cell::Cell;
 

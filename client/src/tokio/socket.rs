@@ -169,7 +169,7 @@ impl Drop for Account {
     }
 }
 
-/// Runs one connection. `account` is dropped after `frames`, so that it covers every queued frame.
+/// Runs one connection. `account` must be dropped after `frames`, or a frame queued in between stays counted.
 async fn run(
     dial: Dial,
     tls: Option<Result<Connector, AccessError>>,

@@ -35,7 +35,7 @@ impl Connector {
             None => builder.with_no_client_auth(),
             Some(own) => {
                 let chain = certificates("the client certificate", &own.chain_pem)?;
-                // The parser's error may quote the key.
+                // Discard the parser's error, because it may quote the private key.
                 let key = PrivateKeyDer::from_pem_slice(own.key_pem.expose())
                     .map_err(|_| unusable("the client certificate's key", "no unencrypted private key in PEM"))?;
                 builder.with_client_auth_cert(chain, key).map_err(|error| unusable("the client certificate", error))?

@@ -56,7 +56,7 @@ fn expect_error(world: &mut World, consumer: &mut Consumer) -> ConsumeError {
     error.unwrap().error
 }
 
-/// Returns a rack-aware consumer that has read three records of partition 0, the leader, and the serving follower.
+/// Returns the world, a consumer that has read three records from a follower, and the leader's and follower's ids.
 fn at_a_follower() -> (World, Consumer, i32, i32) {
     let mut world = world();
     world.keep_requests = true;
@@ -245,7 +245,7 @@ fn fetching_ahead_is_bounded_and_goes_on_as_records_are_taken() {
     assert_eq!(read(&mut world, &mut consumer, total)[&0], (0..total as i64).collect::<Vec<i64>>());
 }
 
-/// Four fetches of the default size reserve the whole buffer, and idle brokers hold their fetches.
+/// Four long polls of the default size would reserve the whole prefetch buffer and starve the other brokers.
 #[test]
 fn every_one_of_many_brokers_is_read() {
     let mut world = World::new(&[1, 2, 3, 4, 5, 6]);

@@ -376,7 +376,7 @@ fn the_coordinator_is_found_through_another_broker_if_the_first_is_isolated() {
     process(&mut world, &mut member(config()), 20);
 }
 
-/// A member of the group whose next join the coordinator holds.
+/// Returns a group member that is rejoining, and whose JoinGroup response the coordinator withholds.
 fn joining(world: &mut World) -> GroupConsumer {
     let mut member = member(config());
     process(world, &mut member, 5);

@@ -27,7 +27,7 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let node = || 1..=3i32;
     let partition = || 0..PARTITIONS;
-    // Errors that follow an append, and errors that replace it.
+    // Errors that the broker returns after appending the batch, and errors that it returns without appending.
     let inject_error = prop_oneof![
         prop::sample::select(vec![
             ErrorCode::RequestTimedOut,

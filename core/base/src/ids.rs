@@ -49,7 +49,7 @@ pub struct RequestId {
     pub sequence: u64,
 }
 
-/// One part of a request that waits, for example one partition of a produce request.
+/// One pending part of a request, for example one partition of a produce request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Waiter {
     pub request: RequestId,
@@ -57,7 +57,7 @@ pub struct Waiter {
 }
 
 record! {
-    /// The kind of state machine that a Raft group runs. Coordinators choose their own numbers.
+    /// The kind of state machine that a Raft group runs. The coordinators define their own constants for it.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub struct MachineKind(pub u8);
 }
@@ -103,7 +103,7 @@ impl Default for FeatureLevel {
 }
 
 number!(
-    /// An authenticated user, as a hash of the name. It attributes the use of shared limits, and grants no access.
+    /// An authenticated user, as a hash of the name. Used to account for shared resources, never for authorization.
     UserId(u64)
 );
 
@@ -127,8 +127,8 @@ number!(
     ReplicaId(u64)
 );
 number!(
-    /// Orders the replica assignments of a group; zero is the one that it was created with. It comes from the counter
-    /// of replica ids, so it is higher than every replica id of its own assignment and of earlier ones.
+    /// The version of a group's replica assignment; zero at creation. Later numbers come from the same counter as
+    /// replica ids, so each is higher than every replica id in its assignment and in earlier ones.
     AssignmentNumber(u64)
 );
 number!(
@@ -181,7 +181,7 @@ number!(
     WriteNumber(u64)
 );
 number!(
-    /// The number of a WAL file of a shard, counted from 1 and never reused, though the file's blocks are.
+    /// The number of a WAL file of a shard, counted from 1. A recycled file gets a new number.
     FileSequence(u64)
 );
 number!(

@@ -4,8 +4,9 @@
 //! unless all of them can wait ([`Urgency`]), and carries out the [`Effects`]. Drivers decide nothing: every external
 //! action of a node is a field of [`Effects`].
 //!
-//! Order is kept per stream only: the bytes of one connection or link, and the operations in [`Effects::wal`]. Every
-//! other dependency waits in the core for a completion, so a driver may run [`Effects::disk`] in any order.
+//! Order is kept per stream only: the bytes of one connection or link, and the operations in [`Effects::wal`]. If any
+//! other operation depends on an earlier one, the core issues it only after that one completes. So a driver may run
+//! [`Effects::disk`] in any order.
 
 use core::{any::Any, fmt, net::IpAddr};
 
@@ -62,7 +63,7 @@ pub enum Input {
 /// A change in a connection's read credit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CreditReport {
-    /// The credit ran out after `received` bytes of a frame of `length` bytes. `api_key` is known from two bytes on.
+    /// Read credit ran out `received` bytes into a frame of `length` bytes. `api_key` is set once two bytes are read.
     Exhausted { length: usize, received: usize, api_key: Option<i16> },
     /// The result of one of [`Effects::client_recalls`].
     Returned { bytes: usize },
@@ -80,7 +81,7 @@ crate::record! {
 /// How soon `Shard::poll` must follow an input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// At most `Shard::next_deadline` changed, so poll at that deadline or the next input. Usual on an idle node.
+    /// The input changed nothing except perhaps `Shard::next_deadline`. Poll at that deadline or after the next input.
     CanWait,
     Now,
 }
@@ -97,14 +98,14 @@ pub struct Effects {
     pub client_sends: Vec<ClientSend>,
     /// Additional bytes of frames that the driver may read from each connection.
     pub client_credits: Vec<(ConnectionId, usize)>,
-    /// Credit that the driver must return unless a partly read frame needs it. Carried out after `client_credits`.
+    /// Read credit that the driver must give back, unless a partly read frame needs it. Apply after `client_credits`.
     pub client_recalls: Vec<(ConnectionId, usize)>,
     /// Connections to close once everything sent to them so far was written.
     pub client_closes: Vec<ConnectionId>,
     /// Connections to close at once, dropping unwritten bytes.
     pub client_aborts: Vec<ConnectionId>,
-    /// Connections that have logged in, carried out before `client_sends`. Where a login is required, a driver reads
-    /// only [`crate::limits::LOGIN_BYTES_MAX`] of a connection until then.
+    /// Connections that have logged in; apply this before `client_sends`. If logins are required, the driver reads at
+    /// most [`crate::limits::LOGIN_BYTES_MAX`] from a connection until it is listed here.
     pub client_logins: Vec<ConnectionId>,
     pub verifications: Vec<Verification>,
     pub peer_dials: Vec<PeerDial>,
@@ -234,7 +235,8 @@ pub enum DiskAction {
     Previous(PreviousFiles),
 }
 
-/// See [`DiskAction::Previous`]. `boot`: the start that ended an incarnation. `directory`: one of [`Directory::DATA`].
+/// An operation on `previous/`, which holds the files of the node's earlier incarnations. `boot` is the boot number at
+/// which an incarnation ended, and `directory` is one of [`Directory::DATA`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PreviousFiles {
     /// Atomically move the directory to `previous/<boot>/<directory>`, unless that exists, and leave an empty one.
@@ -317,7 +319,7 @@ pub enum FileName {
 pub struct GivenUp {
     pub group: GroupId,
     pub replica: ReplicaId,
-    /// The first offset that the group does not share. In a group without records, the index of an entry.
+    /// The first offset at which the replica differs from its group. A Raft index if the group stores no records.
     pub from: u64,
     /// The replica's end offset or index, exclusive.
     pub to: u64,
@@ -426,7 +428,7 @@ impl FileName {
                 kind: SegmentFile::from_extension(extension)?,
             },
         };
-        // Only the canonical spelling is ours.
+        // Reject names that parse but that Kauri would have spelled differently.
         (file.name() == name).then_some(file)
     }
 }

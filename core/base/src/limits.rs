@@ -33,14 +33,14 @@ pub const SECURITY_NAME_BYTES_MAX: usize = 1024;
 /// The estimated work that one turn starts for a logged-in user before it serves other users, peers and the disk.
 pub const USER_TURN: Duration = Duration::from_millis(5);
 
-/// Largest record batch, regardless of max.message.bytes. It exceeds most budgets, so each always admits one batch.
+/// Largest record batch, whatever max.message.bytes says. Smaller memory budgets still admit one such batch.
 pub const BATCH_BYTES_MAX: usize = PRODUCE_FRAME_BYTES_MAX;
-/// The absolute limit of decompressed bytes per request. A request is validated within one turn, and peers consider a
+/// The hard limit of decompressed bytes per request. Validating a request blocks the event loop, and peers consider a
 /// node down after half a second of silence.
 pub const UNPACKED_BYTES_MAX: usize = 128 << 20;
 /// Record errors reported for one batch, and approximately for a whole response.
 pub const RECORD_ERRORS_MAX: usize = 1000;
-/// Batches of at least this size are shared with the frame they came in; smaller ones are copied at most twice.
+/// Batches of at least this size keep using their frame's buffer. Smaller ones are copied, at most twice.
 pub const BATCH_SHARED_BYTES_MIN: usize = 32 << 10;
 
 /// Largest WAL write, unless a single batch is larger.
@@ -60,7 +60,7 @@ pub const WAL_SLOW_FROM: u32 = 700;
 /// From this WAL usage until the WAL is full, producers get 1/[`WAL_SLOW_REST_PART`] of the proposal budgets.
 pub const WAL_SLOWEST_FROM: u32 = 950;
 pub const WAL_SLOW_REST_PART: usize = 64;
-/// An idle WAL writes an empty mark within this time, to prove that its last write was synced.
+/// An idle WAL appends an empty write within this time, which proves to recovery that the previous one was synced.
 pub const WAL_MARK_DELAY: Duration = Duration::from_millis(50);
 /// The read size of recovery and replay, unless a single payload is larger.
 pub const WAL_READ_BYTES: usize = 1 << 20;
@@ -72,21 +72,21 @@ pub const CHECKPOINT_SLICE_BYTES: usize = 256 << 10;
 /// back off for up to 10 s (librdkafka's reconnect.backoff.max.ms), and could otherwise lose their coordinator for
 /// longer than their session timeout.
 pub const PREFERRED_LEADER_AFTER: Duration = Duration::from_secs(15);
-/// The delay doubles after each failed transfer to the preferred replica, up to this limit.
+/// Each failed leadership transfer to the preferred replica doubles the wait for the next, up to this limit.
 pub const PREFERRED_LEADER_AFTER_MAX: Duration = Duration::from_secs(120);
 /// Time between two checkpoints if little changes.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
-/// Checkpoints that recovery can start from once a newer one is done.
+/// How many completed checkpoints are kept, so that recovery can fall back if the newest is damaged.
 pub const CHECKPOINTS_KEPT: usize = 2;
 /// The read size for checkpoints, unless a single group is larger.
 pub const CHECKPOINT_READ_BYTES: usize = 1 << 20;
-/// A starting node serves no requests until it is registered. After this time it uses its stored metadata.
+/// How long a starting node waits for its registration before it serves requests from its stored metadata.
 pub const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-/// A starting node drops a waiting client after this time, so that it tries another. A whole cluster starts faster.
+/// A node still starting after this time disconnects clients so they try another. A normal cluster start is faster.
 pub const START_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The side file of a segment has a checksum and a batch position for each chunk of this size. A cold read verifies
-/// whole chunks anyway, so a finer index would cost memory and save no read.
+/// A segment's `.crc` file has a checksum and a batch position for each chunk of this size. Disk reads verify whole
+/// chunks anyway, so a finer index would cost memory and save no read.
 pub const SEGMENT_CHUNK_BYTES: usize = 64 << 10;
 /// Bounds the bytes ever written to a partition. No disk reaches it.
 pub const PARTITION_BYTES_MAX: u64 = 1 << 60;
@@ -96,12 +96,12 @@ pub const PRODUCER_ID_EXPIRATION: Duration = Duration::from_secs(24 * 3600);
 pub const OFFSETS_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A node whose clock differs by more than this from the median of a majority uses that median instead.
 pub const CLOCK_ERROR_MAX: Duration = Duration::from_secs(300);
-/// Member ids that one coordinator partition has issued and that have not joined yet.
+/// The limit, per coordinator partition, of member ids issued to consumers that have not joined with them yet.
 pub const GROUP_IDS_GIVEN_MAX: usize = 10_000;
-/// The image size at which a coordinator partition refuses new members and offsets. Existing members may add more, and
-/// the whole image must fit into a snapshot.
+/// The size of its serialized state at which a coordinator partition refuses new members and offsets. Existing members
+/// may add more, and the whole state must fit into a snapshot.
 pub const GROUPS_BYTES_MAX: usize = 12 << 20;
-/// The image size at which a coordinator partition also refuses growth from existing members.
+/// The size of its serialized state at which a coordinator partition refuses growth even from existing members.
 pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
 /// Bytes of all members of one consumer group, so that one group cannot fill its partition.
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
@@ -144,14 +144,14 @@ pub const RAFT_LANE_UNSENT_BYTES_MAX: usize = 8 << 20;
 pub const RAFT_MESSAGE_ENTRIES_MAX: usize = 64 << 10;
 /// Largest Raft message, counting snapshot data but not entry payloads.
 pub const RAFT_MESSAGE_STRIPPED_BYTES_MAX: usize = 16 << 20;
-/// Links that peers opened to us.
+/// The maximum number of inbound connections from peers.
 pub const PEER_ACCEPTED_LINKS_MAX: usize = 256;
 
 /// One Raft tick.
 pub const TICK: Duration = Duration::from_millis(100);
 /// Ticks between heartbeats of an idle group.
 pub const HEARTBEAT_TICKS: usize = 10;
-/// Ticks without a leader before a follower campaigns when the failure detector saw nothing.
+/// The election timeout in ticks. It is the fallback if the failure detector does not report the leader as down.
 pub const ELECTION_TICKS: usize = 50;
 /// A hibernating follower wakes up if its leader has not renewed the hibernation within this time.
 pub const FOLLOWER_HIBERNATION: Duration = Duration::from_secs(22);
@@ -167,8 +167,8 @@ pub const PEER_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 pub const PEER_REDIAL_WHILE_DOWN: Duration = Duration::from_secs(2);
 /// A bulk link with unacknowledged bytes is redialled after this long without an acknowledgement.
 pub const PEER_BULK_STALL: Duration = Duration::from_secs(10);
-/// Concurrent campaigns of one node. A turn with votes for thousands of groups takes so long that peers consider the
-/// node down and campaign too.
+/// The limit of concurrent campaigns per node. Handling votes for thousands of groups at once would block the event
+/// loop for so long that peers would consider the node down and campaign too.
 pub const CAMPAIGNS_MAX: usize = 500;
 
 /// Replicas that a node creates in one turn, so that heartbeats are not delayed.
@@ -189,16 +189,16 @@ pub const METADATA_VOTERS_MAX: usize = 5;
 pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 /// Nodes of a cluster.
 pub const CLUSTER_NODES_MAX: usize = 1000;
-/// A host name or rack name of a node.
+/// The maximum length of a node's host name or rack name.
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
-/// The value of one topic configuration, as in Kafka.
+/// The maximum length of a topic configuration value, as in Kafka.
 pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
 /// Total bytes of free-text config values of all topics. They are metadata, which must fit into a snapshot.
 pub const CONFIG_TEXT_BYTES_MAX: usize = 4 << 20;
 /// Producer ids handed out in one block.
 pub const PRODUCER_ID_BLOCK_MAX: u32 = 100_000;
 
-/// Memory beyond the response budget, for responses with small batches. Once it is used, only Produce requests start.
+/// Memory on top of the response budget, for small responses. When it runs out too, only Produce requests start.
 pub const RESPONSE_RESERVE_BYTES: usize = 16 << 20;
 /// A client that reads no response bytes for this long is disconnected.
 pub const CLIENT_STALL_MAX: Duration = Duration::from_secs(30);
@@ -216,28 +216,29 @@ pub const PRODUCERS_MAX: usize = 100_000;
 pub const PRODUCERS_LISTED_MAX: usize = PRODUCERS_MAX;
 /// Open transactions of one partition. Further producers retry.
 pub const OPEN_TRANSACTIONS_MAX: usize = 10_000;
-/// Once a fetch response lists this many aborted transactions, its other partitions get their records in a later one.
+/// Once a fetch response lists this many aborted transactions, its remaining partitions wait for the next fetch.
 pub const ABORTED_LISTED_MAX: usize = 1 << 16;
-/// Aborted transactions that a partition's state holds before an abort marker moves them into the log as one page.
+/// Once a partition's state lists this many aborted transactions, an abort marker moves the list into the log.
 pub const ABORTED_PAGE_ROWS: u16 = 512;
 /// Kafka's transactional.id.expiration.ms.
 pub const TRANSACTIONAL_ID_EXPIRATION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Longest transactional id. Each partition of a transaction repeats the id in a call to the coordinator.
 pub const TRANSACTIONAL_ID_BYTES_MAX: usize = 1024;
-/// A write waits this long for its coordinator, and a command for the markers of the previous transaction.
+/// How long a transactional write waits for its coordinator to respond, and how long a coordinator command waits for
+/// the previous transaction's markers to be written.
 pub const TRANSACTION_WAIT: Duration = Duration::from_secs(1);
 /// How long segment writes wait before they retry on a full disk.
 pub const SEGMENT_FULL_RETRY: Duration = Duration::from_secs(1);
-/// The rate of syncs of segments and side files while memory is not short.
+/// The rate of syncs of segments and their `.crc` files, unless memory is short.
 pub const SEGMENT_SYNCS_PER_SECOND: u32 = 5;
-/// Side file entries are written once this many have accumulated. Until then checkpoints carry them.
+/// Chunk checksums go to a segment's `.crc` file once this many are pending. Until then checkpoints store them.
 pub const SEGMENT_PROVE_CHUNKS: usize = 64;
-/// Segments that each partition may always roll by age before the first of them is synced.
+/// How many unsynced segments each partition may have before rolling by age draws on a shared allowance.
 pub const SEGMENTS_UNSYNCED_OWN: usize = 4;
 /// Additional unsynced segments that all partitions of a shard share. Beyond this, segments roll by size only.
 pub const SEGMENTS_UNSYNCED_SHARED: usize = 256;
-/// Each partition may have this many segments, plus one for every [`SEGMENT_SMALL_BYTES`] it holds. A segment has two
-/// files, and ext4 has an inode for each 16 KiB.
+/// Each partition's allowance of segments: this many, plus one per [`SEGMENT_SMALL_BYTES`] of data. This keeps tiny
+/// segments from using up inodes: a segment has two files, and ext4 has one inode per 16 KiB.
 pub const SEGMENTS_SMALL_OWN: usize = 16;
 pub const SEGMENT_SMALL_BYTES: u64 = 64 << 10;
 /// Segment files written at a time.
@@ -257,13 +258,13 @@ pub const TRANSFER_IMAGE_BYTES_MAX: usize = 32 << 20;
 /// The initial and the maximum fetch rate of one transfer, in bytes per second.
 pub const TRANSFER_RATE_MIN: u64 = 16 << 20;
 pub const TRANSFER_RATE_MAX: u64 = 1 << 30;
-/// See [`crate::config::NodeConfig::formation_delay`]. Other nodes dial at least twice meanwhile.
+/// See [`crate::config::NodeConfig::formation_delay`]. Long enough for an existing cluster to dial the node twice.
 pub const FORMATION_DELAY: Duration = Duration::from_secs(4);
 /// The capacity of a node without a [`crate::config::NodeConfig::capacity`].
 pub const DEFAULT_CAPACITY: u32 = 100;
 /// Partitions in one command that reassigns them or reports on their moves.
 pub const REASSIGNMENTS_MAX: usize = 10_000;
-/// The most peers that are not in this node's metadata.
+/// How many peers a node accepts that its metadata does not list, such as nodes that are joining.
 pub const PEER_GUESTS_MAX: usize = 32;
 /// Concurrent disk reads for outgoing transfers.
 pub const TRANSFER_READS_MAX: usize = 8;

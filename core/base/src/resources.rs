@@ -58,7 +58,7 @@ pub struct Resources {
 
 impl Resources {
     pub const REFERENCE: Self = Self::of(Machine::REFERENCE);
-    /// Holds a request of the largest size, and small ones beside it.
+    /// The minimum memory for requests: enough for one of the largest size, plus some small ones.
     pub const REQUEST_BYTES_MIN: usize = 128 * MIB;
 
     /// The defaults for a machine. docs/reference/settings.md lists those that a setting overrides.
@@ -72,7 +72,7 @@ impl Resources {
             fetch_session_partitions: at_least(memory / MIB * 200_000 / 1024, 200_000),
             request_bytes: at_least(memory / 8, Self::REQUEST_BYTES_MIN),
             response_bytes: memory / 16,
-            // These two only hold data until it is written. Any further memory is better left to the page cache.
+            // Cap these two buffers: they hold data only until it is written, so the page cache uses memory better.
             entry_cache_bytes: clamp(memory / 16, 0, 256 * MIB),
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,
@@ -86,13 +86,13 @@ impl Resources {
         }
     }
 
-    /// Applied batches that a checkpoint may carry, so that thousands of small tails cost no sync each. Every
-    /// checkpoint writes them again, so more memory does not raise it.
+    /// Bytes of unflushed batches that a checkpoint may store, which saves a segment sync for each of thousands of
+    /// small partitions. It is capped regardless of memory, because every checkpoint writes these bytes again.
     pub const fn checkpoint_tail_bytes(&self) -> u64 {
         clamp(self.tail_bytes / 2, 0, 32 * MIB) as u64
     }
 
-    /// The most connections that leave descriptors for files, peers, handshakes and connections that are being refused.
+    /// The highest connection limit that leaves enough descriptors for files, peers, handshakes and refusals.
     pub const fn connections_max(machine: Machine) -> usize {
         let reserved = clamp(machine.open_files / 8, 2048, 8192);
         at_least(machine.open_files.saturating_sub(reserved), machine.open_files / 4 + 1)

@@ -14,7 +14,7 @@ pub struct Stream(ChaCha8Rng);
 impl Stream {
     /// The stream of `purpose` (a short constant name) and `number` (for example a group id) on `node`.
     pub fn new(seed: u64, node: NodeId, purpose: &str, number: u64) -> Self {
-        // Only the purpose is hashed (FNV-1a). A collision would make two streams equal, which is harmless.
+        // Only `purpose` is hashed into the key (FNV-1a). A collision would make two streams equal, which is harmless.
         let mut key = [0u8; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
         key[8..12].copy_from_slice(&node.0.to_le_bytes());

@@ -48,7 +48,7 @@ pub struct OAuthConfig {
 }
 
 impl SecurityConfig {
-    /// kafkajs logs in again whenever less than 10 s are left, so sessions must be much longer.
+    /// kafkajs re-authenticates whenever its SASL session has less than 10 s left, so sessions must be much longer.
     pub const SESSION_LIFETIME_MIN: Duration = Duration::from_secs(60);
 
     pub fn new(mode: Mode, keys: Vec<Secret>) -> Self {

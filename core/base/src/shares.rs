@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::UserId;
 
-/// The usage of one resource, by user. `None` is for clients without a login, which only the capacity limits.
+/// The usage of one resource, by user. Clients without a login (`None`) are limited only by the total capacity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Shares {
     total: usize,

@@ -42,18 +42,18 @@ pub enum WalRecord {
     /// Removes the segments that start below `before`, even if a checkpoint lists them. `position` is that offset's
     /// byte position in the partition.
     Trim { group: GroupId, replica: ReplicaId, before: Offset, position: u64 },
-    /// A state transfer stores batches ahead of the replica's state. The newest record of a replica counts.
+    /// A snapshot transfer is storing batches beyond the replica's applied state. The newest such record wins.
     Fetched { group: GroupId, replica: ReplicaId, origin: BatchOrigin },
 }
 
-/// The history that fetched batches belong to: the last entry that their sender had applied.
+/// Identifies the Raft history of batches from a snapshot transfer, by the last entry that the sender had applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchOrigin {
     pub index: LogIndex,
     pub term: Term,
-    /// The running hash at the entry.
+    /// The running hash of the Raft log up to `index`.
     pub hash: u64,
-    /// The running hash at the last milestone up to the entry.
+    /// The running hash at the last milestone up to `index`: the log's first entry, or a term's first command.
     pub milestone: u64,
     /// The sender's term. Leaders of earlier terms may lack the entry.
     pub sender_term: Term,
@@ -126,9 +126,9 @@ pub struct RecoveredRecord {
     pub write: WriteNumber,
     /// Entries carry their payload if it is intact, and none if it is damaged.
     pub record: WalRecord,
-    /// Set for entries and fills. Names length and CRC of the payload, whether it is intact or not.
+    /// The payload's position, length and CRC, even if it is damaged. Set for `Entry` and `Fill` records.
     pub location: Option<EntryLocation>,
-    /// Only entries and fills are ever handed out with a damaged payload.
+    /// Whether the payload is intact. Only `Entry` and `Fill` records are returned with a damaged one.
     pub payload: PayloadState,
 }
 
@@ -142,7 +142,7 @@ pub enum PayloadState {
 /// The WAL's progress reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalEvent {
-    /// The location of an entry or fill. Reported before the write is durable.
+    /// The payload location of an `Entry` or `Fill` record. Reported before the write is durable.
     Placed { group: GroupId, index: LogIndex, term: Term, location: EntryLocation },
     /// Every write up to this one is on disk.
     Durable(WriteNumber),

@@ -1,7 +1,7 @@
 //! Reads of files in bounded pieces.
 //!
-//! Invariant: at most one buffer is held and one read is in flight. A read has the window's size, or that of a longer
-//! requested range. Callers verify a length's checksum before they request it.
+//! Invariant: at most one buffer is held and one read is in flight. A read covers the window's size, or the requested
+//! range if longer. So a length that came from disk must pass its checksum before callers request that many bytes.
 //!
 //! Optionally, a failed read is retried block by block, with zeros for unreadable blocks.
 

@@ -97,7 +97,7 @@ impl<T> Transactions<T> {
         self.open.values_mut().map(|open| &mut open.written)
     }
 
-    /// Whether a marker has named a higher epoch.
+    /// Whether the producer's last transaction marker has a higher epoch than `producer`.
     pub(crate) fn is_fenced(&self, producer: ProducerIdentity) -> bool {
         self.last_marker(producer.id).is_some_and(|marker| marker.producer.epoch > producer.epoch)
     }
@@ -110,7 +110,8 @@ impl<T> Transactions<T> {
     ///
     /// # Errors
     ///
-    /// INVALID_TXN_STATE if it has ended or another is open; the retriable NOT_ENOUGH_REPLICAS if too many are open.
+    /// INVALID_TXN_STATE if the transaction has ended, or the producer has another one open. NOT_ENOUGH_REPLICAS
+    /// (retriable) if too many transactions are open.
     pub(crate) fn admit(&self, producer: ProducerId, number: u64) -> Result<(), ErrorCode> {
         if self.has_ended(producer, number) && !planted!(EndedTransactionWrites) {
             return Err(ErrorCode::InvalidTxnState);
@@ -122,7 +123,7 @@ impl<T> Transactions<T> {
         }
     }
 
-    /// Returns the writes of an admitted transaction. Opens it as `first` if it is not open yet.
+    /// Returns the writes of the producer's open transaction. Inserts `first` if none is open yet.
     pub(crate) fn write(&mut self, first: OpenTransaction<T>) -> &mut T {
         &mut self.open.entry(first.producer.id).or_insert(first).written
     }

@@ -8,7 +8,7 @@ pub const MATCH: i8 = 2;
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// A Kauri-specific [`Resource::Cluster`]. A principal that is allowed [`Operation::All`] on it is a super user.
 pub const SUPER_USERS_NAME: &str = "kauri-super-users";
-/// As a literal resource name or a host it matches all; so does the principal `User:*`.
+/// Matches any resource name (in a literal pattern) or any host. The principal `User:*` matches any user.
 pub const WILDCARD: &str = "*";
 
 macro_rules! enumeration {
@@ -58,7 +58,7 @@ enumeration! {
 }
 
 enumeration! {
-    /// Kafka's ResourceType. Kauri stores rules for delegation tokens and users, and no API needs them.
+    /// Kafka's ResourceType. Kauri stores ACLs for delegation tokens and users, although no API checks them.
     Resource {
         Topic = 2,
         Group = 3,

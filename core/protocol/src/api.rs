@@ -12,10 +12,10 @@ use crate::schema::Versions;
 macro_rules! with_api_table {
     ($callback:ident) => {
         $callback! {
-            // librdkafka silently turns compression off when 0 is missing (KAFKA-18659).
+            // librdkafka silently turns compression off unless version 0 is advertised (KAFKA-18659).
             Produce = 0, supported 3..=13, advertised from 0, flexible from 9,
                 produce::{ProduceRequest, ProduceResponse};
-            // 17 and 18 add only tagged fields of Kafka's replicas, which are skipped like all unknown tags.
+            // Versions 17 and 18 only add tagged fields for Kafka's followers, which are skipped like all unknown tags.
             Fetch = 1, supported 4..=18, advertised from 4, flexible from 12,
                 fetch::{FetchRequest, FetchResponse};
             ListOffsets = 2, supported 1..=11, advertised from 1, flexible from 6,
@@ -41,7 +41,7 @@ macro_rules! with_api_table {
                 describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse};
             ListGroups = 16, supported 0..=5, advertised from 0, flexible from 3,
                 list_groups::{ListGroupsRequest, ListGroupsResponse};
-            // Version 0 is followed by tokens without a header.
+            // After a version 0 handshake, the client sends raw SASL tokens without a request header.
             SaslHandshake = 17, supported 0..=1, advertised from 0, flexible from 2,
                 sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
             ApiVersions = 18, supported 0..=5, advertised from 0, flexible from 3,
@@ -181,7 +181,7 @@ macro_rules! declare_api_keys {
 }
 with_api_table!(declare_api_keys);
 
-/// Kafka's APIs that Kauri lacks, by key: for messages about requests that are refused.
+/// The keys and names of Kafka APIs that Kauri does not support, for error messages.
 #[rustfmt::skip]
 static LACKING: &[(i16, &str)] = &[
     (34, "AlterReplicaLogDirs"),

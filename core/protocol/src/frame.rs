@@ -16,7 +16,7 @@ use crate::api::ApiKey;
 const LENGTH_BYTES: usize = 4;
 const API_KEY_BYTES: usize = 2;
 
-/// Frames longer than this leave the shared read buffer.
+/// Frames longer than this get their own allocation instead of using the shared read buffer.
 pub const SMALL_FRAME_BYTES_MAX: usize = 32 * 1024;
 /// The shared read buffer starts small, because most connections are idle, and grows while reads fill it.
 const READ_BUFFER_BYTES_MIN: usize = 4 * 1024;
@@ -25,7 +25,7 @@ const READ_BUFFER_BYTES_MAX: usize = 64 * 1024;
 const SPARE_BYTES_MIN: usize = 1024;
 /// The most that is allocated for a frame before its body arrives.
 const LARGE_FRAME_BYTES_UP_FRONT: usize = 2 * 1024 * 1024;
-/// How much of a large frame is offered for one read. Memory that was allocated and not touched costs nothing yet.
+/// The most buffer space of a large frame that is initialised per read. Untouched memory uses no physical pages.
 const LARGE_FRAME_STEP_BYTES: usize = 256 * 1024;
 
 const _: () = assert!(LENGTH_BYTES + SMALL_FRAME_BYTES_MAX + SPARE_BYTES_MIN <= READ_BUFFER_BYTES_MAX);
@@ -86,7 +86,7 @@ impl FrameSplitter {
         self.spare_up_to(usize::MAX)
     }
 
-    /// At most `bytes_max` of [`FrameSplitter::spare`]. No more of a large frame's memory is touched.
+    /// Like [`FrameSplitter::spare`], but returns at most `bytes_max`, and initialises no more of a large frame.
     pub fn spare_up_to(&mut self, bytes_max: usize) -> &mut [u8] {
         if self.large.is_none() {
             self.make_room();
@@ -313,7 +313,7 @@ mod tests {
         let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: 1 << 30 });
         splitter.push(&(1u32 << 30).to_be_bytes(), &mut Vec::new()).unwrap();
         assert!(splitter.allocated_bytes() <= LARGE_FRAME_BYTES_UP_FRONT + READ_BUFFER_BYTES_MAX);
-        // Later steps add a quarter of what has arrived, and touch little of it.
+        // The allocation then grows by only a quarter of the bytes received.
         let arrived = vec![1; LARGE_FRAME_BYTES_UP_FRONT + 1];
         splitter.push(&arrived, &mut Vec::new()).unwrap();
         assert!(splitter.allocated_bytes() <= arrived.len() / 4 * 5 + READ_BUFFER_BYTES_MAX);

@@ -143,7 +143,7 @@ mod tests {
             decode(b"\0\x03\0\x63\0\0\0\x07\xff\xff"),
             Err(DecodeError::UnsupportedVersion { api: "Metadata", version: 99 })
         );
-        // Advertised for the sake of librdkafka, but refused.
+        // Produce version 2 is advertised for librdkafka's sake, but refused.
         assert_eq!(
             decode(b"\0\0\0\x02\0\0\0\x07\xff\xff"),
             Err(DecodeError::UnsupportedVersion { api: "Produce", version: 2 })

@@ -27,7 +27,7 @@ pub struct Presence {
     pub versions: Versions,
     /// Versions in which null is allowed; without meaning for types that have no null.
     pub nullable: Versions,
-    /// `Some` if the field is in the section of tagged fields (KIP-482), and only when it differs from its default.
+    /// The tag, if this is a tagged field (KIP-482). Such a field is encoded only when it differs from its default.
     pub tag: Option<u32>,
     /// Whether a non-default value is silently omitted in versions without the field, instead of being an error.
     pub ignorable: bool,

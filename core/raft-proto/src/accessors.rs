@@ -1,8 +1,8 @@
 //! The accessor methods that raft-rs calls.
 //!
-//! raft-rs supports two code generators, so it accesses most fields through methods. Only those and their counterparts
-//! are here. The `get_` methods of enum fields panic on unknown numbers, because raft-rs cannot handle an error:
-//! validate messages first.
+//! raft-rs supports two code generators, so it accesses most fields through methods. This file has only the accessors
+//! that it needs, and their matching getters or setters. The `get_` methods of enum fields panic on unknown numbers,
+//! because raft-rs cannot handle an error: validate messages first.
 
 use bytes::Bytes;
 

@@ -53,11 +53,11 @@ pub enum ConfChangeType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ConfChangeTransition {
-    /// One step is made at once, several go through a joint configuration that raft leaves by itself.
+    /// A single change applies directly. Several use a joint configuration, which raft-rs leaves automatically.
     Auto = 0,
-    /// Always joint; raft leaves it by itself.
+    /// Always uses a joint configuration, which raft-rs leaves automatically.
     Implicit = 1,
-    /// Always joint; an empty change leaves it.
+    /// Always uses a joint configuration. The caller leaves it by proposing an empty change.
     Explicit = 2,
 }
 
@@ -152,7 +152,7 @@ pub struct Anchor {
     /// compacted the entry at `index`.
     #[prost(fixed64, tag = "4")]
     pub milestone: u64,
-    /// The sender's term when it sent the message. A message that waited for a disk sync may have an earlier term.
+    /// The sender's term at send time. The message's own term may be lower, if the message waited for a disk sync.
     #[prost(uint64, tag = "5")]
     pub sender_term: u64,
 }

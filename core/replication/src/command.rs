@@ -30,7 +30,7 @@ impl WaiterToken {
 /// The header of every command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CommandHeader {
-    /// The level at which header and payload are written. Applying the command raises the group to this level.
+    /// The feature level whose format the command uses. Applying the command raises the group to this level.
     pub level: FeatureLevel,
     /// The command type. Each state machine numbers its own commands.
     pub kind: u8,
@@ -40,7 +40,7 @@ pub struct CommandHeader {
     pub token: WaiterToken,
     /// The proposer's wall clock: the only time that apply ever sees.
     pub stamp: Wall,
-    /// The largest timestamp of a record batch whose own header names a wrong one. The batch itself is not copied.
+    /// The true maximum timestamp of a record batch whose header is wrong. Stored here to avoid copying the batch.
     pub correction: Option<i64>,
     /// The transaction that a record batch belongs to.
     pub transaction: Option<TransactionTag>,
@@ -59,7 +59,7 @@ record! {
     }
 }
 
-/// Why the context of an entry is not a header. A replica halts before such an entry and never skips it.
+/// Why an entry's context is not a valid command header. The replica halts at such an entry, and never skips it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     #[error("malformed command header: {0}")]
@@ -131,10 +131,10 @@ pub trait StateMachine: Default {
     /// Applies the next entry, on every replica in log order, also during recovery. Only the proposer uses responses.
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Self::Intent>);
 
-    /// The intents that are still open. They follow from the state alone, so a new leader resumes them.
+    /// The leader's unfinished work. It is derived from the replicated state alone, so a new leader can resume it.
     fn on_leader(&self) -> Vec<Self::Intent>;
 
-    /// The highest level of any applied command.
+    /// The highest feature level of any applied command.
     fn level(&self) -> FeatureLevel;
 
     /// Writes the state in the format of [`StateMachine::level`].
@@ -142,7 +142,7 @@ pub trait StateMachine: Default {
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError>;
 
-    /// The level and the state as bytes, equal on all replicas at equal index.
+    /// Encodes the feature level and the state. Replicas at the same applied index produce the same bytes.
     fn encode_image(&self, out: &mut Vec<u8>) {
         out.put_u8(self.level().0);
         self.encode(out);

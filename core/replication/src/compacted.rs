@@ -18,7 +18,7 @@ pub type PeerRequest = rpc::Request<Ask>;
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Ask where Self::check {
-        /// Requests the offer of a file that holds all remaining records before this offset.
+        /// Asks the peer to offer a compacted file with all surviving records before this offset.
         Before(Offset) = 1,
         /// Requests bytes of a file, starting at byte position `place`.
         Bytes { file: u64, place: u64, bytes_max: u32 } = 2,
@@ -30,7 +30,7 @@ pub type PeerResponse = rpc::Response<Reply>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Offer(Offer),
-    /// At least one byte.
+    /// Bytes of the requested file. Never empty.
     Bytes(Bytes),
     /// Everything before the offset is deleted.
     Deleted,

@@ -1,8 +1,8 @@
 //! Adds the aborted transactions to a fetch response for a read_committed consumer, after its records were read.
 //!
-//! Invariant: the list matches the records. It names every aborted transaction with a batch among them, and none whose
-//! marker compaction has removed: the consumer would skip that producer's committed batches as well. If retention or
-//! compaction passed the records meanwhile, the response drops them and the consumer fetches again.
+//! Invariant: the list names every aborted transaction with a batch in the response, but none whose abort marker was
+//! compacted away: without the marker, the consumer would also skip that producer's committed batches. If retention or
+//! compaction reached the records after they were read, they are dropped and the consumer fetches again.
 
 use std::ops::Range;
 
@@ -40,7 +40,7 @@ struct Part {
     view: View,
     /// The offsets of the records; empty until they have been read.
     offsets: Range<Offset>,
-    /// The pages left to read; `None` before the index lookup.
+    /// The pages of the aborted transaction index that are left to read; `None` before the index lookup.
     pages: Option<Vec<Offset>>,
 }
 
@@ -59,7 +59,8 @@ impl AbortedTransactions {
         }
     }
 
-    /// Fills the lists. Returns `false` if a page is being read; the result goes to [`Self::page_read`].
+    /// Fills each partition's list of aborted transactions. Returns `false` if an index page must first be read from
+    /// disk; pass the result of that read to [`Self::page_read`].
     pub(super) fn fill(&mut self, broker: &mut Broker, request: RequestId, answers: &mut [FetchPartitionData]) -> bool {
         while let Some(Part { part, view, offsets, pages }) = self.parts.last_mut() {
             let answer = &mut answers[*part as usize];

@@ -65,7 +65,7 @@ impl Access<'_> {
         self.check(operation, Resource::Topic, name, None).ok_or(ErrorCode::TopicAuthorizationFailed)
     }
 
-    /// Checks `operation` on the topic. Also accepts `on_cluster` on the cluster, which covers all topics.
+    /// Checks that `operation` is allowed on the topic, or that the operation `on_cluster` is allowed on the cluster.
     pub(super) fn topic_or_cluster(
         self,
         operation: Operation,

@@ -218,7 +218,8 @@ fn command(
         let value = value.as_ref().map(|value| value.to_string());
         let operation = match (operation, value) {
             (1, _) => ConfigOperation::Delete,
-            // `kafka-reassign-partitions --throttle` lists every moving replica. The limit covers all moves anyway.
+            // `kafka-reassign-partitions --throttle` lists every moving replica, which may be too long to store. Store
+            // `*` instead: Kauri applies the throttle to all moves anyway.
             (0, Some(value)) if value.len() > CONFIG_VALUE_BYTES_MAX && name.ends_with(".throttled.replicas") => {
                 ConfigOperation::Set("*".to_owned())
             }

@@ -42,7 +42,7 @@ fn check(context: &RequestContext, request: &ApiVersionsRequest, broker: Option<
     if !named || request.cluster_id.is_some() != (request.node_id != -1) {
         return Err(ErrorCode::InvalidRequest);
     }
-    // Another node may have the address that the client remembers (KIP-1242).
+    // Check that the client reached the node it meant: the address may now belong to another node (KIP-1242).
     if let (Some(meant), Some(broker)) = (&request.cluster_id, broker)
         && let Some(cluster) = broker.process.cluster_id()
         && (request.node_id != broker.config.node.0 || meant.as_str() != cluster.to_string())

@@ -79,7 +79,8 @@ pub(crate) fn append(
     let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
     let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
     let fingerprint = header.producer.base_sequence.unsigned_abs().into();
-    // Transaction version 2 needs no such check: a delayed batch has the epoch of an earlier transaction.
+    // Only transaction version 1 must check for a batch delayed from an earlier transaction. In version 2, such a batch
+    // has an old producer epoch.
     if version == 1 && !broker.coordinators.admits_request(&broker.replicas, group, id, producer, context, fingerprint)
     {
         return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
@@ -94,7 +95,8 @@ pub(crate) fn append(
     Ok(())
 }
 
-/// Refuses the producer id of another user, with Kafka's error for an idempotent write that is not allowed (KIP-98).
+/// Refuses a producer id that belongs to another user, with Kafka's error for an unauthorized idempotent write
+/// (KIP-98).
 fn check_producer_id(
     broker: &Broker,
     context: &RequestContext,

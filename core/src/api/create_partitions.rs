@@ -138,7 +138,7 @@ fn plan(
     if asked.count > TOPIC_PARTITIONS_MAX {
         return Err(crate::metadata::refusal::Refusal::InvalidPartitions.into());
     }
-    // Count them first: planning takes time per partition, even if the command is later refused.
+    // Check the partition limit first: planning takes time per partition, even if the command is later refused.
     let new = usize::try_from(asked.count).unwrap_or(0).saturating_sub(topic.partitions.len());
     *partitions += new.max(1);
     if *partitions > TOPIC_PARTITIONS_MAX as usize {

@@ -137,13 +137,15 @@ fn create(broker: &mut Broker, now: Now, context: &RequestContext, request: Crea
                 let command =
                     topics::plan_topic(broker, placer, &topic.name, &demand, configs, context.client.owner())?;
                 let checked = topics::check_topic(broker, &command);
-                // Refuse a user over its share here, to spare the controller. A recent deletion may need a retry.
+                // Refuse a user who is over its share without calling the controller. If this node has not yet seen a
+                // deletion that made room, the client has to retry.
                 if request.validate_only
                     || checked.as_ref().is_err_and(|error| error.code == ErrorCode::PolicyViolation)
                 {
                     return checked;
                 }
-                // Existing topics cost no quota: clients create theirs at every start. The controller still decides.
+                // Charge no quota for an existing topic, since clients try to create their topics at every start. The
+                // command still goes to the controller, which decides whether the topic exists.
                 let created = checked.map_or(0, |()| command.partitions.len());
                 charge_mutations(broker, now, context, created, &mut pending.response.throttle_time_ms)?;
                 topics::create_topic(broker, now, command, waiter)

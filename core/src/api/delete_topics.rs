@@ -165,7 +165,8 @@ fn not_confirmed(context: &RequestContext, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse { responses: request.topics.into_iter().map(result).collect(), ..Default::default() }
 }
 
-/// The topic's id and partition count, if the client may delete it. Fills the fields of `result` that it may see.
+/// The topic's id and partition count, if the client may delete it. Fills the fields of `result` that the client may
+/// see.
 fn find(
     broker: &Broker,
     context: &RequestContext,

@@ -68,7 +68,8 @@ fn describe(
             });
             answer.active_producers = producers.collect();
         }
-        // An internal topic has no records. `kafka-transactions find-hanging` asks for all topics.
+        // Report no producers for an internal topic, not an error: `kafka-transactions find-hanging` queries all
+        // topics.
         Ok(None) => {}
         Err(error) => answer.error_code = error,
     }

@@ -24,7 +24,8 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Caps the request's timeout, at which the client itself gives up. A caught-up replica takes over at once.
+/// The longest wait for elections. Waiting for the request's full timeout would make the client give up first, and a
+/// caught-up replica takes over at once anyway.
 const ELECTION_MAX: Duration = Duration::from_secs(3);
 
 const PREFERRED: i8 = 0;

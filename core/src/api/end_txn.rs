@@ -20,7 +20,7 @@ use crate::{
     time::Now,
 };
 
-/// The first version that raises the epoch (KIP-890).
+/// The first version of EndTxn that bumps the producer epoch (KIP-890).
 const RAISES_EPOCH_FROM: i16 = 5;
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: EndTxnRequest) -> Progress {

@@ -41,7 +41,7 @@ use crate::{
 const FETCH_UNREADABLE_MAX: usize = 1000;
 /// The delay before a partition error is sent to a client again. Matches Kafka's retry.backoff.ms.
 const REPEATED_FAILURE_PAUSE: Duration = Duration::from_millis(100);
-/// A waiting fetch with a rack is evaluated at least this often, because no event signals a stale follower.
+/// A waiting fetch that names a rack is re-evaluated this often: nothing wakes it if this follower falls behind.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A fetch that waits for records, or for the disk.
@@ -50,7 +50,7 @@ struct Pending {
     session: Session,
     targets: Vec<Target>,
     answers: Vec<FetchPartitionData>,
-    /// The route of each entry in `answers`; `None` if it was refused at once.
+    /// Which replica serves each partition in `answers`; `None` if the partition was refused at once.
     routes: Vec<Option<Route>>,
     /// The consumer's rack, if it has a valid length.
     rack: Option<Str>,
@@ -66,7 +66,8 @@ struct Pending {
     phase: Phase,
     /// The image version at which the partition watches were registered.
     watched: Option<ImageVersion>,
-    /// The estimated cost of the evaluations so far. They bypass per-user scheduling; the user's next request does not.
+    /// The estimated CPU time spent evaluating this fetch. Re-evaluations bypass fair scheduling between users, so a
+    /// costly fetch is ended, and the user's next request has to wait its turn.
     work: Duration,
 }
 
@@ -97,7 +98,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         Err(error_code) => return done(context, &FetchResponse { error_code, ..Default::default() }),
     };
     if session == Session::None {
-        // Without a session, earlier errors are unknown. Like Kafka, assume the client knows of missing topics.
+        // Without a fetch session, nothing records the errors already sent. Like Kafka, assume that the client already
+        // knows which topics are missing.
         for target in &mut targets {
             let error = target.group(broker.image()).err();
             target.last_sent = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
@@ -149,7 +151,8 @@ fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: 
             if outstanding > 1 {
                 pending.phase = Phase::Reading(outstanding - 1);
             } else if pending.is_starved(broker, now) {
-                // No whole batch fit the memory budget. Wait for room, or a retry would repeat the useless read.
+                // No whole batch fit the memory budget. Wait for memory: an empty response would make the client retry,
+                // and repeat the useless disk read.
                 pending.phase = Phase::Polling;
                 pending.watch(broker, context);
                 broker.waits.set_deadline(context.id, pending.next_check(now));
@@ -267,7 +270,8 @@ impl Pending {
             return;
         }
         self.phase = Phase::Polling;
-        // Drop the records: no budget counts them, and the client controls the wait. They are read again later.
+        // Drop the records and read them again later: no memory budget counts them during the wait, and the client
+        // chooses how long that is.
         self.answers.iter_mut().for_each(|answer| answer.records = None);
         if !sum.room.at_least_one {
             broker.response_budget.starve(context.id);
@@ -344,7 +348,8 @@ impl Pending {
                         self.aborted.begin(waiter.part, view, Offset(target.offset));
                     }
                     let left = limit.saturating_sub(sum.bytes);
-                    // Reads return whole chunks of files, however few bytes are wanted.
+                    // Limit memory as well as response size: a disk read holds whole file chunks, however little it
+                    // needs.
                     let held = self.held_bytes + sum.read_bytes;
                     let left = if sum.read_bytes < FETCH_BYTES_MAX && held < room.held_bytes { left } else { 0 };
                     let bytes_max = usize::try_from(target.bytes_max).unwrap_or(0).min(left);
@@ -386,7 +391,8 @@ impl Pending {
                             sum.reads += 1;
                         }
                         ReadStart::Empty => {}
-                        // A snapshot moved the start of the follower's log beyond the log start offset in its state.
+                        // The offset is valid, but this follower lacks it, because installing a snapshot moved the
+                        // start of its log.
                         ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {
                             answer.error_code = ErrorCode::NotLeaderOrFollower;
                         }
@@ -505,7 +511,7 @@ impl Pending {
             {
                 broker.controller.count_fetched(&broker.config, group, self.rack.as_deref(), bytes);
             }
-            // A redirect counts as records, so that an incremental response does not omit it.
+            // Treat a redirect to another replica like records, so that an incremental response includes the partition.
             let has_records = bytes > 0 || matches!(route, Some(Route::Redirect(_)));
             let failure = Failure::of(&answer);
             let ends = (answer.high_watermark, answer.last_stable_offset, answer.log_start_offset);

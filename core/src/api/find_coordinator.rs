@@ -21,7 +21,7 @@ use crate::{
 
 /// How long to wait for a coordinator. Clients retry soon after COORDINATOR_NOT_AVAILABLE.
 const WAIT_MAX: Duration = Duration::from_secs(3);
-/// Only this many keys get an error message: a key may take one byte and its message a hundred.
+/// Only this many keys get an error message, to bound the response: a 1-byte key can cause a 100-byte message.
 const ERROR_MESSAGES_MAX: usize = 100;
 
 type LookupError = (ErrorCode, &'static str);

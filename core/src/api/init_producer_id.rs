@@ -24,7 +24,7 @@ use crate::{
     time::Now,
 };
 
-/// Ids come in blocks from the metadata group; a client that finds the block empty waits this long for the next.
+/// How long a request waits for a new block of producer ids from the metadata group when this node has none left.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
 waits_for! {

@@ -24,7 +24,8 @@ use crate::{
 
 /// Assignment protocols that a member may list. Clients list one to four.
 const GROUP_PROTOCOLS_MAX: usize = 32;
-/// From this version on, a client first obtains a member id, so that a lost response leaves no orphan (KIP-394).
+/// From this version on, a client gets a member id before it joins, so that a lost response leaves no orphaned member
+/// in the group (KIP-394).
 const NEEDS_ID_SINCE: i16 = 4;
 /// The longest client id or instance id that is used as the prefix of a member id.
 const MEMBER_PREFIX_BYTES_MAX: usize = 200;
@@ -33,7 +34,7 @@ const MEMBER_PREFIX_BYTES_MAX: usize = 200;
 #[derive(Debug)]
 struct Pending {
     member: Str,
-    /// A newly issued member id. It is released if the join fails, or the rebalance would wait for it.
+    /// A newly issued member id. A failed join releases it; otherwise the rebalance would wait for that member.
     given: Option<(GroupId, GroupName, MemberId)>,
 }
 
@@ -158,7 +159,8 @@ fn answer(context: &RequestContext, joined: Joined) -> JoinGroupResponse {
     if let Some(before) = replaced
         && leader == member
     {
-        // A restarted static leader must not reassign. Versions before 9 cannot say so, so name its old id as leader.
+        // A restarted static group leader must not compute a new assignment. Versions before 9 have no
+        // `skip_assignment`, so name the member's old id as the leader, which makes it act as a follower.
         if context.version >= 9 {
             skip_assignment = true;
         } else {

@@ -27,7 +27,7 @@ use crate::{
     waits::{Found, ReadOutcome},
 };
 
-/// The default request timeout of Kafka's clients. The timeout in the request applies only to remote storage.
+/// The longest wait: Kafka clients' default request timeout. The request's own timeout is only for remote storage.
 const WAIT_MAX: Duration = Duration::from_secs(30);
 /// How long to wait for a new leader to learn its high watermark. Not all clients retry the error.
 const SERVING_WAIT: Duration = Duration::from_secs(1);
@@ -65,8 +65,8 @@ struct Part {
     bisection: Option<Bisection>,
 }
 
-/// Finds the largest timestamp by at most 64 searches by time, after the record that the index names was deleted.
-/// Reading the rest of its segment instead could take a gigabyte.
+/// A binary search for the largest timestamp, in at most 64 lookups by time. Used when the record that the index lists
+/// as the maximum was deleted, since scanning the rest of its segment could read a gigabyte.
 #[derive(Debug)]
 struct Bisection {
     /// The record with the largest timestamp so far.
@@ -150,7 +150,8 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
             let started = authorized.and(check_timestamp(context.version, partition.timestamp)).and_then(|()| {
                 let view = views::fetch_view(broker, &topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
-                // Refuse repeats, since each may take many searches. Kafka refuses every repeated partition.
+                // Allow one MAX_TIMESTAMP query per partition, since each may take many searches. Kafka refuses any
+                // partition that a request lists twice.
                 if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
                 }
@@ -246,7 +247,7 @@ impl Lookups {
                     answer.leader_epoch = view.log_start_epoch.0;
                 });
             }
-            // There is no remote storage: no offset, as if nothing had been moved there yet.
+            // Kauri has no tiered storage, so return no offset, as if nothing had been uploaded yet.
             LATEST_TIERED_TIMESTAMP | EARLIEST_PENDING_UPLOAD_TIMESTAMP => return self.close(part, |_| {}),
             MAX_TIMESTAMP => TimeQuery::Max,
             timestamp => TimeQuery::AtLeast(Wall(timestamp)),

@@ -156,7 +156,7 @@ fn wait_for_leaders(broker: &mut Broker, now: Now, context: &RequestContext, req
     wait(Pending { request, awaits: Awaited::Leaders }, resume)
 }
 
-/// Responds, after a linearizable metadata read if a topic is unknown to this node.
+/// Responds to the request. If a topic is unknown to this node, first does a linearizable metadata read.
 fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: MetadataRequest) -> Progress {
     let image = broker.image();
     let is_unknown = |asked: &MetadataRequestTopic| match &asked.name {
@@ -285,7 +285,7 @@ pub(super) fn describe_partition(
         error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable },
         partition_index,
         leader_id: leader.map_or(-1, |leader| leader.node.0),
-        // -1 would make clients forget the epochs they know.
+        // Use 0 if no leader is known, because -1 would make clients forget the leader epoch that they have.
         leader_epoch: known.as_ref().map_or(0, |known| known.epoch.0),
         replica_nodes: nodes(&|_| true),
         isr_nodes: match &known {

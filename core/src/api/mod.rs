@@ -93,8 +93,8 @@ pub(crate) use self::{
     wait::{Pending, Progress},
 };
 
-/// Bounds a request's longest string times its number of array elements, because handlers look up a name for each
-/// partition. The longest topic name passes with any number of partitions.
+/// The limit on (length of a request's longest string) * (number of its array elements). It bounds CPU time, because
+/// handlers look up a name for each partition. No valid topic name is long enough to reach it.
 const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// The minimum time that a request waits for a linearizable metadata read.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);

@@ -1,6 +1,7 @@
 //! Lets CreateTopics and CreatePartitions wait for the first leaders of new partitions.
 //!
-//! Invariant: success means that Metadata on this node shows the partitions. The broker bounds how long it hides them.
+//! Invariant: after a successful wait, Metadata responses from this node show the new partitions. A partition without a
+//! leader stays hidden only for a bounded time.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! AlterNodes and UnregisterBroker: an operator cordons, maintains or removes nodes.
 //!
-//! Invariant: neither drops a replica. Both record an intent, and the controller removes the node once it is empty.
+//! Invariant: neither API drops a replica. Both only record the operator's intent, and the controller removes a node
+//! once it holds no replicas.
 
 use std::{collections::BTreeSet, time::Duration};
 

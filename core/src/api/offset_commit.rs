@@ -40,8 +40,8 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     }
 }
 
-/// Returns the response for a successful commit, and the positions of the valid partitions. `authorized` is the result
-/// of the access checks other than those on topics.
+/// Returns the response to send if the commit succeeds, and the offsets to commit for the valid partitions.
+/// `authorized` is the result of the caller's access checks; topic access is checked here.
 pub(super) fn positions(
     broker: &Broker,
     context: &RequestContext,

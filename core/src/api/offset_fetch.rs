@@ -29,8 +29,8 @@ use crate::{
 
 /// The first version that knows UNSTABLE_OFFSET_COMMIT.
 const UNSTABLE_FROM: i16 = 7;
-/// The offset returned along with an error. If its assignment has changed meanwhile, librdkafka ignores the error and
-/// starts from this offset: -1 would trigger auto.offset.reset, while its `RD_KAFKA_OFFSET_STORED` makes it retry.
+/// The offset returned with an error. librdkafka ignores the error if its assignment has changed meanwhile, and uses
+/// this offset. -1 would trigger auto.offset.reset; this value, `RD_KAFKA_OFFSET_STORED`, makes it retry.
 const RETRY_OFFSET: i64 = -1000;
 
 #[derive(Debug)]
@@ -103,9 +103,9 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
 impl GroupFetch {
     /// Sets the error on the group and on each partition, using the codes that every client retries.
     ///
-    /// Versions 0 and 1 have only partition errors, and aiokafka (up to version 3) checks only those: without one it
-    /// assumes that nothing was committed. librdkafka (version 7 and later) retries only partitions with
-    /// UNSTABLE_OFFSET_COMMIT, and would never consume the others.
+    /// Versions 0 and 1 have only partition errors. aiokafka (request versions up to 3) checks only partition errors,
+    /// and would otherwise assume that nothing was committed. librdkafka (request versions 7 and later) retries only
+    /// partitions with UNSTABLE_OFFSET_COMMIT, and never consumes a partition with any other error.
     fn fail(&mut self, version: i16, error: ErrorCode) {
         // Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here, but look up and retry after NOT_COORDINATOR.
         let error = if error == ErrorCode::CoordinatorNotAvailable { ErrorCode::NotCoordinator } else { error };

@@ -28,7 +28,8 @@ use crate::{
 
 /// The first version that names topics by id (KIP-516).
 const TOPIC_IDS_FROM: i16 = 13;
-/// The minimum timeout for acks=1 or an unset one. Kafka uses it only for acks=all, so clients may send any value.
+/// The minimum timeout of a request with acks=1 or without a positive timeout. Kafka uses the timeout only for
+/// acks=all, so other producers may send any value.
 const UNSET_TIMEOUT_MS: i32 = 5_000;
 
 /// The response under construction, and its pending parts.
@@ -132,7 +133,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
             }
         }
         Event::Deadline => {
-            // The batch may still be committed: the outcome is unknown, which is what this code means.
+            // The batch may still be committed: the outcome is unknown, which is what REQUEST_TIMED_OUT means.
             broker.replicas.withdraw(context.id);
             for part in 0..pending.open.len() {
                 pending.fill(u32::try_from(part).expect("counted in u32"), Err(ErrorCode::RequestTimedOut));
@@ -143,8 +144,8 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
 }
 
 impl Pending {
-    /// A leader that refuses a batch after a sequence gap returns itself as the current leader. Otherwise franz-go
-    /// waits for its next metadata refresh before each retry, 5 s by default.
+    /// Names this node as the current leader in the error for a sequence gap. Otherwise franz-go waits for its next
+    /// metadata refresh before each retry, 5 s by default.
     fn name_this_leader(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];

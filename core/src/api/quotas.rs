@@ -1,9 +1,9 @@
 //! DescribeClientQuotas and AlterClientQuotas (KIP-546), and which requests wait for a quota.
 //!
-//! Invariant: no Produce or Fetch starts while its client is over that quota, on any connection, unless the request is
-//! already buffered and others wait for its memory. Requests that create or delete partitions are refused over the
-//! mutation quota, or wait in old versions. The first request of a connection waits for the connection rate of its
-//! address, and every request for `request_percentage`, but at most [`DELAY_MAX`].
+//! Invariant: no Produce or Fetch starts while its client is over its byte rate quota, on any connection, unless the
+//! request is already buffered and other requests need its memory. Over the mutation quota, requests that create or
+//! delete partitions are refused (old versions are delayed). An address's connection rate quota delays the first
+//! request of a connection. `request_percentage` can delay any request, by at most [`DELAY_MAX`].
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ use crate::{
 const USER: &str = "user";
 const CLIENT: &str = "client-id";
 const ADDRESS: &str = "ip";
-/// The longest delay for `request_percentage`, as in Kafka. It also delays heartbeats and requests that lift the quota.
+/// The longest delay for `request_percentage`, as in Kafka. The delay must be short, because it also applies to
+/// heartbeats and to the request that would lift the quota.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The time until which quotas delay the start of a request, if they do.

@@ -1,7 +1,7 @@
 //! Helpers for the APIs that change ACLs, users and quotas.
 //!
-//! Invariant: a change is acknowledged when every node that can be reached enforces it, and the response names the
-//! others. A client may repeat a change that timed out.
+//! Invariant: a change is acknowledged once every reachable node enforces it, and the response lists the unreachable
+//! nodes. A client may repeat a change that timed out.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub(super) fn result_of<T>(result: &Result<T, Invalid>) -> (ErrorCode, Option<St
     result.as_ref().err().map_or((ErrorCode::None, None), |(code, message)| (*code, Some(Str::from_static(message))))
 }
 
-/// Continues when this node's image has every change that was acknowledged before the request, or with an error.
+/// Calls `next` once this node's image has every change acknowledged before the request, or the read has failed.
 pub(super) fn confirmed<R: Send + 'static>(
     broker: &mut Broker,
     now: Now,
@@ -117,7 +117,7 @@ fn await_propagation<R: Results>(broker: &mut Broker, now: Now, context: &Reques
     })
 }
 
-/// Whether a part must wait for the other nodes. A credential that is missing here may still exist on them.
+/// Whether a result must wait for the other nodes. "Not found" must too: they may still have the credential.
 fn is_open(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::None | ErrorCode::ResourceNotFound)
 }

@@ -30,7 +30,7 @@ impl TryFrom<Event> for TransactionEvent {
     }
 }
 
-/// The partition that holds the id, if this node coordinates it and can write.
+/// The partition that holds the transactional id, if this node is its coordinator and can write to it.
 pub(super) fn coordinated(broker: &Broker, id: &str) -> Result<GroupId, ErrorCode> {
     if id.is_empty() || id.len() > TRANSACTIONAL_ID_BYTES_MAX {
         return Err(ErrorCode::InvalidRequest);
@@ -47,7 +47,7 @@ pub(super) fn submit(
     action: Action,
 ) -> Result<(), ErrorCode> {
     let partition = coordinated(broker, id)?;
-    // Within one epoch, only the connection distinguishes a delayed request from a new one.
+    // Within one producer epoch, a delayed duplicate differs from a new request only by the connection it came on.
     if let Action::Join { producer, .. } | Action::End { producer, spare: None, .. } = action {
         let is_commit = matches!(action, Action::End { is_commit: true, .. });
         let fingerprint = (context.api as u64) << 1 | u64::from(is_commit);

@@ -71,7 +71,7 @@ fn commit(
 ) -> Result<(), ErrorCode> {
     let group = GroupName::new(&request.group_id);
     let partition = offset_commit::coordinated_with_room(broker, context, &group, &topics)?;
-    // Check in every version: a delayed duplicate within the same transaction would move offsets back.
+    // Check for a delayed duplicate in every request version: even within one transaction it would rewind offsets.
     let producer = ProducerIdentity::new(request.producer_id, request.producer_epoch);
     if !broker.coordinators.admits_request(
         &broker.replicas,
@@ -81,7 +81,7 @@ fn commit(
         context,
         fingerprint(&topics),
     ) {
-        // kafkajs (version 1) retries only after UNKNOWN_TOPIC_OR_PARTITION, which not all newer clients retry.
+        // kafkajs, which sends version 1, retries only UNKNOWN_TOPIC_OR_PARTITION. Some newer clients do not retry it.
         return Err(if context.version <= 1 {
             ErrorCode::UnknownTopicOrPartition
         } else {

@@ -38,7 +38,7 @@ pub(super) fn fetch_view(broker: &Broker, topic: &str, index: i32, epoch: Leader
     broker.cluster.fetch_view_of(&broker.network, &broker.replicas, group, epoch)
 }
 
-/// The state for records that were read with `view`; `None` if the term or the compacted offset has changed since.
+/// The partition's state; `None` if its term or compacted offset has changed since `view` was taken.
 pub(super) fn state_of_view(broker: &Broker, view: View) -> Option<&PartitionState> {
     let replica = broker.replicas.get(&view.group).filter(|replica| !replica.is_rebuilding())?;
     let partition = replica.partition()?;
@@ -123,7 +123,7 @@ pub(super) fn response_room(broker: &Broker) -> Room {
     broker.response_budget.room(broker.storage.reads().fetch_bytes())
 }
 
-/// Decides which replica serves a consumer in `rack`. A refusal is followed by [`FollowerFetch::send_back`].
+/// Decides which replica serves a consumer in `rack`. On an error, call [`FollowerFetch::send_back`].
 pub(super) fn route_fetch(
     broker: &mut Broker,
     now: Now,
@@ -181,7 +181,7 @@ fn is_intact(broker: &Broker, group: GroupId) -> bool {
         || broker.process.is_stopping())
 }
 
-/// The batch that follows the applied ones, with its future offset, and its end offset. For a planted bug.
+/// The first unapplied batch, stamped with the offset it would get, and its end offset. For a planted bug.
 #[cfg(feature = "simulation")]
 pub(super) fn uncommitted_batch(broker: &Broker, view: View) -> Option<(bytes::Bytes, Offset)> {
     let payload = broker.replicas.get(&view.group)?.group.uncommitted_payload()?;

@@ -1,7 +1,7 @@
 //! Estimates the processor time of requests, so that the session layer can schedule users fairly.
 //!
-//! The core measures no time. The estimates for Produce, Fetch and the other frequent requests are below their real
-//! cost, so they end a turn and do not limit throughput.
+//! The core has no clock to measure CPU time. Produce, Fetch and other frequent requests are underestimated, so the
+//! estimates decide when a turn ends but do not limit throughput.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const SEARCH: Duration = Duration::from_micros(200);
 const ELEMENT_NANOS: u64 = 1000;
 /// The cost for a fetch to check a partition without new records.
 const PARTITION_NANOS: u64 = 100;
-/// Records are checked and copied. Other bytes are encoded field by field.
+/// The cost per byte. Records are only checked and copied, which is cheaper than encoding field by field.
 const RECORD_BYTES_PER_NANO: u64 = 4;
 const RESPONSE_BYTE_NANOS: u64 = 4;
 

@@ -1,7 +1,7 @@
 //! WriteTxnMarkers: an operator aborts a transaction that is open in a partition (`kafka-transactions abort`, KIP-664).
 //!
-//! The coordinator aborts the whole transaction, as after a timeout, unless it has decided already. Kafka writes a
-//! marker to this partition only, and lets the others commit. Only a coordinator can commit.
+//! The coordinator aborts the whole transaction, as after a timeout, unless the outcome is already decided. Kafka
+//! instead aborts only in this partition, and lets the other partitions commit. This API cannot commit.
 
 use kauri_protocol::{
     error::ErrorCode,

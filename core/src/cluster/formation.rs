@@ -18,8 +18,9 @@ impl Cluster {
         host.process.save_identity(host.ids, effects);
     }
 
-    /// The node that forms the cluster campaigns before the others have the metadata group, and they drop its request.
-    /// It campaigns again when all have the group, so that the first election does not wait for the next voter's turn.
+    /// Handles a formation message. The node that forms the cluster campaigns before the others have the metadata
+    /// group, so they drop its vote requests. It campaigns again once all have the group, to speed up the first
+    /// election.
     pub(crate) fn on_formation(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &[u8]) {
         if self.joining.on_formation(from, bytes) {
             host.replicas.repeat_pre_vote(host.network, host.process, now, GroupId::METADATA);

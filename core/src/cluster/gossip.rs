@@ -83,7 +83,7 @@ impl Cluster {
     }
 }
 
-/// The replicas that vote. A change that is not applied yet may promote any learner.
+/// The group's voters. While a membership change is unapplied, learners count too, since it may promote them.
 fn voters(replica: &Replica) -> Vec<ReplicaId> {
     let membership = replica.group.membership();
     Vec::from_iter(if replica.group.is_changing() { membership.members() } else { membership.voters.clone() })

@@ -16,7 +16,8 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// The controller marks a node as down only after this long, since it may not have connected yet after its own start.
+/// The controller marks a node as down only after it has been unreachable for this long, since a controller that has
+/// just started may not have connected to it yet.
 pub(super) const CONNECT_MAX: Duration = Duration::from_secs(2);
 /// A node that went down is still listed to clients for this long, like Kafka's broker session timeout.
 pub(super) const LISTED_AFTER_DOWN: Duration = Duration::from_secs(30);

@@ -59,7 +59,7 @@ impl LostMajority {
         let is_for = |since: Monotonic, least: Duration| is_alone && now.since(since) >= least;
         let missed = self.down_since.iter().filter(|(_, since)| is_for(**since, CONNECT_MAX));
         self.missed = missed.map(|(node, _)| *node).collect();
-        // Unlist only nodes that refuse connections. Silence may mean that this node itself is cut off.
+        // Hide a node from clients only if it refuses connections. A timeout may mean that this node is cut off.
         let refuses = |node: &NodeId| peers.refuses_since(*node).is_some_and(|since| is_for(since, LISTED_AFTER_DOWN));
         self.gone = self.missed.iter().copied().filter(refuses).collect();
     }
@@ -74,8 +74,8 @@ impl LostMajority {
 }
 
 impl Cluster {
-    /// Makes leaders without a reachable majority step down. Runs once per node that went down: a leader elected later
-    /// has reached a majority, whatever the failure detector says.
+    /// Makes leaders without a reachable majority step down. The check runs only once after each node goes down: a
+    /// leader that is elected later must have reached a majority, whatever the failure detector says.
     pub(crate) fn step_down_without_majority(&mut self, replicas: &mut Replicas, now: Now) {
         if self.lost_majority.check_at.is_none_or(|at| at > now.monotonic) {
             return;

@@ -85,7 +85,7 @@ impl Cluster {
             ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
         };
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
-        // With logins required, never serve the stored metadata: it may have revoked users and ACLs.
+        // If logins are required, never serve the stored metadata: its users and ACLs may have been revoked since.
         let has_metadata = replicas.contains_key(&GroupId::METADATA) && !config.requires_login();
         let controller_client = ControllerClient::new(now.monotonic, logger.clone(), registration, has_metadata);
         let formation = Formation::new(now, config, identity, random).map_err(|error| Exit::Damaged {
@@ -122,7 +122,7 @@ impl Cluster {
         is_starting: bool,
     ) -> MetadataImage {
         let first = self.image.version() == ImageVersion(0);
-        // Hibernating leaders have to notice that a preferred leader may lead again.
+        // Wake hibernating leaders when a node's intent changes: their preferred leader may be allowed to lead again.
         let is_back =
             |node: &NodeId| image.node(*node).map(|node| node.intent) != self.image.node(*node).map(|node| node.intent);
         for node in delta.nodes.iter().copied().filter(is_back) {
@@ -183,7 +183,8 @@ impl Cluster {
                     && let Ok(MetadataOutcome::NodeRegistered { replica, members }) = &response.result
                 {
                     if host.replicas.was_destroyed(GroupId::METADATA, *replica) {
-                        // That replica diverged and was removed. Register again until the controller assigns a new one.
+                        // The assigned replica diverged and was removed here. Register again until the controller
+                        // assigns a new one.
                         let report = (GroupId::METADATA, MoveReport::Spent(*replica));
                         self.controller_client.report_moves(now.monotonic, ReportMoves(vec![report]));
                         self.on_call_result(call, Forwarded::Lost);

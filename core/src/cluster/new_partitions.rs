@@ -35,7 +35,7 @@ struct Hidden {
 }
 
 impl NewPartitions {
-    /// Hides the partitions that an image adds, unless `is_starting`: while this node catches up, they may be old.
+    /// Hides the partitions that an image adds, unless `is_starting`: a starting node also replays old creations.
     pub(super) fn follow(&mut self, now: Now, delta: &MetadataDelta, is_starting: bool) {
         for group in delta.deletions() {
             self.hidden.remove(&group);

@@ -137,7 +137,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Exits because a member has this node's id. If this node is already admitted, the sender's metadata is stale.
+    /// Exits because a peer reports that another cluster member has this node's id. If this node is already admitted,
+    /// the report comes from stale metadata and is ignored.
     pub(crate) fn on_id_in_use(&mut self, host: &mut Host<'_>, address: &str) {
         if !host.replicas.contains_key(&GroupId::METADATA) {
             warn!(self.logger, "a member has the id of this node"; "peer_address" => %address.escape_debug());

@@ -192,8 +192,9 @@ impl Cluster {
         self.image.is_live(node) && !self.lost_majority.is_missed(node)
     }
 
-    /// Registered nodes that are up or recently down, in id order. The grace period is for librdkafka, which pauses if
-    /// a node vanishes in the response that moves its leaders. Without a majority, local observations apply too.
+    /// Registered nodes that are up or recently down, in id order. Recently down nodes stay because librdkafka pauses
+    /// if one response both drops a node and moves its leaders. If this node reaches no majority, it also omits nodes
+    /// that it sees as down.
     pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
         let listed = |node: &&Node| {
             (node.is_live() || self.liveness.is_lately_down(node.id))
@@ -229,7 +230,7 @@ impl Cluster {
         resting.map(|node| node.id).chain(replicas.full_nodes()).collect()
     }
 
-    /// Whether the group has a known serving leader. Gossip outlives its sender, so the leader must also be up.
+    /// Whether the group has a known serving leader. That leader must be up, since gossip may still name a dead one.
     pub(crate) fn is_served(&self, network: &Network, replicas: &Replicas, id: GroupId) -> bool {
         match self.leader_of(replicas, id) {
             Some(leader) if leader.node == self.node => replicas.get(&id).is_some_and(Replica::is_serving),

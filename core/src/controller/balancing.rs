@@ -222,7 +222,8 @@ impl Controller {
             node.intent == NodeIntent::Leaving
                 && !node.voter
                 && !group.membership().is_voter(node.metadata_replica)
-                // Wait for the membership change: the removal's entry then carries its commit index to voters' disks.
+                // Wait until the membership change is complete. Replicating the RemoveNode entry then makes the voters
+                // persist a commit index that covers the change.
                 && !group.is_changing()
                 && load.is_none_or(|load| load.replicas.is_empty() && !load.is_deleting)
                 && host.cluster.image().replicas_on(node.id) == 0
@@ -304,8 +305,8 @@ impl Controller {
         })
     }
 
-    /// The report for `image`: this node's own, or one with [`MetadataImage::with_intent`] for a dry run. On any node
-    /// but the controller, fails with the controller's id, if known.
+    /// Builds the balance report for `image`, which is the current image or, for a dry run, the result of
+    /// [`MetadataImage::with_intent`]. On any node but the controller, fails with the controller's id, if known.
     pub(crate) fn balance_report(
         &self,
         config: &NodeConfig,

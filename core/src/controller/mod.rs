@@ -85,7 +85,8 @@ impl Controller {
         match calls::decode_forward(bytes)? {
             (call, mut command) if host.replicas.leads_metadata() => {
                 if let MetadataCommand::DeleteTopic(deletion) = &mut command {
-                    // The sender may have just reconnected and missed elections.
+                    // Use the highest term known here too: the sender may have missed elections in the topic's
+                    // partitions.
                     deletion.last_term = deletion.last_term.max(host.cluster.last_term_of(deletion.topic));
                 }
                 host.replicas.propose_metadata(command, ProposalOrigin::Forwarded { node: from, call });

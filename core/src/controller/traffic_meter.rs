@@ -1,8 +1,8 @@
 //! Measures the traffic of partitions for the balancer.
 //!
-//! Each node reports its produced and fetched bytes to the controller, which sums them by partition, so a rate does not
-//! depend on the leader. Invariant: a rate is the median of a window's time slices, so neither a burst nor a lost
-//! report changes it. Nothing is persisted: a new controller measures again.
+//! Each node reports its produced and fetched bytes to the controller, which sums them by partition, so a leader change
+//! does not affect a partition's rate. Invariant: a rate is the median over the time slices of the measurement window,
+//! so neither a burst nor a lost report changes it. Nothing is persisted: a new controller measures again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -50,7 +50,7 @@ pub(super) struct TrafficMeter {
 #[derive(Debug, Default)]
 struct Window {
     slice_began: Option<Monotonic>,
-    /// Slices that have ended, up to [`SLICES`].
+    /// The number of completed time slices, at most [`SLICES`].
     slices: usize,
     /// The rack is empty unless the flow is [`Flow::FetchedInRack`].
     flows: BTreeMap<(GroupId, Flow, String), Series>,
@@ -76,7 +76,7 @@ impl TrafficMeter {
         &self.window.traffic
     }
 
-    /// Whether [`Self::traffic`] covers any time.
+    /// Whether a time slice has completed, so that [`Self::traffic`] holds measurements.
     pub(super) fn has_measured(&self) -> bool {
         self.window.slices > 0
     }
@@ -135,7 +135,7 @@ impl Controller {
         match controller {
             Some(own) if own == host.config.node => self.add_traffic(host.cluster, own, counts),
             Some(controller) => counts.chunks(COUNTS_MAX).for_each(|counts| {
-                // A late report would count for the wrong slice, so none is repeated.
+                // Do not resend a lost report: it would be counted in the wrong time slice.
                 let _ = host.network.try_send(now, controller, PeerMessage::Traffic, encode(counts));
             }),
             None => {}

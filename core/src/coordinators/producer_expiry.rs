@@ -23,7 +23,8 @@ const PRODUCER_EXPIRY_PARTITIONS: usize = 200;
 const PRODUCER_EXPIRY_PAUSE: Duration = Duration::from_millis(10);
 /// The longest delay before the first round, so that a node that restarts often still runs one.
 const FIRST_CHECK: Duration = Duration::from_secs(30);
-/// The check interval for inherited transactions. After a restore, one may lack its marker and block consumers.
+/// How often to check transactions that were opened under an earlier leader. After a restore from backups, such a
+/// transaction may never get its marker, and would block consumers.
 const INHERITED_CHECK: Duration = Duration::from_secs(10);
 
 /// The schedule and progress of the expiry rounds.

@@ -110,7 +110,8 @@ impl Target {
                 false => Next::Change(vec![MembershipStep::Confirm]),
             });
         }
-        // A removed replica id never rejoins. Outside of a move, its node gets a new id only with a new disk.
+        // A removed replica id can never rejoin, so a move reports it to get a new id. Outside of a move, a node gets a
+        // new replica id only when its disk is replaced.
         if let Some(spent) = self.members().find(|replica| self.is_move && removed.contains(replica)) {
             return Some(Next::Report(MoveReport::Spent(spent)));
         }
@@ -161,7 +162,7 @@ impl Target {
     }
 }
 
-/// The replicas to verify before a change that drops a voter with data: the in-sync voters after the change.
+/// The replicas that must verify their segments before a voter with data is dropped: the remaining in-sync voters.
 fn to_verify(group: GroupView<'_>, steps: &[MembershipStep]) -> Vec<ReplicaId> {
     let GroupView { own, membership, is_in_sync, is_lost, .. } = group;
     let is_dropped = |voter: &ReplicaId| steps.contains(&MembershipStep::Remove(*voter));
@@ -247,7 +248,8 @@ impl Leadership {
         let (own, membership, removed) = (group.replica(), group.membership(), group.removed());
         let view = GroupView { own, membership, removed, has_caught_up, is_in_sync, is_heard, is_lost };
         let next = match target.next(view)? {
-            // A report causes deletions, so voters must first learn of the change's commit, from any later entry.
+            // Reporting makes the old replicas get deleted, so the voters must first know that the membership change is
+            // committed. Any later entry tells them, so propose one if none is in flight.
             Next::Report(_) if !group.is_membership_known() => {
                 (group.commit_index() == group.last_index()).then(|| Next::Change(vec![MembershipStep::Confirm]))?
             }

@@ -62,7 +62,7 @@ pub(crate) struct Leadership {
     preferred: BTreeMap<GroupId, Offers>,
     /// Groups that were offered to another node because this one should not lead.
     handing_over: BTreeSet<GroupId>,
-    /// Leaders whose followers have no room for their last batches.
+    /// Groups led here that cannot commit their last batches, because the followers' disks are full.
     stuck: BTreeMap<GroupId, Stuck>,
     /// The checkpoint to exit after, set once all leaderships are transferred. Leaderships received later are kept.
     last_checkpoint: Option<CheckpointNumber>,
@@ -130,7 +130,7 @@ impl Leadership {
         }
     }
 
-    /// Makes leaders that full disks have blocked yield to a replica without the uncommitted batches.
+    /// If full disks keep a leader from committing its last batches, makes it yield to a replica that lacks them.
     fn yield_stuck_leaders(&mut self, host: &mut Host<'_>, now: Now) {
         let stuck: BTreeSet<GroupId> = host
             .replicas

@@ -39,7 +39,8 @@ impl Leadership {
         }
     }
 
-    /// Offers each partition led since before `led_before`, once, to its most up-to-date replica with disk space.
+    /// Tries once to transfer each partition that this node has led since before `led_before`. The target is the most
+    /// up-to-date replica with disk space.
     pub(super) fn hand_over_partitions(&mut self, host: &mut Host<'_>, led_before: Monotonic) {
         let has_led = |replica: &Replica| replica.led_since.is_some_and(|since| since <= led_before);
         let others: BTreeSet<NodeId> = host.network.others().filter(|node| !host.replicas.is_full(*node)).collect();
@@ -64,7 +65,8 @@ impl Leadership {
         }
     }
 
-    /// Transfers the `is_meant` groups to `is_able` nodes. Returns whether any transferable group is still led here.
+    /// Transfers leadership of the groups that match `is_meant` to nodes that match `is_able`. Returns whether any
+    /// transferable group is still led here.
     fn hand_over(
         &mut self,
         host: &mut Host<'_>,

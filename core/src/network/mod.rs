@@ -90,7 +90,7 @@ impl Network {
         self.outbox.poll(now, &mut self.peers);
     }
 
-    /// Drops the gossip that waits for a node, before all of it is sent again.
+    /// Drops the gossip queued for a node. Called before the full gossip state is resent.
     pub(crate) fn drop_gossip(&mut self, node: NodeId) {
         self.outbox.forget_large(node);
     }

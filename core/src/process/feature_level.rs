@@ -1,8 +1,8 @@
 //! The feature level at which this node writes entries and frames.
 //!
-//! Invariants: the level only grows, and only on proof that the cluster has finalized it; no group here has a higher
-//! one; the identity file names it before the WAL or a checkpoint holds data of that level, so an older build refuses
-//! the directory as a whole. Does not decide when the cluster's level rises: see `FinalizeLevel`.
+//! Invariants: the level only grows, and only on proof that the cluster has finalized the new level. No local group has
+//! a higher level. The identity file records a level before the WAL or a checkpoint holds data of that level, so an
+//! older build refuses the whole directory. `FinalizeLevel` decides when the cluster's level rises.
 
 use slog::info;
 

@@ -127,7 +127,8 @@ impl Process {
         }
     }
 
-    /// Whether a disk operation failed fatally. Nothing is polled after that: its owner would treat it as successful.
+    /// Whether a disk operation failed fatally. Polling then stops, or the component that issued it would assume
+    /// success.
     pub(crate) fn has_disk_failed(&self) -> bool {
         matches!(self.exit, Some(Exit::DiskFailed { .. }))
     }

@@ -16,7 +16,7 @@ pub enum SetClusterIdError {
     Disk(usize, DiskError),
 }
 
-/// Sets the cluster id of these directories. They may have different ids, as an interrupted call leaves them.
+/// Sets the cluster id of these directories. Their current ids may differ if an earlier call was interrupted.
 ///
 /// # Errors
 ///
@@ -33,7 +33,8 @@ pub fn set_cluster_id(
         if changed.first().is_some_and(|first| first.formation != formation) {
             return Err(SetClusterIdError::OtherCluster(number));
         }
-        // Clear `home`: the metadata still has the original's addresses, even if the copy's own are unchanged.
+        // Clear `home`, so that the copy distrusts the addresses in its metadata. They belong to the original cluster,
+        // even if this node's own addresses are unchanged.
         changed.push(Identity { cluster: Some(cluster), formation, home: None, ..identity.clone() });
     }
     for (number, identity) in changed.iter().enumerate() {

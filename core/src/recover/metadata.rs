@@ -34,7 +34,7 @@ pub(super) fn committed_image(directories: &[Directory]) -> MetadataImage {
     images.max_by_key(MetadataImage::version).unwrap_or_default()
 }
 
-/// The image if the most up-to-date log were fully committed. It usually is, since the commit index lags the entries.
+/// The image after applying all of the most up-to-date log. Entries beyond its commit index are usually committed too.
 pub(super) fn latest_image(directories: &[Directory]) -> MetadataImage {
     let last = |group: &SurveyedGroup| {
         let last = group.start.log.last_log_index();
@@ -44,7 +44,7 @@ pub(super) fn latest_image(directories: &[Directory]) -> MetadataImage {
     latest.map(|copy| image_of(copy, last(copy).1, directories)).unwrap_or_default()
 }
 
-/// The image that the copy in one of the directories has when everything up to `end` is applied.
+/// The image of the metadata replica in directory `number`, after applying its log up to `end`.
 pub(super) fn image_at(directories: &[Directory], number: usize, end: LogIndex) -> MetadataImage {
     let content = directories[number].content.as_ref().ok();
     let copy = content.and_then(|content| content.get(&GroupId::METADATA));

@@ -50,7 +50,7 @@ pub use self::{
     take_back::{TakeBackError, take_back},
 };
 
-/// Carries out an operation in one of the directories, by its number.
+/// Runs a disk operation in the data directory with the given index.
 pub type Disks<'a> = dyn FnMut(usize, DiskAction) -> Result<DiskOutput, DiskError> + 'a;
 
 /// A data directory as it was read.
@@ -99,7 +99,8 @@ pub struct Held {
     pub is_paused: bool,
 }
 
-/// An estimate of a plan's effect on a partition's records. It includes duplicate batches that apply would refuse.
+/// An estimate of a plan's effect on a partition's records. It also counts duplicate batches, which the state machine
+/// would reject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offsets {
     /// The offset after the last kept record.
@@ -116,8 +117,8 @@ pub struct DirectoryPlan {
     pub unreadable: Option<Exit>,
     /// Another directory has replaced this one, so its node would refuse to start with it.
     pub replaced: bool,
-    /// Set if the WAL is readable only up to a point. If groups are rebuilt here, the rest is discarded; otherwise the
-    /// directory only supplies payloads.
+    /// Set if the WAL is readable only up to a point. If groups are rebuilt in this directory, the rest of the WAL is
+    /// discarded. Otherwise the directory only supplies entry payloads that other copies have lost.
     pub cut: Option<Cut>,
 }
 
@@ -206,7 +207,7 @@ impl Plan {
         let latest = metadata::latest_image(given);
         metadata::add_places(&latest, given, &mut places);
         metadata::add_places(&image, given, &mut places);
-        // Possibly uncommitted topics supply names, but their partitions are not reported as lost.
+        // Take names from possibly uncommitted topics too, but report only committed partitions as lost.
         let committed = metadata::names(&image);
         let absent = committed.keys().copied().filter(|id| !ids.contains(id)).collect();
         let mut names = metadata::names(&latest);
@@ -272,7 +273,7 @@ struct Decided {
 }
 
 impl Decided {
-    /// Decides for every group. The directories in `lenders` only supply payloads.
+    /// Plans every group. The directories in `lenders` only supply entry payloads that other copies have lost.
     fn new(given: &[Directory], lenders: &BTreeSet<usize>, is_restore: bool) -> Self {
         let mut image = metadata::committed_image(given);
         let ids: BTreeSet<GroupId> = given.iter().flat_map(Directory::groups).map(|(group, _)| *group).collect();
@@ -285,7 +286,7 @@ impl Decided {
             }
             let here = given.iter().enumerate().filter_map(|(number, directory)| {
                 let group = directory.content.as_ref().ok()?.get(&id)?;
-                // Another history of the metadata may have given this id to another topic.
+                // Skip a copy of another topic: a diverged metadata log may have used the same group id for it.
                 let topic = image.topic_of_group(id).map(|(topic, index)| (topic.id, index));
                 if topic.is_some() && topic != group.creation.topic {
                     return None;
@@ -431,7 +432,7 @@ pub fn carry_out(
         let mut driver = Driver { now: Now { monotonic: Monotonic(0), wall }, pending: Vec::new() };
         driver.drive(Startup::new(config, logger.clone()), number, disks).map(|start| (driver, start))
     };
-    // The metadata comes first, so that no restored partition is without its new target after a crash.
+    // Rebuild the metadata group first, so that a crash leaves no restored partition without its new assignment.
     let mut ordered: Vec<_> = directories.iter().enumerate().collect();
     ordered.rotate_left(plan.alone().next().map_or(0, |(_, alone)| alone.directory));
     for (number, directory) in ordered {

@@ -91,7 +91,7 @@ pub struct Alone {
     pub end: (LogIndex, Term),
     /// The first and last index of this copy's discarded entries, if any.
     pub dropped: Option<(LogIndex, LogIndex)>,
-    /// All members' copies are present and none is truncated, so they hold every acknowledged entry.
+    /// Every member's copy was found, and none has a truncated WAL, so together they hold every acknowledged entry.
     pub all_here: bool,
     /// Payloads that come from other directories.
     pub fills: BTreeMap<LogIndex, (usize, EntryLocation)>,
@@ -103,7 +103,7 @@ pub struct Alone {
     pub followers: Vec<usize>,
     /// Directories whose copies of the group are discarded.
     pub given_up: Vec<usize>,
-    /// Directories whose copies have another history. Their nodes replace them, and keep their files.
+    /// Directories whose copies have diverged. Their nodes replace those replicas, and keep the old files.
     pub diverged: Vec<usize>,
     /// Directories whose copies become learners, so that they cannot elect a leader among themselves.
     pub demoted: Vec<usize>,
@@ -218,7 +218,8 @@ fn is_rolled_back(newest: &Copy<'_>, copies: &[Copy<'_>]) -> bool {
     let behind: Vec<&Copy<'_>> =
         whole.clone().filter(|copy| (copy.term_of(copy.last()), copy.last()) < committed).collect();
     let mut members = whole.filter(|copy| newest.membership.contains(copy.start.replica));
-    // Ignore replicas that are behind because they moved away, but not those left by an interrupted recovery.
+    // A replica that lags because its partition moved away is no sign of a rollback, so ignore it. A replica that an
+    // interrupted recovery left behind does count.
     let counts = |copy: &Copy<'_>| {
         copy.membership == newest.membership || copy.term_of(copy.last()).0 + TERMS_SKIPPED <= committed.0.0
     };
@@ -291,7 +292,8 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         });
         match best {
             Some((copy, usable)) => {
-                // After an interrupted restore the followers are not members, so consider all but removed copies.
+                // An interrupted restore leaves the followers out of the membership, so consider every copy that is not
+                // recorded as removed.
                 let others: Vec<&Copy<'_>> = if is_restore {
                     copies.iter().filter(|other| !copy.start.removed.contains(&other.start.replica)).collect()
                 } else {
@@ -337,7 +339,8 @@ fn alone(copy: &Copy<'_>, usable: &Usable, copies: &[Copy<'_>], members: &[Membe
     let given_up = copies.iter().filter(is_given_up).map(|other| other.directory).collect();
     let others: Vec<&Copy<'_>> =
         copies.iter().filter(|other| other.directory != copy.directory && other.belongs && !other.is_cut).collect();
-    // Demote multiple followers too: they join one by one, and treat members not in their snapshot as removed.
+    // If there are several followers, make them learners too. They rejoin one by one, and each would treat the old
+    // members that its snapshot does not list as removed.
     let is_one_of_several =
         |other: &Copy<'_>| followers.len() > 1 && followers.contains(&other.directory) && other.knows_voters();
     let demoted = others.iter().filter(|other| other.can_be_elected_by(&others) || is_one_of_several(other));

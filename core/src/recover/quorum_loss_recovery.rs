@@ -1,8 +1,8 @@
 //! Makes a replica the sole voter of a group that has permanently lost its majority.
 //!
-//! Runs offline, on the result of start-up. Applies the log up to the planned end, flushes the batches, and appends a
-//! hard state and a switch record with one voter, in one WAL write per group. The new state has its own index in a new
-//! term. No log has an entry there, so every future follower gets a snapshot with the new membership.
+//! Runs offline, on the state that start-up has loaded. Applies the log up to the planned end, flushes the batches, and
+//! appends a hard state and a switch record with one voter, in one WAL write per group. The new state gets an index and
+//! term that match no entry in any log, so every future follower needs a snapshot, which carries the new membership.
 //!
 //! The other copies still have the old membership. If they could elect a leader among themselves, they become learners.
 //!
@@ -123,7 +123,8 @@ enum Stage {
 }
 
 impl QuorumLossRecovery {
-    /// `retried` lists quarantined groups. Each gets a quarantine record without a build, so the next start retries.
+    /// `retried` lists quarantined groups. Each gets a new quarantine record that names no build. A quarantine applies
+    /// only to the build that it names, so the next start retries the failed entry.
     pub(crate) fn new(mut start: Start, orders: impl IntoIterator<Item = RecoveryOrder>, retried: &[GroupId]) -> Self {
         let mut last_write = None;
         for group in retried {

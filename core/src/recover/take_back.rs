@@ -3,7 +3,8 @@
 //! If all nodes abandon their files at once, for example under a build that reads logs wrongly, none can refill
 //! another. The files in `previous/` are then the only copies, and another build may be able to read them.
 //!
-//! Invariant: an incarnation that has a replica is never discarded, because the cluster has replaced the previous one.
+//! Invariant: the current incarnation is never discarded once it holds a replica, because that shows that the cluster
+//! has already replaced the previous incarnation.
 
 use super::{Directory, Disks};
 use crate::{
@@ -36,7 +37,7 @@ pub fn take_back(directory: &Directory, number: usize, disks: &mut Disks<'_>) ->
         Some(Move::Back(_)) => directory.identity.clone(),
         Some(Move::Aside(_)) | None => directory.identity.taken_back().ok_or(TakeBackError::NothingBefore)?,
     };
-    // An unreadable directory may hold replicas. One whose files are being moved has not got any yet.
+    // An unreadable directory may hold replicas, unless its old files are still being moved to `previous/`.
     let is_unknown = directory.content.is_err() && directory.identity.moving.is_none();
     if directory.groups().next().is_some() || is_unknown {
         return Err(TakeBackError::Replaced);

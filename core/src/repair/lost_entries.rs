@@ -25,7 +25,7 @@ use crate::{
     time::{Monotonic, Now, earliest},
 };
 
-/// Repair requests that a node has in flight.
+/// The most entry repair requests that a node may have in flight.
 const REPAIR_REQUESTS_MAX: usize = 16;
 /// Concurrent disk reads for the repair requests of other replicas.
 const REPAIR_READS_MAX: usize = 8;
@@ -100,7 +100,7 @@ impl Repair {
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::EntryResponse, parts) {
-                // A small refusal may still fit. Otherwise the requester times out and tries another member.
+                // The response was not sent, so try a small refusal. If that fails too, the requester times out.
                 host.network.try_send_parts(now, node, PeerMessage::EntryResponse, refused.encode());
             }
         }

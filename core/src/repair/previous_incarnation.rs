@@ -1,7 +1,8 @@
-//! Ends an incarnation that has lost acknowledgements, and removes the files of previous ones.
+//! Stops a node whose disk has lost acknowledged writes, and removes the files of its previous incarnations.
 //!
-//! Invariant: a file in `previous/` stays while it may be the last copy. A partition's files go once a leader contacts
-//! the new replica, which proves a majority without the old one. The rest go once all local replicas vote again.
+//! Invariant: a file in `previous/` is kept while it may be the last copy. A partition's files are deleted once a
+//! leader contacts the new replica, which proves that the group has a majority without the old replica. The remaining
+//! files are deleted once all local replicas vote again.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -76,10 +77,11 @@ impl Repair {
             && own.all(|partition| votes(&partition.group))
     }
 
-    /// Records in the identity file whether any majority needs this node. Start-up uses that if the WAL is unreadable.
+    /// Records in the identity file whether some group has no majority without this node. Start-up uses that flag if
+    /// the WAL is unreadable.
     pub(crate) fn update_needed(&mut self, host: &mut Host<'_>) {
         let goes_on = |replica: &Replica| has_majority_without(replica.group.membership(), replica.group.replica());
-        // The membership of a group changes only while it is active.
+        // Check the active groups first, to avoid a full scan: the membership of a hibernating group cannot change.
         let may_be_needed =
             host.process.identity().is_needed || !host.replicas.active().all(|(_, replica)| goes_on(replica));
         let is_needed = may_be_needed && !host.replicas.values().all(goes_on);

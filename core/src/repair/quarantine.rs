@@ -159,7 +159,7 @@ impl Entries {
             return Ok(payload.map_or(Next::NoCommand, |payload| Next::Command(term, payload)));
         }
         match self.payloads.remove(&index) {
-            // A merged read also returns Raft's own entries between the commands.
+            // A read that spans several commands also returns the membership changes and empty entries between them.
             Some(Some(payload)) if !is_command(log.kind(index), &payload) => return Ok(Next::NoCommand),
             Some(Some(payload)) => return Ok(Next::Command(log.log_term(index), payload)),
             Some(None) => return Err(format!("entry {index} cannot be read")),
@@ -192,7 +192,8 @@ impl Repair {
                     warn!(host.logger, "a replica is quarantined: this build cannot apply its next entry";
                         "group" => id.0, "index" => hold.index.0, "build" => &host.config.build);
                     let replica = &host.replicas[&id];
-                    // The checkpoint predates the quarantine and only refers to some unapplied entries, so load them.
+                    // A checkpoint from before the quarantine stores only the WAL locations of some unapplied entries.
+                    // Load them.
                     if replica.group.next_on_disk(replica.group.applied()).is_some() {
                         host.replicas.set_suspended(id, true);
                         self.quarantines.waiting.insert(id, Waiting { write: WriteNumber(0), is_intact: true });

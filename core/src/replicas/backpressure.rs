@@ -20,7 +20,7 @@ pub(crate) struct Backpressure {
     unwritten_appends: u64,
     /// The memory held by the Raft entries of all groups, at the last count.
     entry_bytes: usize,
-    /// Bytes proposed but not applied in all groups. Counting visits each, so it runs only while producers are slowed.
+    /// Bytes proposed but not applied in all groups. `None` unless producers are slowed: counting visits every group.
     unapplied: Option<usize>,
 }
 
@@ -57,7 +57,7 @@ impl Backpressure {
         self.unapplied = is_slow(fill).then(|| unapplied.sum());
     }
 
-    /// How many bytes a group may have proposed and not applied, including the `own` that it has now.
+    /// The limit on a group's proposed but unapplied bytes. `own` is the group's current amount, and counts towards it.
     pub(super) fn group_budget(&self, fill: Fill, wal_room_bytes: u64, own: usize) -> usize {
         let left_by_others =
             |all: usize| allowed(fill, SHARD_PROPOSED_BYTES_MAX).saturating_sub(all.saturating_sub(own));

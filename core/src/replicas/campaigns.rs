@@ -56,7 +56,7 @@ impl Campaigns {
     /// Records that a running campaign ended because the group elected a leader.
     fn ended(&mut self, now: Monotonic) {
         self.under_way = self.under_way.saturating_sub(1);
-        // A scan visits all campaigns, so wait until half of the slots are free.
+        // Finding the next campaigns to start scans all of them, so wait until half of the slots are free.
         if self.is_crowded && self.under_way <= limits::CAMPAIGNS_MAX / 2 {
             self.at = Some(now);
         }
@@ -91,7 +91,8 @@ impl Replicas {
             let electorate = electorate(network, replica);
             let mut campaign = electorate.start(now, &mut self.campaigns.jitter);
             if replica.group.role() == Role::Candidate {
-                // Count a leader transfer's election as the first attempt, or a new one would discard its votes.
+                // A leader transfer has already started an election. Count it as the campaign's first attempt, because
+                // a second election would discard the votes.
                 campaign.poll(now.monotonic, &electorate.as_ref(), &mut self.campaigns.jitter);
             }
             self.campaigns.at = earliest(self.campaigns.at, campaign.next_deadline());
@@ -247,7 +248,8 @@ impl VoterView {
 fn electorate(peers: &Peers, replica: &Replica) -> VoterView {
     let membership = replica.group.membership();
     let up = |id: ReplicaId| replica.node_of(id).is_some_and(|node| peers.is_up(node));
-    // The preferred leader campaigns first. Unassigned voters lost their disks, or are newer than the local metadata.
+    // Order the voters by rank, so that the preferred leader campaigns first. Voters without a node come last: they
+    // lost their disks, or are newer than the local metadata.
     let (placed, voters) = (&replica.places, &membership.voters);
     let ranked = placed.ranked().map(|(member, _)| member).filter(|member| membership.is_voter(*member));
     let others = voters.union(&membership.voters_outgoing).copied().filter(|member| placed.node_of(*member).is_none());

@@ -19,9 +19,9 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Creations {
-    /// Created in the order of their ids, so that the members of a group appear at about the same time.
+    /// Groups whose replica is yet to be created. All nodes go in id order, so a group's replicas appear together.
     pending: BTreeSet<GroupId>,
-    /// Groups whose earlier replica on this node still has files or reads.
+    /// Groups that must wait, because their previous replica on this node still has files or pending reads.
     deferred: BTreeSet<GroupId>,
     /// The WAL writes that hold replicas' removal records, until they are durable.
     ending: BTreeMap<GroupId, WriteNumber>,
@@ -75,7 +75,8 @@ impl Replicas {
             {
                 continue;
             }
-            // Wait for the previous replica: it has the same file names, and recovery needs its removal durable first.
+            // Wait until the previous replica is gone: it uses the same file names, and crash recovery requires its
+            // removal to be durable before the new replica is created.
             if has_traces(group) || self.is_ending(group) {
                 self.creations.deferred.insert(group);
                 continue;

@@ -1,7 +1,7 @@
 //! Vote requests for replicas that this node has not created yet.
 //!
-//! A new topic's first replica campaigns at once, often before other nodes have applied the topic. They keep its
-//! request until their replica exists. Otherwise the next replica in rank would be elected, only to hand over.
+//! A new partition's preferred replica campaigns at once, often before other nodes know the topic. They buffer its vote
+//! request until their replicas exist. Otherwise another replica would win, and then have to transfer leadership.
 //!
 //! Invariant: there is at most one request per group, and at most [`EARLY_VOTES_MAX`] in all. Dropping one is safe.
 

@@ -98,7 +98,8 @@ impl Replicas {
         self.full_disks.segments_full = is_full;
     }
 
-    /// Why a group led here has no room for a batch. The producer's later batches in flight are then refused too.
+    /// The reason to refuse a batch for lack of disk space, if any. After a refusal, the same producer's later batches
+    /// in flight are refused too.
     pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
         let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
         let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {

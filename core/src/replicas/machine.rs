@@ -2,9 +2,9 @@
 //!
 //! Live operation, replay, snapshots, quarantine and `kauri recover` all go through here.
 //!
-//! Invariant: an apply that panics damages its own state only. It sees the state, the entry and an output that is
-//! dropped with the panic, so the state is all that [`crate::repair`] has to rebuild. Storing the batches afterwards is
-//! not guarded: a panic there is a broken invariant of the node.
+//! Invariant: a panic while applying an entry damages only that replica's state. The code can reach only the state, the
+//! entry and an output that the panic drops, so [`crate::repair`] has to rebuild only the state. A panic while storing
+//! the batches afterwards is not caught: it means that an invariant of the node is broken.
 
 use std::{
     any::Any,
@@ -84,7 +84,7 @@ impl State {
         Ok(machine)
     }
 
-    /// Completes the machine with its log, which only a partition of records has.
+    /// Attaches the partition log to the state. Metadata and coordinator state machines have no such log.
     pub(crate) fn with_log(self, log: Option<PartitionLog>) -> Machine {
         match self {
             Self::Metadata(state) => Machine::Metadata(state),

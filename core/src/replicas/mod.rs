@@ -131,7 +131,7 @@ impl Replicas {
         self.machine_mut(id)?.partition_mut()
     }
 
-    /// The partitions of records from group `from` on.
+    /// The partitions that store records (not coordinator state), starting at group id `from`.
     pub(crate) fn partitions_mut(&mut self, from: GroupId) -> impl Iterator<Item = (GroupId, &mut Partition)> {
         self.replicas.range_mut(from..).filter_map(|(id, replica)| Some((*id, replica.machine.partition_mut()?)))
     }

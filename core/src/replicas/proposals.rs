@@ -4,7 +4,7 @@
 //! [`SHARD_PROPOSED_BYTES_MAX`](crate::limits::SHARD_PROPOSED_BYTES_MAX) no Produce request starts. A leader that
 //! cannot commit steps down and releases its share, so it delays other groups by at most an election timeout.
 //!
-//! Invariant: a queue's byte count is the sum of its proposals, and the total is the sum of each group's last report.
+//! Invariant: a queue's byte count is the size of its proposals; the node's total sums each group's latest count.
 
 use std::collections::{BTreeMap, VecDeque};
 

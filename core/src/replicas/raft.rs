@@ -67,7 +67,7 @@ impl Replicas {
         true
     }
 
-    /// Handles a peer's Raft message. Returns whether a leader sent it. `is_crowded`: no memory for more batches.
+    /// Handles a peer's Raft message. Returns whether a leader sent it. `is_crowded` means that batch memory is full.
     pub(crate) fn step(
         &mut self,
         image: &MetadataImage,
@@ -105,7 +105,8 @@ impl Replicas {
             debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
                 "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());
             sometimes!(AppendDropped);
-            // Accept the prefix that fits, since the whole may never fit. The response gives the leader the log's end.
+            // Accept the entries that fit, as the whole message may never fit. The response says where the log now
+            // ends.
             message.entries.truncate(taken);
         }
         if let Err(refused) = replica.group.step(message) {
@@ -155,7 +156,7 @@ impl Replicas {
         !self.replicas.get(&id).is_some_and(Replica::is_paused)
     }
 
-    /// Advances the group in this turn, because something that its leader waits for has happened.
+    /// Schedules the group to be advanced in this turn, after an event that its leader was waiting for.
     pub(crate) fn revisit(&mut self, id: GroupId) {
         self.schedule.mark(id);
     }
@@ -174,7 +175,7 @@ impl Replicas {
         let replica = self.replicas.get(&id).filter(|replica| !replica.is_paused())?;
         let proposes = replica.is_serving() && !replica.queue.is_empty();
         let lacks_room = proposes && (self.has_full_disk() || !self.majority_has_room(network, replica));
-        // While a majority has room, send no client data to full nodes, which would drop it every time.
+        // While a majority has disk space, send no client data to nodes with full disks: they would only drop it.
         let spares = replica.creation.topic.is_some() && self.majority_has_room(network, replica);
         let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
         let wall = if proposes { network.wall(now) } else { now.wall };
@@ -205,7 +206,7 @@ impl Replicas {
             if announces_state(&message) {
                 announced.push(to);
             }
-            // A replica without a node was lost with its disk.
+            // Skip a replica that maps to no node: it was lost with its disk.
             let Some(node) = replica.node_of(to) else { continue };
             if spared.contains(&node)
                 && let Some(first) = first_with_data(replica, &message)
@@ -220,8 +221,8 @@ impl Replicas {
         Some(announced)
     }
 
-    /// The next committed entries; empty if none can be applied now. [`Self::applied_to`] must follow.
-    /// `pauses_partitions`: partitions of records wait for [`Self::resume_apply`].
+    /// Returns the committed entries that can be applied now; call [`Self::applied_to`] after applying them. With
+    /// `pauses_partitions`, a topic partition gets no entries until [`Self::resume_apply`].
     pub(crate) fn next_committed(&mut self, id: GroupId, pauses_partitions: bool) -> Result<Vec<Entry>, PoisonEntry> {
         let Some(replica) = self.replicas.get_mut(&id) else { return Ok(Vec::new()) };
         if pauses_partitions && replica.partition().is_some() {

@@ -29,13 +29,13 @@ use crate::{
     rng::Stream,
 };
 
-/// A replica's quarantine: the entry that it stops before.
+/// A replica's quarantine: the replica stays paused just before an entry that it cannot apply.
 #[derive(Clone, Debug)]
 pub(crate) struct Hold {
     pub(crate) index: LogIndex,
     /// The build that could not apply the entry.
     pub(crate) build: Bytes,
-    /// Set if this start's replay hit the entry and no quarantine record exists yet.
+    /// Set if the entry failed during this process's start-up replay and the WAL has no quarantine record yet.
     pub(crate) found: Option<ReplayFailure>,
 }
 
@@ -95,7 +95,7 @@ impl Replicas {
         true
     }
 
-    /// Suspends the group and appends the record that replaces it. [`Self::switch`] follows when that is durable.
+    /// Suspends the group and appends its new state to the WAL. Call [`Self::switch`] once that write is durable.
     pub(crate) fn record_switch(
         &mut self,
         id: GroupId,
@@ -194,7 +194,7 @@ impl Replicas {
     /// Suspends or resumes a quarantined replica. Checkpoints wait while it is suspended.
     pub(crate) fn set_suspended(&mut self, id: GroupId, is_suspended: bool) {
         self.replicas.get_mut(&id).expect("the caller looked it up").suspended = is_suspended;
-        // The image was not read while the replica was suspended.
+        // No metadata image was published while the replica was suspended, so the served image may be stale.
         self.image_moved |= id == GroupId::METADATA && !is_suspended;
     }
 
@@ -228,7 +228,7 @@ impl Replicas {
         }
     }
 
-    /// Records the history that transferred batches come from, before the log takes them.
+    /// Records in the WAL how far the sender of fetched batches had applied. Call it before appending the batches.
     pub(crate) fn record_fetched(&mut self, id: GroupId, origin: BatchOrigin) {
         if let Some(record) = self.replicas.get_mut(&id).and_then(|replica| replica.group.note_fetched(origin)) {
             self.wal.append([record]);
@@ -241,7 +241,7 @@ pub(crate) fn end_of(log: &crate::log::segment::PartitionLog, state: &crate::par
     LogEnd { next_offset: state.next_offset(), bytes: log.applied_bytes() }
 }
 
-/// Where the log of a replica starts and ends. Only partitions of records have one.
+/// A replica's log start offset and log end. Only topic partitions have such a log.
 pub(crate) fn log_bounds(replica: &Replica) -> (Offset, LogEnd) {
     replica
         .partition()

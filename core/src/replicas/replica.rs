@@ -50,7 +50,8 @@ pub struct Replica {
     /// The origins of refused commands that have not been notified yet.
     refused: Vec<ProposalOrigin>,
     pub(super) refused_batches: RefusedBatches,
-    /// Producers whose transaction was open when this leader began to serve. After `kauri recover` it may have ended.
+    /// Producers that had an open transaction when this leader began to serve. After `kauri recover`, such a
+    /// transaction may in fact have ended.
     pub(crate) inherited_transactions: BTreeSet<ProducerId>,
     next_token: u64,
     pub(crate) confirming: BTreeMap<ReadToken, Waiter>,
@@ -59,7 +60,7 @@ pub struct Replica {
     /// The term in which this replica, as leader, applied its own first entry. It serves only in that term.
     pub(super) served_term: Option<Term>,
     pub(crate) led_since: Option<Monotonic>,
-    /// The version of the last configuration that this leadership proposed.
+    /// The version of the last topic configuration that this replica proposed since it became leader.
     pub(super) configured: Option<ImageVersion>,
     /// The replica does not campaign before this time.
     pub(super) campaigns_from: Monotonic,
@@ -145,12 +146,12 @@ impl Replica {
         self.suspended && self.hold.is_some()
     }
 
-    /// Leads, has applied its own first entry, and has the configuration it needs.
+    /// Whether the replica leads, has applied an entry of its own term, and has the configuration it needs.
     pub(crate) fn is_serving(&self) -> bool {
         self.served_term == Some(self.group.term()) && self.group.is_leader()
     }
 
-    /// The node of a member, if it still exists. Any other replica assigned to this node was lost with a previous disk.
+    /// The node that hosts a member. `None` for an earlier replica on this node, which was lost with a previous disk.
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
         if replica == self.group.replica() {
             return Some(self.node);
@@ -158,7 +159,7 @@ impl Replica {
         self.places.node_of(replica).filter(|node| *node != self.node)
     }
 
-    /// Updates the replica assignment from the metadata. `has_moved`: it differs from the initial one.
+    /// Updates the replica assignment from the metadata. `has_moved` is set if it is not the group's first assignment.
     pub(super) fn place(&mut self, places: ReplicaAssignment, has_moved: bool) {
         for (replica, _) in places.ranked() {
             // A new member may send messages before this replica learns that it was added.
@@ -241,7 +242,7 @@ impl Replica {
                         self.next_token = token;
                     }
                 }
-                // Keep the queue. After a leader transfer it is refused, and after a failed transfer it is proposed.
+                // Keep the commands queued: they are refused if leadership moves, and proposed otherwise.
                 Err(ProposeError::Busy | ProposeError::Transferring) => return,
                 // Nothing was appended, so the waiters can safely retry at the new leader.
                 Err(ProposeError::NotLeader { .. }) => {
@@ -253,7 +254,7 @@ impl Replica {
         }
     }
 
-    /// The command that applies the topic's configuration, unless that or a newer one is in the log already.
+    /// The command that sets the topic's configuration; `None` if the log already has this version or a newer one.
     fn outdated_configuration(&self, topic: &Topic) -> Option<PartitionCommand> {
         let is_proposed = self.configured.is_some_and(|version| version >= topic.configs_version);
         let partition = self.partition().filter(|_| !is_proposed)?;

@@ -142,7 +142,7 @@ impl Replicas {
         }
     }
 
-    /// Wakes the groups that depend on a node that went down or came up. A restarted node forgets their hibernation.
+    /// Wakes the groups that depend on a node that went down or came up: a restarted node does not know they hibernate.
     pub(crate) fn wake_groups_of(&mut self, node: NodeId) {
         for (id, replica) in &mut self.replicas {
             let is_follower = || replica.group.is_leader() && replica.places.ranked().any(|(_, at)| at == node);
@@ -166,7 +166,7 @@ impl Replicas {
         self.schedule.resume_apply();
     }
 
-    /// Whether the replica leads, or other components may still assume so. For assertions.
+    /// Whether the replica leads, or may have stepped down without other components noticing yet. For assertions.
     pub(crate) fn may_lead(&self, id: GroupId) -> bool {
         self.replicas
             .get(&id)

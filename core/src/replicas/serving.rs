@@ -52,7 +52,7 @@ impl Replicas {
         true
     }
 
-    /// Clears an inherited transaction after the coordinator confirmed it, or the producer has none open.
+    /// Stops treating a producer's transaction as inherited, once the coordinator confirms it or it is no longer open.
     pub(crate) fn forget_inherited(&mut self, group: GroupId, producer: ProducerId) {
         self.replicas.get_mut(&group).expect("it is led here").inherited_transactions.remove(&producer);
     }
@@ -82,7 +82,8 @@ impl Replicas {
                 }
                 false
             }
-            // After a full stop, commit an entry that no lost history has. In the metadata group, registrations do so.
+            // After a cluster restart, a term of a lost log may be reused, so commit an entry that such a log cannot
+            // contain. In the metadata group, node registrations serve this purpose.
             Machine::Coordinator(_) | Machine::Partition(_) if replica.group.needs_distinct_entry() => {
                 if replica.group.applied() == replica.group.last_index() {
                     // Use a no-op command that is accepted even on a full disk.
@@ -154,7 +155,7 @@ impl Replicas {
 
     /// Updates a group's count of proposed bytes. Call it when the group's queue, log or role may have changed.
     pub(crate) fn report_proposed(&mut self, network: &Network, group: GroupId) {
-        // Do not count a group that is blocked by full disks, or it would stall other partitions.
+        // Exclude a group blocked by full disks: its bytes would fill the shared budget and stall other partitions.
         let counted = self.replicas.get(&group).filter(|replica| self.majority_has_room(network, replica));
         let bytes = counted.map_or(0, Replica::proposed_bytes);
         self.proposed_bytes.report(group, bytes);

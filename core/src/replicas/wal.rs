@@ -47,7 +47,7 @@ impl Replicas {
         (durable, became_full)
     }
 
-    /// Returns `None` if the operation is not the WAL's, and otherwise whether a turn has to follow.
+    /// Handles a disk completion. Returns whether the node must be polled, or `None` if it is not a WAL operation.
     pub(crate) fn on_wal_result(
         &mut self,
         now: Now,
@@ -137,7 +137,7 @@ impl Replicas {
         }
     }
 
-    /// Releases the WAL before `wal`. `carried` locates its unapplied entries in the newest checkpoint.
+    /// Releases the WAL files before `wal`. `carried` says where the newest checkpoint stores their unapplied entries.
     pub(crate) fn release_files(
         &mut self,
         wal: FileSequence,

@@ -1,7 +1,7 @@
 //! Limits decompression while batches are validated: a small request can expand to gigabytes.
 //!
-//! Each request has a fixed allowance plus one in proportion to its size. Once a turn has decompressed
-//! [`UNPACKED_TURN_BYTES`], it starts no further request with records, so that other requests are served in between.
+//! A request may decompress to a fixed size plus a multiple of its own size. Once a turn has decompressed
+//! [`UNPACKED_TURN_BYTES`], further requests with records wait for the next turn, so that other requests get served.
 
 use crate::{ids::RequestId, limits::UNPACKED_BYTES_MAX, session::RequestContext};
 

@@ -1,13 +1,13 @@
 //! Fetching from followers (KIP-392): which replica serves a consumer that names its rack.
 //!
-//! The leader redirects the consumer to an in-sync follower in that rack, which serves its applied records. A stale or
-//! damaged follower sends the consumer back. Followers report both to their leader, which then sends commit indexes at
-//! once, or stops redirecting to that follower for a while. A consumer can provoke a refusal with its offset, so a
-//! refusal affects only consumers of the same user.
+//! The leader redirects the consumer to an in-sync follower in the consumer's rack. A follower that serves consumers
+//! tells the leader, which then sends commit indexes without delay. A stale or damaged follower sends the consumer back
+//! and tells the leader, which stops redirecting there for a while. Because a consumer can provoke this with a bad
+//! offset, redirects stop only for consumers of the same user.
 //!
 //! Invariant: a follower serves only applied records, and reports an offset as out of range only below its log start.
-//! Clocks and reports bound only how stale it is. State exists only for partitions that were fetched with a rack
-//! lately, or redirected in the current term.
+//! Clocks and reports bound only the follower's staleness. State exists only for partitions that were fetched with a
+//! rack lately, or redirected in the current term.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -37,7 +37,7 @@ const REPORTS_MAX: usize = RAFT_LANE_PAYLOAD_BYTES_MAX / REPORT_BYTES_MAX - 1;
 
 /// A follower sends consumers back after waiting this long for its leader, a committed entry or a requested offset.
 const STALE_AFTER: Duration = Duration::from_secs(3);
-/// A leader sends commits at once for this long after a follower has reported consumers.
+/// For this long after a follower reports that it serves consumers, the leader sends commit indexes without delay.
 const PROMPT_FOR: Duration = Duration::from_secs(15);
 /// A leader avoids a follower for this long after the follower has sent a consumer back.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
@@ -81,7 +81,7 @@ enum Report {
 }
 
 impl Report {
-    /// How often to repeat the report while it holds, since it may be lost.
+    /// How often to resend the report while it remains true, since the message may be lost.
     fn interval(self) -> Duration {
         match self {
             Self::Serving => PROMPT_FOR / 3,
@@ -96,7 +96,7 @@ pub(crate) struct FollowerFetch {
     followed: BTreeMap<GroupId, Followed>,
     /// Reports to send at the end of the turn, by leader.
     reports: BTreeMap<NodeId, Vec<(GroupId, Report)>>,
-    /// Groups led here that send commits at once, and until when.
+    /// Groups led here that send each new commit index to followers without delay, and until when they do so.
     prompt: BTreeMap<GroupId, Monotonic>,
     /// Followers that get no redirects, for one user or for all, and until when.
     avoided: BTreeMap<(GroupId, NodeId, Option<UserId>), Monotonic>,
@@ -111,9 +111,9 @@ pub(crate) struct FollowerFetch {
 #[derive(Debug, Default)]
 struct Followed {
     used: Monotonic,
-    /// A commit index of the leader that is not applied here, and since when it is known.
+    /// A commit index of the leader that this replica has not applied yet, and when this replica learned of it.
     lacking: Option<(LogIndex, Monotonic)>,
-    /// Requested offsets beyond the end, and since when. A consumer's wait spans several requests.
+    /// Requested offsets beyond the log end, each with the time of its first request. One wait spans several fetches.
     awaited: BTreeMap<Option<UserId>, Vec<(Offset, Monotonic)>>,
     /// To which leader and when each [`Report`] was last sent.
     reported: BTreeMap<Report, (LeaderEpoch, Monotonic)>,
@@ -184,8 +184,8 @@ impl FollowerFetch {
         ]);
     }
 
-    /// Records the refusal of a consumer in `rack`. Returns the leader if it must be named as preferred read replica:
-    /// franz-go stays with a follower, whatever the error, until its metadata show another leader epoch.
+    /// Records that a consumer in `rack` is sent back. Returns the leader if the response must name it as preferred
+    /// read replica: on a mere error, franz-go stays with the follower until it sees a new leader epoch.
     pub(crate) fn send_back(
         &mut self,
         config: &NodeConfig,
@@ -257,7 +257,7 @@ impl FollowerFetch {
         let Self { followed, reports, prompt, avoided, redirected, sweep_at, .. } = self;
         for (leader, reports) in std::mem::take(reports) {
             for reports in reports.chunks(REPORTS_MAX) {
-                // A later fetch repeats a report that is not sent.
+                // Ignore a failed send: a later fetch triggers the report again.
                 let _ = network.try_send(now, leader, PeerMessage::FollowerReports, encode(reports));
             }
         }
@@ -358,8 +358,8 @@ impl FollowerFetch {
     }
 }
 
-/// Whether this replica still shows records from `offset` on that the leader has compacted away. The retention of their
-/// tombstones has begun, so a consumer that moves on to another replica could miss a deletion.
+/// Whether this replica still has records from `offset` on that the leader has compacted away. Their tombstones may
+/// expire on other replicas, so a consumer that reads the records here and then moves could miss the deletions.
 fn lacks_compaction(partition: &Partition, offset: Offset) -> bool {
     let completed = partition.state.compactions().completed();
     (partition.state.log_start()..completed).contains(&offset) && partition.log.compacted_until() < completed

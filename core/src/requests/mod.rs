@@ -38,7 +38,7 @@ pub(crate) struct Clients {
 impl Clients {
     pub(crate) fn client_closed(&mut self, logger: &Logger, connection: ConnectionId, reason: CloseReason) {
         if matches!(reason, CloseReason::NotServing | CloseReason::NotLoggedIn) {
-            // Too noisy: clients reconnect until they are served, and the audit log has the failed logins.
+            // Do not log these closes: clients keep reconnecting, and failed logins are already in the audit log.
             return;
         }
         if let CloseReason::UnsupportedRequest { key, version, from } = reason

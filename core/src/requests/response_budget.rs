@@ -25,7 +25,7 @@ const RESPONSE_SMALL_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct ResponseBudget {
     bytes_max: usize,
-    /// The most partitions in the waiting fetches of logged-in users. A user over its share gets responses at once.
+    /// Limits the partitions in logged-in users' waiting fetches. Fetches beyond a user's share return without waiting.
     partitions_max: usize,
     /// The user of the current request.
     user: Option<UserId>,

@@ -1,8 +1,8 @@
 //! Brings consumers back from a follower whose node is down.
 //!
-//! Such a follower cannot send them back, and franz-go leaves it only when the partition has a new leader epoch. So a
-//! leader that has redirected consumers there transfers leadership. Owns the redirects of the current terms. Invariant:
-//! a partition without a redirect to that node keeps its leader. Does not help a partition without another voter.
+//! A follower that is down cannot send consumers back, and franz-go leaves it only on a new leader epoch. So a leader
+//! tracks its redirects in the current term, and transfers leadership (given another voter) if such a follower goes
+//! down. Invariant: a partition that redirected no consumer to that follower keeps its leader.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// A transfer that fails stops producers for an election timeout, so the next one waits this long.
+/// The delay between leadership transfers, because each failed transfer blocks producers for an election timeout.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// The redirects of the current terms, keyed by follower node so that live nodes are skipped cheaply.

@@ -20,7 +20,7 @@ use crate::{
     time::Monotonic,
 };
 
-/// Memory for the arrays of one decoded request. A Produce has room for every partition of a cluster.
+/// The memory limit for the arrays of one decoded request. Enough for a Produce to every partition of a cluster.
 const REQUEST_ARRAYS_BYTES_MAX: usize = 17 << 20;
 /// Requests of one connection in flight.
 const CLIENT_REQUESTS_MAX: usize = 1024;
@@ -110,7 +110,7 @@ pub(super) struct Connection {
     pub(super) is_throttled: bool,
     /// The most requests that may be in progress.
     pub(super) requests_max: usize,
-    /// A frame was too short for a header. Later frames are dropped, because empty frames cost no credit.
+    /// A frame was too short for a header. Later frames are dropped: read credit would not limit a flood of empty ones.
     ended: bool,
     /// Set by the first request that closes the connection; nothing is started any more.
     closing: bool,

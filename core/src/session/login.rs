@@ -26,7 +26,7 @@ use crate::{
 const CLOCK_SKEW_MS: i64 = 30_000;
 /// How long a password verified for PLAIN is cached, to skip PBKDF2.
 const PASSWORD_CACHE_TTL: Duration = Duration::from_secs(300);
-/// RFC 7628: the client acknowledges this, and then gets the error.
+/// The challenge sent for an invalid token. The client must acknowledge it before it gets the error (RFC 7628).
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 
 /// A connection's authenticated session, and its SASL exchange in progress.
@@ -34,7 +34,7 @@ const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 pub struct Login {
     pub session: Option<Session>,
     pub(crate) exchange: Option<Exchange>,
-    /// SaslHandshake 0 began the exchange: until it ends, frames are SASL messages without Kafka's headers (KIP-43).
+    /// Set during an exchange begun by SaslHandshake v0, whose frames are SASL messages without Kafka headers (KIP-43).
     pub(crate) is_headerless: bool,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a connection's responses are sent in request order, and its pending requests and unsent responses stay
 //! within their limits. A client that reads nothing for too long is disconnected, so it holds memory for a bounded
-//! time. At `max.connections`, connections without a required login are evicted first, then those of the address with
-//! the most. Requests are opaque here: the API layer responds to each by its [`RequestId`].
+//! time. At `max.connections`, connections without a required login are evicted first, then those from the address with
+//! the most connections. Requests are opaque here: the API layer responds to each by its [`RequestId`].
 
 mod admission;
 mod connection;
@@ -49,12 +49,12 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// The estimated work allowed for the last requests of a user's closed connections, which cannot wait for another turn.
+/// Extra processor time per user for requests left on closed connections, which cannot wait for a later turn.
 const USER_LAST_TURN: Duration = Duration::from_millis(100);
 /// The delay before searching again for an idle connection, or retrying a throttled request that has no room.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Eviction examines only this many of an address's oldest connections, which bounds the cost of a new one.
+/// Eviction examines only this many of an address's oldest connections, so that accepting a connection stays cheap.
 const CANDIDATES_MAX: usize = 4096;
 
 /// All client connections of a shard.
@@ -86,12 +86,11 @@ pub struct Sessions {
     stalls: Stalls,
     admission: Admission,
     requires_login: bool,
-    /// Connections that have yet to log in, and until when. Drivers number connections in the order in which they
-    /// report them, so the first is the oldest.
+    /// The login deadline of each connection that has not logged in. Connection ids increase, so the oldest is first.
     unauthenticated: BTreeMap<ConnectionId, Monotonic>,
     /// Connections that have logged in during this turn.
     logins: Vec<ConnectionId>,
-    /// Requests that wait for a quota: until when, and since when, so that the oldest goes first.
+    /// Requests that wait for a quota, ordered by when their throttling ends and then by age, oldest first.
     throttled: BTreeMap<(Monotonic, Monotonic, ConnectionId), Request>,
 }
 
@@ -152,8 +151,8 @@ impl Sessions {
         true
     }
 
-    /// Chooses the connection to evict for a new one: the longest idle of the address with the most. So neither leaked
-    /// connections nor a flood can lock other clients out.
+    /// Chooses a connection to evict for a new one: the longest idle from the address with the most connections. This
+    /// keeps leaked connections and floods from locking other clients out.
     fn choose_eviction(&mut self, now: Monotonic, newcomer: IpAddr) -> Option<ConnectionId> {
         let (largest, count) = self.quotas.largest()?;
         let has_fewer = self.quotas.of(newcomer) < count;
@@ -173,7 +172,7 @@ impl Sessions {
         if has_fewer || !is_busy && idle_at <= now {
             return Some(id);
         }
-        // Busy connections must be checked again, but not for each of thousands of new connections.
+        // Busy connections may soon be idle, so search again after a pause rather than on every new connection.
         self.none_idle_until = if is_busy { now + RECHECK_INTERVAL } else { idle_at.min(now + RECHECK_INTERVAL) };
         None
     }
@@ -198,8 +197,8 @@ impl Sessions {
         self.quotas.closed_total()
     }
 
-    /// The next request of a closed connection, regardless of the shared budgets. A user's requests may have queued for
-    /// their turn, so they are limited by estimated work rather than by count.
+    /// The next request of a closed connection, ignoring the shared budgets. Fair scheduling may have left many
+    /// requests of a logged-in user queued, so these are limited by estimated processor time rather than by count.
     pub fn next_request_of(&mut self, now: Now, id: ConnectionId) -> Option<Request> {
         let connection = self.connections.get_mut(&id)?;
         if connection.user().is_some() {
@@ -304,7 +303,7 @@ impl Sessions {
         }
     }
 
-    /// Whether unsent responses may be blocking a request. Below this total, no response limit can be reached.
+    /// Whether unsent responses total enough bytes that a response memory limit may be blocking a request.
     pub fn may_wait_for_sockets(&self) -> bool {
         self.unsent.total() >= CLIENT_UNSENT_BYTES_MAX
     }
@@ -341,8 +340,8 @@ impl Sessions {
         if !self.admission.begin_review(now.monotonic) {
             return None;
         }
-        // Only Produce and Fetch may start early, because reading them is throttled too. Other requests could evade
-        // their quota by being large.
+        // Only Produce and Fetch may start before their throttle ends, because their quota also limits socket reads.
+        // For any other API, a client could evade its quota by sending large requests.
         let has_gate = |request: &Request| matches!(request.context.api, ApiKey::Produce | ApiKey::Fetch);
         let throttled =
             |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
@@ -376,7 +375,8 @@ impl Sessions {
             if connection.is_taken() {
                 self.stalls.remove(id);
             } else if self.await_response_room.users().next().is_none() || !self.unsent.is_short(connection.user()) {
-                // A partial write resets the timer only if no request needs the memory, so trickling cannot hold it.
+                // Reset the stall timer only if no request needs the memory, or a slow reader could hold it
+                // indefinitely.
                 self.stalls.took(id, now.monotonic);
             }
             self.ready.insert(id);
@@ -459,8 +459,8 @@ impl Sessions {
         Some(id)
     }
 
-    /// Sends the ready responses; [`Self::admit`] returns their credit. Returns the connections that a reply closed;
-    /// their later requests get no response. They count until the driver reports the close, since sending may be slow.
+    /// Sends the ready responses; [`Self::admit`] later returns their read credit. Returns the connections closed by a
+    /// reply, whose later requests get no response. These stay tracked until the driver reports them closed.
     pub fn flush(&mut self, now: Now, effects: &mut Effects) -> Vec<(ConnectionId, CloseReason)> {
         self.turn = now.monotonic;
         effects.client_logins.append(&mut self.logins);

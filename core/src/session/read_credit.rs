@@ -9,7 +9,7 @@ use crate::{io::CreditReport, limits::CLIENT_ALLOWANCE_BYTES};
 
 const PREFIX_BYTES: usize = 4;
 
-/// A connection's read credit. Each `frames` argument is its splitter, with all complete frames removed.
+/// A connection's read credit. Methods take the connection's splitter as `frames`, drained of complete frames.
 #[derive(Debug)]
 pub struct ReadCredit {
     /// The credit, including the bytes already received of the next frame.

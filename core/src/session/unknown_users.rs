@@ -1,7 +1,7 @@
 //! The salt and the iterations that SCRAM shows for a user who does not exist.
 //!
-//! Invariant: they have the form of a stored credential, and depend only on the cluster key, the name and the set of
-//! forms. So all nodes show the same, as they do for a real user. Does not check passwords.
+//! Invariant: the fake values look like a stored credential's, and depend only on the cluster key, the user name and
+//! the credential formats in use. So every node returns the same values, as it does for a real user.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ impl Form {
         Self { iterations: credential.iterations, salt }
     }
 
-    /// A name gets the form with the highest rank (rendezvous hashing), so a new form changes few names.
+    /// Ranks this credential form for a user name. The highest wins (rendezvous hashing), so a new form moves few
+    /// names.
     fn rank(self, of_name: &Secret) -> [u8; 8] {
         let bytes = if let SaltForm::Bytes(count) = self.salt { count as u64 } else { u64::MAX };
         let rank = of_name.derive("rank", &[u64::from(self.iterations), bytes].map(u64::to_be_bytes).concat());

@@ -3,7 +3,7 @@
 //! Invariant: a turn starts about [`USER_TURN`] of work for one user, and one request more. A user's unsent responses
 //! leave room for those of others. A user's waiting connections resume in arrival order.
 //!
-//! Measures no time: requests report an estimate. Clients without a login have no user, and only the node's limits.
+//! Processor time is estimated by each request, not measured. Clients without a login have only node-wide limits.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -33,8 +33,8 @@ impl UnsentBytes {
         self.shares.total()
     }
 
-    /// The usage that counts against the response budget for this user. Its own bytes count twice, so it gets half of
-    /// the memory. One response can exceed that half, and the excess of the largest user does not count for the others.
+    /// The response memory in use, as counted against this user. The user's own bytes count twice, which limits it to
+    /// half the budget. If the heaviest user overshoots its half, the excess is not counted against other users.
     pub fn counted_for(&self, user: Option<UserId>) -> usize {
         let half = self.budget / 2;
         let own = self.shares.of(user);
@@ -84,7 +84,7 @@ impl Work {
         *until = now.max(*until) + time;
     }
 
-    /// When the user's next request may start, if that is later.
+    /// When the user's next request may start; `None` if it may start now.
     pub(super) fn waits_until(&self, now: Monotonic, user: Option<UserId>) -> Option<Monotonic> {
         self.busy_until.get(&user?).filter(|until| **until > now + USER_TURN).map(|until| *until - USER_TURN)
     }

@@ -1,7 +1,7 @@
 //! Chooses the checkpoint that start-up restores.
 //!
-//! The newest intact checkpoint is tried first. It is valid if a record in the WAL after it names it. Otherwise the
-//! next older one is tried, and finally the beginning of the WAL.
+//! The newest intact checkpoint is tried first, and is valid if the WAL has its completion record. Otherwise start-up
+//! tries the next older checkpoint, and as a last resort replays the WAL from its beginning.
 //!
 //! Invariant: all checkpoints newer than the restored one are durably deleted before segments are opened, because
 //! segments are truncated to the length that this checkpoint and their side files prove.
@@ -149,7 +149,7 @@ impl Candidates {
         effects.disk.push(DiskOperation { id, action });
     }
 
-    /// Rejects the last candidate, because no WAL record names it.
+    /// Rejects the last candidate checkpoint, because the WAL has no completion record for it.
     pub(super) fn give_up(&mut self) {
         assert!(matches!(self.step, Step::Waiting), "one was handed out");
         self.given_up += 1;
@@ -289,7 +289,7 @@ impl Candidate {
         Some(Base { file: from.file, write: from.write })
     }
 
-    /// The oldest WAL file that this checkpoint or the older one needs, or that holds entries which followers may need.
+    /// The oldest WAL file still needed by this checkpoint, by the fallback checkpoint, or possibly by followers.
     pub(super) fn needed_from(&self) -> Option<FileSequence> {
         let checkpoint = self.checkpoint.as_ref()?;
         let own = checkpoint.done.from.file;
@@ -300,7 +300,7 @@ impl Candidate {
 
     /// The checkpoint state for the running node.
     pub(super) fn start(&self, candidates: &Candidates, newest_named: CheckpointNumber) -> CheckpointStart {
-        // The older checkpoint's dependencies were not read, so all earlier checkpoints stay on disk while it is kept.
+        // The fallback checkpoint's dependencies are not known, so no earlier checkpoint is deleted while it is kept.
         let older = self.older.map(|(number, from)| KeptCheckpoint {
             number,
             from,

@@ -3,8 +3,8 @@
 //! A node that may have lost votes or acknowledgements must never use its old id. It first rereads everything, in case
 //! an error was transient. Then it begins a new incarnation: its files move to `previous/`, and other nodes refill it.
 //!
-//! Invariant: a node never abandons data that has no majority elsewhere; the identity records whether it has any. Files
-//! of a newer build, a failed write and a single failed read never cause that either.
+//! Invariant: a node never abandons data that lacks a majority on other nodes; its identity file records whether it
+//! holds such data. Nor does it abandon data over a newer build's files, a failed write or a single failed read.
 
 use crate::io::{DiskError, Exit, FileName};
 

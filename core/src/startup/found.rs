@@ -213,7 +213,7 @@ impl Found {
             return Ok(());
         }
         if let Some(known) = self.groups.get(&group) {
-            // A checkpoint may have been taken between the creation and the write that holds its record.
+            // A checkpoint may have captured the new replica before this creation record was written to the WAL.
             if known.restored.is_some() && known.start.replica == replica {
                 return Ok(());
             }
@@ -271,14 +271,14 @@ impl Found {
         // Keep the old log's entries after the snapshot, as the original switch did.
         let before = self.groups.remove(&group).expect("a group that is not here was handled above");
         found.start.keep_suffix(&before.start.log, before.start.hard_state.commit);
-        // Keep the old write number, so that later records of this write count too: start-up may merge writes.
+        // Keep the old write number so that the rest of this WAL write is not skipped: start-up may have merged writes.
         self.groups.insert(group, FoundGroup { write: before.write, inline: before.inline, ..found });
         Ok(())
     }
 }
 
 impl FoundGroup {
-    /// A new replica. It skips earlier writes, which may hold entries of a previous replica of the group.
+    /// A newly created replica. WAL writes before `write` are ignored: they may belong to the group's previous replica.
     fn created(creation: GroupCreation, start: GroupStart, write: WriteNumber) -> Self {
         let write = WriteNumber(write.0.saturating_sub(1));
         Self { creation, start, write, restored: None, inline: Vec::new(), quarantine: None, hold: None }

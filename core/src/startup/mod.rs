@@ -404,8 +404,8 @@ impl Startup {
         Ok(progress)
     }
 
-    /// Tries an older checkpoint after WAL damage, since the WAL may end before an incomplete checkpoint. If this one
-    /// was valid, the older one fails too: it hits the same damage, or its WAL is gone.
+    /// Falls back to an older checkpoint after apparent WAL damage: an incomplete checkpoint may point past the WAL's
+    /// end. Real damage is not hidden, because the older checkpoint hits it too or finds its WAL files gone.
     fn try_older_checkpoint(&mut self, mut base: Box<RecoveryAttempt>, exit: Exit) -> Result<Stage, Exit> {
         let is_damage = matches!(exit, Exit::Damaged { .. });
         let first = if is_damage { self.damage.get_or_insert(exit).clone() } else { exit };
@@ -416,7 +416,7 @@ impl Startup {
         Ok(Stage::Checkpoints(Box::new(base.candidates)))
     }
 
-    /// Accepts the checkpoint if the WAL names it, and otherwise tries an older one.
+    /// Accepts the checkpoint if the WAL has its completion record, and otherwise tries an older checkpoint.
     fn decide(&mut self, recovery: Box<Recovery>, mut base: Box<RecoveryAttempt>) -> Stage {
         if names_checkpoint(&recovery, &base) {
             self.has_written = true;

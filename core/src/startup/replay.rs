@@ -232,8 +232,8 @@ fn apply(
             }
             start.applied = index;
         }
-        // The running group applies the entries after a membership change, or after a lost or late-repaired payload.
-        // There may be many, so it reads them again.
+        // Replay stops at a membership change or a lost or late-repaired payload. The committed entries after that may
+        // be too many for memory, so drop them here; the running group rereads and applies them.
         EntryKind::Normal if record.index <= start.hard_state.commit => {}
         EntryKind::Normal | EntryKind::ConfChange | EntryKind::ConfChangeV2 => {
             let payload = Payload { context: record.context, data: record.data };

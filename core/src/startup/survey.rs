@@ -123,7 +123,7 @@ impl KeptEntries {
 }
 
 impl Survey {
-    /// `wal`: only its key matters.
+    /// Starts a scan. Of the `wal` configuration, only the key matters.
     pub(crate) fn new(identity: &Identity, wal: WalConfig, logger: Logger) -> Self {
         let candidates = Box::new(Candidates::new(identity, logger.clone()));
         Self {

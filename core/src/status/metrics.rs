@@ -20,7 +20,7 @@ use crate::{
     time::Now,
 };
 
-/// Metric samples about individual consumer groups that a node reports.
+/// The most metric samples that a node reports for individual consumer groups.
 const GROUP_SAMPLES_MAX: usize = 20_000;
 
 pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {

@@ -6,8 +6,8 @@
 //! each as it is at that moment.
 //!
 //! Invariants: a checkpoint is valid once its WAL record is durable, and that record is appended only after all its
-//! files are on disk. Then the oldest of three checkpoints is deleted, with the WAL before the older remaining one,
-//! except for files that a log still refers to. A checkpoint that hits a full disk is abandoned and retried.
+//! files are on disk. Only the two newest checkpoints are kept. WAL files that precede both are released, unless a Raft
+//! log still refers to them. A checkpoint that hits a full disk is abandoned and retried.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -50,7 +50,7 @@ const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 const KEPT_FOR_MEMBERS: u32 = 500;
 /// The number of old WAL files kept for followers while no node is down.
 const FILES_KEPT_WHILE_ALL_UP: u64 = 4;
-/// Above this WAL fill, in thousandths, lagging followers no longer pin files and get a snapshot instead.
+/// When the WAL is fuller than this (in thousandths), lagging followers get a snapshot instead of pinning WAL files.
 const KEPT_FOR_LAGGING_MEMBERS: u32 = 700;
 
 /// The checkpoint state that start-up found.
@@ -133,7 +133,7 @@ enum Stage {
 #[derive(Debug)]
 struct Capture {
     writer: Writer,
-    /// Groups up to this one were added.
+    /// The last group added to the checkpoint so far. Groups are added in id order.
     reached: Option<GroupId>,
     entries: BTreeMap<GroupId, Vec<PlacedEntry>>,
     images: BTreeMap<GroupId, (LogIndex, ImageFile)>,
@@ -171,7 +171,7 @@ impl Checkpoints {
         self.kept.last().map(|kept| kept.number)
     }
 
-    /// Requests a new checkpoint because a file of the newest is damaged. That file is never reused.
+    /// Requests a new checkpoint because the newest one has a damaged file. No later checkpoint reuses that file.
     pub(super) fn replace(&mut self, damaged: FileName) {
         self.wanted = true;
         for (group, (index, image)) in self.kept.iter_mut().flat_map(|kept| kept.images.iter_mut().flatten()) {
@@ -333,8 +333,8 @@ impl Storage {
             || self.would_free_wal(host.replicas, now)
     }
 
-    /// Whether the WAL is short of room and another checkpoint would free files. The growth trigger is not enough:
-    /// large writes may use up the files first, and a full WAL does not grow.
+    /// Whether the WAL is short of space and another checkpoint would free files. Waiting for WAL growth to trigger one
+    /// is not enough: large writes may fill the WAL first, and then it stops growing.
     fn would_free_wal(&self, replicas: &Replicas, now: Now) -> bool {
         if !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_MEMBERS {
             return false;
@@ -374,8 +374,8 @@ impl Storage {
         excess > 0
     }
 
-    /// The most bytes of unflushed batches that the due checkpoint may store. A periodic checkpoint gets the full
-    /// limit, which is cheaper than many syncs. One triggered by WAL growth gets about a quarter of that growth.
+    /// The most bytes of unflushed batches to copy into the next checkpoint, which saves segment syncs. A periodic
+    /// checkpoint may use the configured limit; one triggered by WAL growth, about a quarter of that growth.
     fn carried_max(&self, host: &Host<'_>, now: Now) -> u64 {
         let checkpoints = &self.checkpoints;
         // Clients wait for the first checkpoint after start-up, so it flushes nothing.
@@ -416,7 +416,7 @@ impl Storage {
         }
     }
 
-    /// Adds groups as long as the disk keeps up.
+    /// Adds groups to the checkpoint until its writer has to wait for the disk.
     fn capture(&mut self, host: &mut Host<'_>, now: Now, mut capture: Capture, effects: &mut Effects) -> (Stage, bool) {
         use std::ops::Bound::{Excluded, Unbounded};
         let mut is_whole = false;

@@ -108,8 +108,8 @@ impl Compactions {
         }
     }
 
-    /// Clears the backoff after a successful pass or copy. The next pass must run soon: only a pass discovers that
-    /// later damage can be replaced by a copy too.
+    /// Clears the backoff after a successful compaction pass or file copy, and queues another pass. Only a pass can
+    /// discover that damage further on in the log can also be fixed by copying a peer's compacted file.
     pub(super) fn reset_pause(&mut self, group: GroupId) {
         self.due.remove(group);
         self.want(group);
@@ -239,7 +239,7 @@ impl Storage {
                 self.compactions.want(*id);
             } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
                 && !partition.log.is_compacting()
-                // Require an agreed time, because the command records when it was decided.
+                // The command carries a timestamp, so propose it only if a majority of the clocks agree on the time.
                 && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
             {
                 decided.push((*id, next));

@@ -18,13 +18,13 @@ use crate::{
 };
 
 /// During start-up, unflushed batches may use this multiple of their budget, so that replay need not sync thousands of
-/// small logs. Clients and peers need no memory yet.
+/// small logs. The memory is available because no clients or peers are served yet.
 pub(super) const STARTUP_BUDGETS: usize = 4;
 /// The base interval between scans of all logs.
 const SCAN_INTERVAL: Duration = Duration::from_millis(50);
 /// Added to the scan interval per log, so that scans take a constant share of the time.
 const SCAN_INTERVAL_PER_LOG: Duration = Duration::from_micros(20);
-/// The minimum interval, per log, before an early scan.
+/// An early scan must wait this long, times the number of tracked logs, after the previous scan.
 const EARLY_SCAN_PER_LOG: Duration = Duration::from_micros(5);
 /// Added to the scan interval per group, because a scan also checks every group's cached Raft entries.
 const SCAN_INTERVAL_PER_GROUP: Duration = Duration::from_micros(5);
@@ -40,7 +40,7 @@ pub(super) struct FlushScheduler {
     /// The current memory limit. It exceeds the budget for a while after a large replay.
     memory_max: usize,
     unsynced: u64,
-    /// The used part of [`SEGMENTS_UNSYNCED_SHARED`]. It may exceed that, because segments rolled by size count too.
+    /// How much of [`SEGMENTS_UNSYNCED_SHARED`] is in use. Segments rolled by size can push it over that limit.
     extra_segments: usize,
     writing: usize,
     /// Logs that the last scan chose to flush and that have not started yet.

@@ -1,4 +1,4 @@
-//! Frames that are kept alive by the batches in them.
+//! Tracks the memory of network frames that stay allocated because record batches still point into them.
 //!
 //! A batch of 32 KiB or more is never copied: it is a slice of its frame and keeps the whole frame in memory. Other
 //! budgets count only the slice, so large frames are also counted here in full, until nothing else refers to them. When

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::Host;
 use crate::{ids::GroupId, time::Monotonic};
 
-/// Writes add 28 bytes of index per 64 KiB, so little accumulates in this time.
+/// The interval between index evictions. Indexes grow only 28 bytes per 64 KiB written, so it can be long.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]

@@ -113,7 +113,7 @@ pub(crate) struct Host<'a> {
     pub(crate) network: &'a mut Network,
     pub(crate) process: &'a Process,
     pub(crate) replicas: &'a mut Replicas,
-    /// The node does not serve yet, or receives a snapshot.
+    /// The node is not serving clients yet, or is receiving a snapshot.
     pub(crate) is_catching_up: bool,
 }
 
@@ -125,7 +125,7 @@ pub(crate) enum StorageEvent {
     /// The payloads of Raft entries from this index on; `None` for damaged ones.
     EntriesRead(GroupId, LogIndex, Vec<Option<Payload>>),
     EntryDamaged(EntryRead),
-    /// A replica of a group that this node leads is intact.
+    /// A replica of a group led here has verified its segments and found no damage.
     Verified(GroupId),
     EntryReadForPeer(EntryRead, Box<PendingRepairRead>, Option<Payload>),
     TransferRead(Box<PendingResponse>, Result<Vec<Bytes>, Option<ReadError>>),
@@ -343,8 +343,8 @@ impl Storage {
         self.tails_full
     }
 
-    /// Whether apply is paused until segments are flushed. Never on a full disk: only deletions free space, and they
-    /// follow the accepted batches in the Raft log.
+    /// Whether apply is paused until segments are flushed. It never pauses on a full disk: only deletions free space,
+    /// and they cannot be applied before the batches that precede them in the Raft log.
     pub(crate) fn pauses_apply(&self) -> bool {
         self.tails_full && !self.segments_full
     }

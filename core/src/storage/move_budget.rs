@@ -1,7 +1,7 @@
-//! Limits the total rate at which this node fetches, or serves, data for moves. Serving is limited too, because a new
-//! node has no producers whose latency would slow it down.
+//! Limits the rate at which this node fetches or serves data for partition moves. The serving side needs its own limit:
+//! rates adapt to producer latency, and a new node that is fetching has no producers yet.
 //!
-//! The rate grows while it delays moves, and halves when WAL writes that clients wait for slow down. Invariant: it
+//! The rate limit grows while it is holding moves back, and halves when clients' WAL writes slow down. Invariant: it
 //! never falls below a floor, so that a node removal always finishes; only an operator's limit can be lower.
 
 use std::time::Duration;
@@ -16,13 +16,13 @@ use crate::{
 /// The initial and the minimum fetch rate of all moves to a node, in bytes per second. An operator may set less.
 const MOVE_RATE_FIRST: u64 = 16 << 20;
 const MOVE_RATE_MIN: u64 = 4 << 20;
-/// Batches that all moves to a node have requested at a time. Large appends on the same link wait behind them.
+/// The most bytes in flight for all moves to a node. Kept small because large Raft appends queue behind them.
 const MOVE_RESPONSES_BYTES_MAX: usize = 2 << 20;
 const WINDOW: Duration = Duration::from_secs(5);
 const RATE_STEP: u64 = 8 << 20;
 /// Unused budget accumulates for this long, so that the round trip of a request does not lower the rate.
 const CREDIT: Duration = Duration::from_millis(100);
-/// The rate grows if it has delayed moves for this long in a window. A node may serve moves only part of the time.
+/// The rate grows if it delayed moves this long within a window. Short, as a node may serve moves only in bursts.
 const DELAY_TO_GROW: Duration = Duration::from_millis(500);
 /// WAL writes count as slow above 1.5 times their usual duration plus this margin.
 const WRITE_SLACK: Duration = Duration::from_millis(5);
@@ -84,7 +84,8 @@ impl MoveBudget {
         self.paid_at
     }
 
-    /// Whether to refuse a request as busy. A refused peer pauses, so a debt of up to two pauses is tolerated.
+    /// Whether to refuse a peer's request as busy. A refusal makes the peer wait `TRANSFER_PAUSE`, so refuse only when
+    /// the rate limit calls for more than twice that delay.
     pub(crate) fn refuses(&self, now: Monotonic) -> bool {
         self.paid_at > now + 2 * TRANSFER_PAUSE
     }
@@ -94,8 +95,8 @@ impl MoveBudget {
         self.limit.map_or(self.rate, |limit| self.rate.min(limit).max(1))
     }
 
-    /// The size of a response for each of `moves` concurrent moves. Together they take at most a second of the budget,
-    /// because a transfer times out if it pauses for long.
+    /// The response size for each of `moves` concurrent moves. Together the responses use at most one second of the
+    /// rate limit: larger ones would force long pauses, and the transfers would time out.
     pub(crate) fn response_bytes(&self, moves: usize) -> usize {
         let all = MOVE_RESPONSES_BYTES_MAX.min(usize::try_from(self.rate()).unwrap_or(usize::MAX));
         (all / moves.max(1)).clamp(TRANSFER_RESPONSE_BYTES_MIN, TRANSFER_RESPONSE_BYTES_MAX)
@@ -195,7 +196,7 @@ mod tests {
 
     #[test]
     fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
-        // The round trips allow 50 MiB/s. At the step of 48 MiB/s the budget delays requests too little to grow.
+        // Round trips cap throughput at 50 MiB/s. At 48 MiB/s the limit barely delays requests, so it stops growing.
         for (limit, expected) in [(Some(10 * MIB), 10), (None, 48)] {
             let (mut budget, mut now) = (MoveBudget { limit, ..MoveBudget::default() }, Monotonic(0));
             while now.since(Monotonic(0)) < Duration::from_secs(1000) {

@@ -29,7 +29,7 @@ use crate::{
     waits::{Found, ReadOutcome},
 };
 
-/// Bytes that a search by timestamp may decompress from one batch. For a larger batch it returns the first record.
+/// The most bytes that a timestamp search decompresses from one batch. A larger batch yields its first record.
 const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
 
 /// The result of starting a read for a fetch.

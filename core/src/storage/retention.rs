@@ -27,7 +27,7 @@ impl RetentionClock {
         Self { at: now + interval.min(Duration::from_secs(30)) }
     }
 
-    /// A shorter interval takes effect without waiting for the end of the longer one.
+    /// Moves the next retention check to at most `interval` from now, so that a shortened interval applies at once.
     pub(super) fn check_within(&mut self, now: Monotonic, interval: Duration) {
         self.at = self.at.min(now + interval);
     }
@@ -81,8 +81,8 @@ impl Storage {
         }
     }
 
-    /// Appends the pending trim records, each with the group's commit index. Without it, a restart would find records
-    /// missing before it knew of their deletion, and could not serve a snapshot.
+    /// Appends the pending trim records, each with the group's commit index. Without that index, a restarted replica
+    /// would find segments gone before it had applied their deletion, and could not serve a snapshot.
     pub(crate) fn record_trims(&mut self, host: &mut Host<'_>) {
         for (group, (before, position)) in std::mem::take(&mut self.trims.due) {
             let Some((replica, write)) = host.replicas.record_trim(group, before, position) else { continue };

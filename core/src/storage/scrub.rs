@@ -36,7 +36,7 @@ const SCRUB_BUSY_PAUSE: Duration = Duration::from_millis(100);
 const SCRUB_READ_BYTES: usize = 256 << 10;
 /// How far reads may run ahead of the rate limit, so that small reads need no pause between them.
 const DEBT_MAX: Duration = Duration::from_millis(10);
-/// An idle node takes a checkpoint to save the position after this many seconds' worth of reads.
+/// After this many seconds' worth of scrub reads, even an idle node takes a checkpoint to save the scrub position.
 const UNRECORDED_SECONDS_MAX: u64 = 10;
 
 /// The scrubber's counters since the start.
@@ -62,9 +62,9 @@ pub(super) struct Scrub {
     paid_at: Monotonic,
     /// The next read begins at this time.
     begin_at: Monotonic,
-    /// The round began where an earlier process stopped, so a whole one follows at once.
+    /// This scrub round resumed midway after a restart, so a full round follows it without a pause.
     is_resumed: bool,
-    /// The partition being scrubbed, and its initial end offset as a bound, since it may grow faster than it is read.
+    /// The partition being scrubbed, and the offset to stop at. Fixed in advance, as writes may outpace the scrubber.
     end: Option<(GroupId, Offset)>,
     /// Whether the next scrub read was already postponed once in favour of clients and peers.
     has_yielded: bool,
@@ -159,7 +159,7 @@ impl Storage {
         if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
             return;
         }
-        // A node may be busy for weeks, so each read waits only once.
+        // Postpone each read at most once. Waiting for the node to be idle could stop scrubbing for weeks.
         let is_busy = host.is_catching_up
             || host.replicas.wal().queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
             || self.tails_full

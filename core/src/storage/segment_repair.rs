@@ -34,7 +34,7 @@ use crate::{
 const SEGMENT_REPAIR_READS_MAX: usize = 4;
 /// The timeout of a salvage request. A disk may take seconds for each unreadable sector.
 const SEGMENT_SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Memory for the intact batches of all chunks that this process cannot repair.
+/// The memory limit for intact batches rescued from chunks that could not be repaired.
 const RESCUED_BYTES_MAX: usize = 64 << 20;
 /// How often one repair asks busy members again for their damaged copies.
 const BUSY_REPEATS_MAX: usize = 8;
@@ -52,7 +52,7 @@ pub struct RepairCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct SegmentRepairs {
-    /// Groups with unrepaired damage, and where each resumes, so that one failure does not block later chunks.
+    /// Groups with unrepaired damage, each with a resume position so that a failing chunk does not block later ones.
     damaged: BTreeMap<GroupId, u64>,
     /// The order in which the damaged groups are repaired.
     queue: WorkQueue,
@@ -98,7 +98,7 @@ struct Fetching {
     tried: BTreeSet<ReplicaId>,
     /// The tried members that reported not having the bytes.
     lacking: BTreeSet<ReplicaId>,
-    /// The first offset and byte position of a member that has already deleted the bytes.
+    /// Where a member's log starts (offset and byte position), if that member has already deleted the wanted bytes.
     begin: Option<(Offset, u64)>,
     /// The number of copies in `want.witnesses` that other members sent.
     sent: usize,
@@ -417,7 +417,7 @@ impl Storage {
             fetching.drop_received();
             return if fetching.want.copies.is_empty() { self.salvage(host) } else { self.request_next(host, now) };
         }
-        // Accept a single verified copy if no other member has one: a lagging member may depend on this repair.
+        // Trust one unconfirmed copy if no other member has any: a lagging member may need this repair to catch up.
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
@@ -518,7 +518,7 @@ impl Storage {
             Reply::Unavailable if fetching.accepts_unverified && fetching.got_bytes > fetching.want.skipped => {
                 Vec::new()
             }
-            // Retry: replicas with the same damage repair in lockstep, so one could always find the others busy.
+            // Retry a busy member. Replicas with the same damage repair at the same time, so they keep each other busy.
             Reply::Busy if fetching.accepts_unverified && fetching.repeats < BUSY_REPEATS_MAX => {
                 fetching.repeats += 1;
                 let until = now.monotonic + SEGMENT_REPAIR_PAUSE_MIN;

@@ -29,9 +29,10 @@ use crate::{
 const REPEAT: Duration = Duration::from_millis(500);
 /// A leader relies on a response for this long.
 const RESPONSE_VALID: Duration = Duration::from_secs(2);
-/// Both sides forget a verification that was not needed for this long. A pass survives an election.
+/// Leader and replica forget a verification that goes unused this long. It is long enough to outlast an election.
 const EXPIRY: Duration = Duration::from_secs(20);
-/// Reads pause as long as they took, leaving clients half the disk's time. Timers are too coarse for shorter pauses.
+/// Verification pauses for as long as it has read, leaving half the disk's time to clients. This is the minimum pause,
+/// because timers are too coarse for shorter ones.
 const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_millis(100);
 
@@ -232,7 +233,7 @@ impl Storage {
             let pass = state.passes.get_mut(&group).expect("a queued group has a pass");
             let partition = host.replicas.partition_mut(group);
             let log = &mut partition.expect("a pass ends with its replica").log;
-            // The pass skips segments that are being repaired.
+            // Verification skips segments under repair, so a damaged log needs another pass.
             pass.must_repeat |= has_damage(log);
             if !pass.cursor.has_passed(pass.end)
                 && let Some(plan) = log.scrub(&mut pass.cursor)

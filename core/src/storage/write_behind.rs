@@ -1,7 +1,7 @@
 //! Flushing applied batches in the background, and removing the files of deleted partitions.
 //!
-//! Invariant: few files are synced, a few per second unless memory runs short, and those with the most to write first
-//! (see [`writes_due`]). The WAL holds every batch meanwhile, so durability does not depend on this.
+//! Invariant: unless memory runs short, only a few segments are synced per second, largest backlog first (see
+//! [`writes_due`]). The WAL holds every batch until then, so the delay does not affect durability.
 
 use std::time::Duration;
 

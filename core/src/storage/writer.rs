@@ -2,8 +2,8 @@
 //!
 //! Start-up creates the [`LogWriter`] for its replay, and hands it to the broker or to `kauri recover`.
 //!
-//! Invariant: every operation of a log is issued here, so its result reaches that log in whichever phase it completes.
-//! Does not choose what a running broker writes: [`crate::log::segment::writes_due`] does.
+//! Invariant: every disk operation of a log is issued here, so its result reaches the log even if start-up has ended
+//! meanwhile. In a running broker, [`crate::log::segment::writes_due`] chooses which logs to write.
 
 use std::collections::BTreeMap;
 
@@ -55,7 +55,7 @@ impl LogWriter {
         Self { scheduler, pace: SyncPace::default(), operations: BTreeMap::new() }
     }
 
-    /// Starts the schedule of a running broker. The syncs of the replay do not delay it.
+    /// Resets the writer for a running broker, so that syncs during replay do not count against its rate limit.
     pub(super) fn for_broker(self, now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
         Self { scheduler: FlushScheduler::new(now, self.scheduler.budget(), groups), pace: SyncPace::default(), ..self }
     }
@@ -83,7 +83,7 @@ impl LogWriter {
         let bytes = log.poll(budget, effects, ids);
         let begun = &effects.disk[first..];
         self.operations.extend(begun.iter().map(|operation| (operation.id, log.group())));
-        // The sync of this write follows later, and is charged now.
+        // Charge this write's sync to the rate limit now, although the sync is issued later.
         let syncs = usize::from(bytes > 0) + begun.iter().filter(|operation| is_other_sync(&operation.action)).count();
         if syncs > 0 {
             self.pace.spend(now, syncs);
@@ -121,7 +121,7 @@ impl LogWriter {
         log.map_or(Ok(()), |log| self.complete(log, operation, result))
     }
 
-    /// Writes for a replay, which has no readers and no latency to protect. Returns whether memory allows more batches.
+    /// Flushes logs during replay, when read caching and latency do not matter. Returns whether more batches fit.
     pub(crate) fn poll_replay(
         &mut self,
         now: Monotonic,

@@ -18,7 +18,7 @@ fuzz_target!(|input: &[u8]| {
     header.encode(&mut writer).expect("its version is supported");
     match request.encode(&mut writer, header.api_version) {
         Ok(()) => match decode(&writer.into_bytes()) {
-            // The memory budget grows with the input, and re-encoding has dropped unknown tags and trailing bytes.
+            // Allowed: the memory budget scales with input size, and re-encoding may have made the input shorter.
             Err(DecodeError::OverBudget { .. }) => {}
             again => assert_same(&again, &Ok((header, request))),
         },

@@ -25,7 +25,7 @@ fuzz_target!(|input: &[u8]| {
     match response.encode(&mut writer, version) {
         Ok(()) => {
             match Response::decode(api_key, &mut Reader::new(writer.into_bytes()), version) {
-                // The memory budget grows with the input, and re-encoding has dropped unknown tags and trailing bytes.
+                // Allowed: the memory budget scales with input size, and re-encoding may have made the input shorter.
                 Err(DecodeError::OverBudget { .. }) => {}
                 again => assert_same(&again, &Ok(response)),
             }

@@ -176,7 +176,7 @@ impl Access {
     }
 }
 
-/// Finds the cluster key. Skips the local node's key if it is unreadable: the user is then not its operator.
+/// Finds the cluster key. An unreadable local key is skipped: it means that the user is not the node's operator.
 pub(super) fn find_cluster_key() -> Option<PathBuf> {
     env::var_os(KEY_VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from).or_else(|| {
         let path = PathBuf::from(node_setting(Key::ClusterKey).unwrap_or_else(|| NODE_KEY.to_owned()));
@@ -190,7 +190,7 @@ fn node_setting(key: Key) -> Option<String> {
     Some(value)
 }
 
-/// A node that listens on all addresses is reached by loopback.
+/// The address to dial for a local listener: loopback if it listens on all addresses.
 fn dialable(listen: Endpoint) -> Endpoint {
     match listen.host.parse::<IpAddr>() {
         Ok(address) if address.is_unspecified() => {

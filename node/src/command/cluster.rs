@@ -21,9 +21,9 @@ use super::{
     failure::Failure,
 };
 
-/// How long a list waits for one node.
+/// How long a listing command waits for each node's response.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// If every connection is closed for this long, the TLS or login flags are wrong. A restart takes less time.
+/// If brokers keep closing every connection for this long, assume wrong TLS or login flags rather than a restart.
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
 
@@ -44,7 +44,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// The first call reads the files with the credentials.
+    /// The client configuration. The first call reads the credential files, and caches the result.
     fn config(&self) -> Result<ClusterConfig, Failure> {
         if let Some(config) = self.config.get() {
             return Ok(config.clone());
@@ -69,12 +69,13 @@ impl Cluster {
         Self { timeout: self.timeout.min(timeout.as_secs().try_into().unwrap_or(u32::MAX)), ..self.clone() }
     }
 
-    /// Commands connect lazily, so they wait for a starting cluster, and an error names the operation that failed.
+    /// A client builder. Commands connect lazily, to wait for a starting cluster and name the failed operation in
+    /// errors.
     pub(super) fn builder(&self) -> Result<kauri_client::Builder, Failure> {
         Ok(kauri_client::Builder::from(self.config()?).timeout(self.timeout()))
     }
 
-    /// To be called within a runtime.
+    /// Creates an admin client. Must be called within a tokio runtime.
     pub(super) fn admin(&self) -> Result<Admin, Failure> {
         self.admin_within(self.timeout())
     }
@@ -84,8 +85,8 @@ impl Cluster {
         Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin())
     }
 
-    /// Merges and sorts the lists of all nodes. Also returns the unresponsive nodes whose entries may be missing:
-    /// leaders of `topic`, and replicas of its leaderless partitions.
+    /// Runs a listing on every node and merges the sorted results. Also returns the unresponsive nodes that may hold
+    /// missing entries: the leaders of the coordinator topic `topic`, and the replicas of its leaderless partitions.
     pub(super) async fn list_from_coordinators<T, F>(
         &self,
         topic: &str,
@@ -99,7 +100,7 @@ impl Cluster {
         let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
         let topics = admin.describe_topics([topic]).await.map_err(Failure::Cluster)?;
         let mut silent = BTreeSet::new();
-        // The topic is created on first use.
+        // Ignore errors: the coordinator topic does not exist until it is first used.
         for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
             match partition.leader {
                 Some(leader) => silent.extend([leader]),

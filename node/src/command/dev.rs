@@ -113,7 +113,7 @@ impl Dev {
             running.start(config, setup, new_core.clone())?;
         }
         let result = running.run(
-            // A removed node that was stopped before it learned of its removal starts once more and exits.
+            // Print only serving nodes: a node that had not yet learned of its removal starts and then exits.
             |nodes| match nodes.iter().map(|node| addresses[node].clone()).collect::<Vec<_>>().as_slice() {
                 [] => Ok(()),
                 bootstrap => say(&directory.greeting(bootstrap, key.as_ref())),
@@ -197,12 +197,12 @@ fn refuse_server_directory(directory: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Binds arbitrary free ports. A node's configured peer address overrides the one stored in the cluster.
+/// Binds free ports for peers. They may change between runs, because configured addresses override stored ones.
 fn peer_listeners(nodes: u16) -> Result<Vec<TcpListener>, Failure> {
     (0..nodes).map(|_| TcpListener::bind((HOST, 0)).map_err(Failure::System)).collect()
 }
 
-/// `is_formed`: the cluster exists, so a node with an empty directory joins it.
+/// Builds the node configurations. If `is_formed`, the cluster already exists and empty nodes join it.
 fn configs(
     ids: &[NodeId],
     is_formed: bool,

@@ -67,7 +67,7 @@ impl Doctor {
         let mut seen = self.look(&admin, &nodes).await?;
         let until = Instant::now() + ELECTION;
         if seen.nodes.values().any(|node| matches!(node, NodeView::OutOfReach { .. })) {
-            // The other nodes responded before the unreachable one timed out, and may not have noticed its failure.
+            // Check again: the other nodes responded early, perhaps before noticing that a node had failed.
             seen = self.look(&admin, &nodes).await?.after(&seen);
         }
         while seen.findings().iter().any(|finding| finding.cause.stops()) && Instant::now() < until {
@@ -456,7 +456,7 @@ impl ClusterView {
         let mut of_metadata = None;
         for (place, partition) in &self.partitions {
             match self.cause(partition) {
-                // Clients need not reach the controller.
+                // Not a problem: clients never have to connect to the controller.
                 Some(Cause::LeaderOutOfReach { .. }) if place.0 == METADATA_TOPIC => {}
                 Some(cause) if place.0 == METADATA_TOPIC => of_metadata = Some((cause, vec![place.clone()])),
                 Some(cause) => findings.entry(cause).or_default().push(place.clone()),
@@ -519,10 +519,10 @@ impl ClusterView {
         let is_full = |node: i32| self.nodes.get(&node) == Some(&NodeView::Up { disk_is_full: true });
         let works = |voter: &VoterReport| voter.is_up && !is_held(voter);
         if !has_majority(report, works) {
-            // The leader is about to step down.
+            // A leader without a working majority is about to step down, so treat the partition as leaderless.
             return Some(self.without_leader(partition));
         }
-        // A full disk has a reserve for the metadata.
+        // The metadata group can still write to a full disk, because space is reserved for it.
         let lacks_room = |node: i32| is_full(node) && &*report.topic != METADATA_TOPIC;
         if lacks_room(leader) || !has_majority(report, |voter| works(voter) && !lacks_room(voter.node_id)) {
             return Some(Cause::DisksFull { nodes: voter_nodes(report, |voter| is_full(voter.node_id)) });
@@ -539,7 +539,7 @@ impl ClusterView {
     }
 
     fn without_leader(&self, partition: &PartitionView) -> Cause {
-        // An idle follower still names a leader that has come back with an empty disk.
+        // Ignore a reported leader that has lost its disk: an idle follower may not have noticed yet.
         let lost = partition.newest_report().map_or_else(Vec::new, |report| voter_nodes(report, |voter| voter.is_lost));
         if let Some(node) = partition.leader
             && !lost.contains(&node)
@@ -562,7 +562,7 @@ impl ClusterView {
         let down: Vec<i32> = silent(&nodes).into_iter().filter(|node| !lost.contains(node)).collect();
         let runs = |voter: &VoterReport| !voter.is_lost && (voter.is_up || self.responds(voter.node_id));
         let is_held = |voter: &VoterReport| partition.reports.get(&voter.node_id).is_some_and(|it| it.is_held);
-        // `kauri recover` can lose records. A node that does not respond may have newer voters, or the missing entry.
+        // Suggest the lossy `kauri recover` only if no node is down: one may have a newer membership or the lost entry.
         if down.is_empty() && !has_majority(report, |voter| !voter.is_lost) {
             Cause::MajorityLost
         } else if down.is_empty() && partition.reports.values().any(|report| report.has_lost_entry) {

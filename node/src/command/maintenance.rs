@@ -51,7 +51,7 @@ impl Maintenance {
         refuse_if_unsafe(self.outage(&admin).await?, format!("nothing was changed: do not stop {nodes}"))?;
         self.nodes.alter(&admin, NodeIntent::Maintenance).await?;
         self.drain(&admin).await?;
-        // Another operator may have begun a maintenance at the same moment, or a node may have failed.
+        // Check again: another operator may have started a maintenance meanwhile, or a node may have failed.
         let outage = refuse_if_unsafe(self.outage(&admin).await?, format!("in maintenance, but do not stop {nodes}"))?;
         note(&if outage.is_empty() {
             format!("{nodes}: in maintenance, and ready to be stopped")

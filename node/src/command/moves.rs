@@ -184,7 +184,7 @@ pub(super) fn balance_json(balance: &Balance) -> Value {
     })
 }
 
-/// One line that is redrawn on a terminal, and repeated now and then elsewhere. Each obstacle is named when it appears.
+/// A progress line, redrawn in place on a terminal and otherwise printed periodically. Also reports blocked moves.
 pub(super) struct Progress {
     started: Instant,
     is_terminal: bool,
@@ -200,7 +200,7 @@ impl Progress {
         Self { started: Instant::now(), is_terminal: io::stderr().is_terminal(), samples, obstacles, last_line }
     }
 
-    /// `otherwise`: what the command waits for when nothing moves.
+    /// Updates the progress line. Shows the text `otherwise` if there are no moves.
     pub(super) fn show(&mut self, moves: &[Move], otherwise: &str) {
         let now = self.started.elapsed();
         let obstacles = obstacles(moves);
@@ -278,7 +278,7 @@ pub(super) fn joined(nodes: &[i32]) -> String {
     nodes.iter().map(i32::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Node ids within a sentence.
+/// Formats node ids as a comma-separated list.
 pub(super) fn list<'a>(nodes: impl IntoIterator<Item = &'a i32>) -> String {
     nodes.into_iter().map(i32::to_string).collect::<Vec<_>>().join(", ")
 }

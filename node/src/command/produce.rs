@@ -78,7 +78,7 @@ pub(super) struct Sending {
     batch_bytes: usize,
 }
 
-/// The client's own default.
+/// The SDK's default linger time.
 fn linger_ms() -> u64 {
     u64::try_from(ProducerConfig::default().linger.as_millis()).expect("a few milliseconds")
 }
@@ -119,7 +119,7 @@ impl Produce {
                 }
             }
         }
-        // The deliveries tell which record has failed.
+        // Ignore the flush error: the per-record results below identify the record that failed.
         drop(producer.flush().await);
         while !waiting.is_empty() {
             confirm(&mut waiting).await?;

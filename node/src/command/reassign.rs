@@ -96,7 +96,8 @@ fn with_factor(
         let leaving = moving.get(&(topic.name.clone(), *index)).map_or(&[][..], |it| &it.removing);
         let mut target: Vec<i32> = partition.replicas.iter().copied().filter(|node| !leaving.contains(node)).collect();
         if target.len() == factor {
-            // Reassign to the same nodes, so that replicas lost in a removal are not restored. Skip running moves.
+            // Reassigning to the same nodes stops the cluster from restoring replicas dropped in a node removal.
+            // Partitions that are moving are left alone.
             if !moving.contains_key(&(topic.name.clone(), *index)) {
                 targets.push((*index, target));
             }

@@ -67,8 +67,8 @@ impl Running {
         Ok(())
     }
 
-    /// Runs until a signal comes or a node ends, then ends all nodes. `when_serving` gets the nodes that serve, once
-    /// every node serves or is removed. `when_slow` gets the others if that takes long.
+    /// Runs until a signal arrives or a node ends, then stops all nodes. Calls `when_serving` with the serving nodes
+    /// once all are serving or removed. If that takes long, calls `when_slow` with the nodes that are still starting.
     pub(crate) fn run(
         self,
         when_serving: impl FnOnce(&[NodeId]) -> Result<(), Failure>,
@@ -101,7 +101,7 @@ impl Running {
         let mut ends = self.ends();
         let all_serve = async {
             for (_, node) in &self.nodes {
-                // The other branch reports a node that ends, unless it was removed.
+                // This fails only if the node has ended, which is handled through `ends`.
                 drop(node.state().wait_for(|state| state.serving).await);
             }
         };
@@ -226,7 +226,7 @@ async fn next_event(signals: &mut Signals, ends: &mut JoinSet<(NodeId, NodeEnd)>
             () = signals.next() => return Event::Signal,
             Some(ended) = ends.join_next() => {
                 let (node, end) = ended.expect("watching a node does not panic");
-                // Before a signal, only a removed node counts as stopped.
+                // No signal has arrived, so `Stopped` means that the node was removed. Any other nodes keep running.
                 if end != NodeEnd::Exit(Exit::Stopped) || ends.is_empty() {
                     return Event::Ended(node, end);
                 }

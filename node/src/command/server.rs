@@ -55,7 +55,7 @@ impl Args for Flags {
             if let ConfigKind::Choice(words) = setting.kind {
                 help += &format!(" [possible values: {}]", words.join(", "));
             }
-            // A default that clap knew would override the file and the environment.
+            // Put the default only in the help text: a clap default would override the file and the environment.
             if let Some(default) = setting.default_value().as_deref().or(setting.derived) {
                 help += &format!(" [default: {default}]");
             }
@@ -185,8 +185,8 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     }
 }
 
-/// Delays forming a new cluster on a single node that other machines can reach. It may have lost its disk after its
-/// cluster grew, and then its old peers will dial it.
+/// Delays forming a new cluster on a lone node that other machines can reach. The node may belong to a cluster that has
+/// since grown, and have lost its disk; the delay gives its old peers time to dial it.
 fn delay_formation_if_alone(config: &mut NodeConfig) {
     if let [own] = &config.peers[..]
         && is_beyond_loopback(&own.address.parse().expect("addresses of nodes were parsed"))
@@ -211,7 +211,7 @@ fn join_addresses(config: &NodeConfig) -> impl Iterator<Item = Endpoint> {
     config.join.iter().map(|address| address.parse().expect("addresses to join were parsed"))
 }
 
-/// False for a name that does not resolve. Listening or dialling reports that later.
+/// Whether the endpoint resolves to a non-loopback address. A failed lookup is reported later, on listen or dial.
 fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
     let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
     addresses.any(|address| !address.ip().is_loopback())

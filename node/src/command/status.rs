@@ -88,7 +88,7 @@ impl Show {
                 (Err(error), false, Some(_)) => format!("could not get the cluster status: {}\n", reason(&error)),
             };
             if clears {
-                // `say` would escape the sequence.
+                // Write raw bytes, because `say` would escape the terminal control sequence.
                 say_bytes(CLEAR.as_bytes())?;
             }
             say(&text)?;

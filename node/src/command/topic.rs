@@ -216,7 +216,7 @@ impl List {
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.cluster.admin()?;
-        // A user may describe a topic without the right to describe the cluster, and does not need a controller for it.
+        // Ignore errors: listing moves needs a controller and cluster permissions, but describing a topic must not.
         let moving = self.cluster.within(MOVES_TIMEOUT).admin()?.list_reassignments().await.unwrap_or_default();
         let mut text = String::new();
         let mut objects = Vec::new();

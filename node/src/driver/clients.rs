@@ -54,7 +54,7 @@ const BUFFER_KEPT: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(1);
 /// Bytes that are read and discarded while a connection lingers.
 const LINGER_BYTES_MAX: usize = 1 << 20;
-/// Concurrent handshakes. The clients of a failed node arrive all at once, often from one address.
+/// The limit on concurrent handshakes. High, because a failed node's clients arrive at once, often from one address.
 const HANDSHAKES_MAX: usize = 1024;
 
 /// The core thread's handle to a connection. Dropping it ends the connection once everything sent was written.
@@ -220,8 +220,8 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
     match end {
         End::ClosedByCore => {
             if !is_known.load(SeqCst) {
-                // kafka-python drops a response that arrives together with the end of the stream, and with it the
-                // reason why its login failed. So the client may close first.
+                // Give the client time to close first. kafka-python drops a response that arrives together with the end
+                // of the stream, and would lose the reason why its login failed.
                 drop(timeout(LINGER, socket.tcp().peek(&mut [0])).await);
             }
             linger(&mut socket).await;

@@ -217,7 +217,7 @@ impl World {
         }
         for notice in effects.notices.drain(..) {
             self.state.send_modify(|state| match notice {
-                // The core has logged it.
+                // Nothing to do: the core has already logged the new incarnation.
                 Notice::IncarnationBegan => {}
                 Notice::Recovered => state.recovered = true,
                 Notice::Serving => state.serving = true,

@@ -1,7 +1,7 @@
 //! The thread for cryptography that unauthenticated clients can trigger: TLS handshakes, PBKDF2, token signatures.
 //!
-//! Invariant: a flood occupies only this thread and its helpers, never one that serves peers or clients. Each listener
-//! bounds its pending handshakes: at the limit, it drops the oldest one of the network with the most.
+//! Invariant: a login flood occupies only this thread and its helpers, not those serving peers or clients. A listener
+//! at its limit of pending handshakes drops the oldest from the client network that has the most pending.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -66,7 +66,7 @@ impl Crypto {
         self.runtime.spawn(async move {
             let result = match proof {
                 Proof::Password { hash, password, salt, iterations } => {
-                    // It fails only when the node ends.
+                    // `spawn_blocking` fails only when the node is shutting down.
                     let Ok(salted) = spawn_blocking(move || hash.salt_password(&password, &salt, iterations)).await
                     else {
                         return;

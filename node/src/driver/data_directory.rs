@@ -60,8 +60,8 @@ impl DataDirectory {
         Ok(Self { path: path.to_owned(), _lock: lock, is_temporary: false })
     }
 
-    /// Opens a directory that is removed before the process ends. Its files survive the end of a node, but no power
-    /// loss: they are not synced, and new ones are sparse.
+    /// Opens a directory that is removed before the process exits. Its files survive a node restart but not a power
+    /// loss: they are never synced, and new ones are sparse.
     pub(crate) fn open_temporary(path: &Path) -> Result<Self, DataDirectoryError> {
         fs::create_dir_all(path).map_err(|error| DataDirectoryError::Unusable { path: path.to_owned(), error })?;
         Ok(Self { is_temporary: true, ..Self::open(path)? })
@@ -106,7 +106,7 @@ pub(crate) fn create_durably(path: &Path) -> io::Result<()> {
         // Only the owner gets access, because the directory holds records and credentials.
         match fs::DirBuilder::new().mode(0o700).create(directory) {
             Ok(()) => {}
-            // Another thread was faster. It syncs the parent as well, but perhaps only after we have returned.
+            // Another thread created it first. Still sync the parent, as that thread may not have done so yet.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }

@@ -59,7 +59,7 @@ struct OpenFiles {
 struct OpenFile {
     file: Arc<File>,
     last_use: u64,
-    /// Writes begun. `synced` is this count at the start of the last successful sync.
+    /// The number of writes started. `synced` is the value that it had when the last successful sync began.
     writes: u64,
     synced: u64,
     /// Written since the last sync began.
@@ -126,7 +126,7 @@ impl Disk {
     fn write_in_slices(&self, file: FileName, mut offset: u64, mut rest: VecDeque<Bytes>) -> io::Result<()> {
         let write_bytes = rest.iter().map(|piece| piece.len() as u64).sum();
         loop {
-            // A failed sync may lose earlier writes. Report EIO: after ENOSPC the core would just retry this one.
+            // A failed sync may lose earlier writes, so report EIO: on ENOSPC the core would retry only this write.
             let slice_bytes = self.pace(file, write_bytes).map_err(|_| Errno::IO)?;
             let end = (offset + slice_bytes).next_multiple_of(lost_page::PAGE);
             self.write(file, offset, &take_front(&mut rest, end - offset))?;
@@ -161,7 +161,7 @@ impl Disk {
         let mut rest = &mut slices[..];
         let mut at = offset;
         let end = offset + rest.iter().map(|slice| slice.len() as u64).sum::<u64>();
-        // Takes empty slices off the front, so that a write of nothing ends here.
+        // Drop leading empty slices, so that an empty write skips the loop.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
             let count = rest.len().min(SLICES_MAX);
@@ -191,7 +191,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Allocates no more than the file holds.
+    /// Reads up to `length` bytes, allocating no more than the file has after `offset`.
     fn read(&self, file: FileName, offset: u64, length: usize) -> io::Result<Bytes> {
         let open = self.open(file, Missing::IsAnError)?;
         let available = open.metadata()?.len().saturating_sub(offset);
@@ -339,7 +339,7 @@ impl Disk {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, OpenFiles> {
-        // Each change of the map is complete before anything can panic.
+        // Poisoning is harmless: no panic can leave the map half updated.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,6 +1,6 @@
 //! Tells the core the size and the free space of the data directory's file system.
 //!
-//! Invariant: the core's thread never makes the call, which can block on a slow disk.
+//! Invariant: the core's thread never queries the file system, because that can block on a slow disk.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -106,7 +106,7 @@ pub(crate) fn start(node: &str, io_threads: usize, disk: &Arc<Disk>, events: &Ev
     Ok(Started { queues: DiskQueues { wal, large_writes, disk: other }, threads, counts })
 }
 
-/// One thread waits in the queue, the others for the lock; which of them gets an operation does not matter.
+/// Waits for the next disk operation. The threads share one receiver, so any of them may get it.
 fn next(operations: &Mutex<mpsc::Receiver<DiskOperation>>) -> Option<DiskOperation> {
     operations.lock().unwrap_or_else(PoisonError::into_inner).recv().ok()
 }

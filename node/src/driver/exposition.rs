@@ -1,6 +1,6 @@
 //! Metrics as Prometheus reads them: its text format, version 0.0.4.
 //!
-//! It writes all metrics of the core, and knows none by name.
+//! The encoder is generic: it has no code for any particular metric.
 
 use std::fmt::Write;
 

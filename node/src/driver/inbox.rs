@@ -9,10 +9,10 @@ use kauri_core::{io::Input, time::Monotonic};
 
 use super::{clock::Clock, event::Event};
 
-/// Client events per turn. Each may be a slow request, a heartbeat reply may wait for two turns, and peers consider
-/// this node down after half a second.
+/// The most client events per turn. Turns must stay short: a heartbeat reply may wait for two of them, and peers
+/// consider this node down after half a second.
 const CLIENT_EVENTS_PER_TURN_MAX: usize = 256;
-/// Other events per turn, so that the effects of early events do not wait for an empty queue.
+/// The most non-client events per turn, so that a steady stream of events cannot postpone the core's poll.
 const EVENTS_PER_TURN_MAX: usize = 4096;
 
 pub(crate) struct Inbox {
@@ -46,7 +46,7 @@ impl Inbox {
         came
     }
 
-    /// Queues an input of the core's own thread at the front, so that it precedes a queued `LinkDown` of its link.
+    /// Queues an input from the core's own thread first, so that it precedes any queued `LinkDown` for the same link.
     pub(crate) fn put_first(&mut self, input: Input) {
         self.first.push_front(Event::Input(input));
     }

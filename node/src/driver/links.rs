@@ -120,7 +120,7 @@ enum End {
     Socket(#[from] io::Error),
 }
 
-/// Connects with TLS if the node has a cluster key. While the cluster migrates, the peer may have none yet.
+/// Connects with TLS if this node has a cluster key. During a migration to TLS, the peer may not have a key yet.
 async fn connect(dial: &PeerDial, crypto: Option<&Crypto>) -> io::Result<Socket> {
     let open = async || {
         let stream = TcpStream::connect(&dial.address).await?;

@@ -27,7 +27,7 @@ pub(super) trait Bytes {
 pub(super) struct LostPages(Mutex<()>);
 
 impl LostPages {
-    /// Runs `change` on `changed`. If an unreadable page at either edge makes it fail, zeroes that page and retries.
+    /// Runs a write to the range `changed`. If an unreadable page at either end fails it, zeroes that page and retries.
     pub(super) fn change<T>(
         &self,
         file: &impl Bytes,

@@ -7,15 +7,15 @@ use std::{fs, num::NonZero, path::Path, thread};
 use kauri_core::resources::Machine;
 use rustix::process::{Resource, getrlimit};
 
-/// Caps a higher or unlimited file limit.
+/// The open file limit to assume if the system's limit is higher or unlimited.
 const OPEN_FILES_MAX: u64 = 1 << 24;
 
 /// The default share of each of the `nodes` nodes in this process.
 pub(crate) fn share_of_machine(nodes: usize) -> Machine {
     let memory_bytes = default_memory(|path| fs::read_to_string(path).ok());
-    // It respects the CPU quota of the cgroup.
+    // `available_parallelism` respects the cgroup's CPU quota.
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
-    // A node raises its soft limit to the hard one.
+    // Use the hard limit, because the node raises its soft limit to match.
     let open_files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX).min(OPEN_FILES_MAX) as usize;
     Machine {
         memory_bytes: (memory_bytes / nodes).max(Machine::MEMORY_BYTES_MIN),

@@ -1,8 +1,8 @@
 //! The HTTP endpoints for monitoring: `/metrics`, `/healthz` and `/readyz`.
 //!
 //! Invariant: HTTP clients cannot slow the core, which collects metrics between turns and at most once per [`FRESH`].
-//! They cannot lock each other out: at the limit, the oldest connection is closed. With security on, samples that name
-//! topics or consumer groups need a token.
+//! No client can lock others out: at the connection limit, the oldest connection is closed. With security on, samples
+//! that name topics or consumer groups need a token.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 

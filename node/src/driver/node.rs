@@ -44,7 +44,7 @@ use crate::security::NodeSecurity;
 
 /// Peer links have their own thread, so that heartbeats do not wait behind thousands of clients.
 const LINK_THREADS: usize = 1;
-/// Threads beside each worker, for work that blocks: host names and PBKDF2.
+/// Extra threads per runtime worker for blocking work: DNS lookups and PBKDF2.
 const BLOCKING_THREADS: usize = 2;
 /// Large, because all clients of a failed node connect at once. The kernel caps it at net.core.somaxconn.
 const LISTEN_BACKLOG: u32 = 65_535;
@@ -206,19 +206,19 @@ impl Node {
         self.abandon();
         drop((self.crypto_runtime, self.clients_runtime, self.links_runtime));
         for thread in self.threads {
-            // A panic was reported when it happened.
+            // Ignore a thread's panic: it was already reported.
             drop(thread.join());
         }
     }
 
-    /// Waits until nothing of the node is left. To be called after the end, and outside asynchronous code.
+    /// Waits until an ended node has released its threads, sockets and files. Must not be called from async code.
     pub fn join(self) {
         self.crypto_runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(FLUSH_TIMEOUT));
         self.clients_runtime.block_on(self.places.all_left(FLUSH_TIMEOUT));
         self.clients_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         self.links_runtime.shutdown_timeout(FLUSH_TIMEOUT);
         for thread in self.threads {
-            // A panic was reported when it happened.
+            // Ignore a thread's panic: it was already reported.
             drop(thread.join());
         }
         let Counts { wal_writes, wal_syncs, other_syncs } = &*self.disk;

@@ -1,10 +1,10 @@
 //! Paces background writes, so that they do not delay the WAL.
 //!
-//! A sync of the WAL waits for whatever the device is writing. So while the WAL is in use, other files are written and
-//! synced in slices. A slice grows with the WAL's own writes, which grow with the load and with the cost of a sync:
-//! segments keep up with the WAL on any device, without a rate to configure.
+//! A WAL sync waits for everything that the device is writing. So while the WAL is in use, other files are written and
+//! synced in slices. The slice size follows the size of WAL writes, which grows with load and sync latency. That lets
+//! segments keep up with the WAL on any device, with no rate to configure.
 //!
-//! Invariant: slices only add syncs. The core relies on none of them.
+//! Invariant: pacing only adds extra syncs, and the core never relies on them for durability.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -41,7 +41,7 @@ impl Pacing {
     }
 }
 
-/// The pause for the WAL after a slice whose sync took `took`. Larger slices mean a backlog, and get none.
+/// How long to leave the disk to the WAL after a slice's sync. Zero for larger slices, which indicate a backlog.
 pub(super) fn pause(slice_bytes: u64, took: Duration) -> Duration {
     if slice_bytes == SLICE_BYTES_MIN { took.min(PAUSE_MAX) } else { Duration::ZERO }
 }

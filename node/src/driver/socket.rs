@@ -31,7 +31,7 @@ use crate::security::Socket;
 /// Slices per system call. A fetch response has two per partition; each connection holds an array of this size.
 const SLICES_MAX: usize = 128;
 
-/// Copying more would take the core's thread longer than waking the socket's task does.
+/// The largest message that the core's thread writes itself. Beyond this, waking the socket's task is cheaper.
 const SHORTCUT_BYTES_MAX: usize = 16 << 10;
 
 /// The backoff after a failed accept, such as for lack of descriptors.
@@ -42,7 +42,7 @@ pub(crate) async fn accept(listener: &tokio::net::TcpListener, logger: &Logger) 
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
-                // It fails only for a connection that is gone, which its first read shows.
+                // This fails only if the connection is already closed, which the first read will report.
                 drop(stream.set_nodelay(true));
                 return (stream, SocketAddr::new(address.ip().to_canonical(), address.port()));
             }
@@ -57,7 +57,7 @@ pub(crate) async fn accept(listener: &tokio::net::TcpListener, logger: &Logger) 
 /// The reading half of a [`Socket`].
 pub(crate) enum Reader<'a> {
     Plaintext(tcp::ReadHalf<'a>),
-    /// It buffers one byte: only a decrypted byte shows that TLS has something to read.
+    /// Has a one-byte buffer, because the only way to tell that a TLS stream is readable is to decrypt a byte.
     Tls(BufReader<Box<dyn AsyncRead + Send + Unpin + 'a>>),
 }
 

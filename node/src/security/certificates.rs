@@ -86,7 +86,7 @@ impl Certificates {
         let mut configs = Vec::new();
         for (chain_path, key_path) in &files.pairs {
             let key = PrivateKeyDer::from_pem_slice(read_secret(key_path)?.expose());
-            // The parser's error may quote the file.
+            // Discard the parser's error, which could quote the private key.
             let key = key.map_err(|_| unusable(key_path, &"it holds no unencrypted private key in PEM"))?;
             configs.push(config(chain(chain_path)?, key).map_err(|error: rustls::Error| unusable(chain_path, &error))?);
         }
@@ -98,7 +98,7 @@ impl Certificates {
         Ok(Self { configs })
     }
 
-    /// `name`: the server that the client asks for (SNI). Clients that dial an address name none.
+    /// The TLS configuration for the server name that the client sent (SNI). Clients that dial an IP address send none.
     pub(super) fn config_for(&self, name: Option<&str>) -> Arc<ServerConfig> {
         let name = name.and_then(|name| ServerName::try_from(name).ok());
         let has_name = |certificate: &CertificateDer<'_>| {

@@ -25,7 +25,7 @@ use tokio_rustls::rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
 };
 
-/// A client that names this server gets the cluster's certificate, and must present one signed by the cluster key.
+/// A client that sends this SNI name gets the cluster's certificate, and must present one signed by the cluster key.
 pub const ADMIN_SERVER_NAME: &str = "admin.kauri.internal";
 
 const SECRET_BYTES_MAX: u64 = 1 << 20;
@@ -140,7 +140,7 @@ fn authority(key: &Secret) -> CertifiedIssuer<'static, AuthorityKey> {
     CertifiedIssuer::self_signed(parameters, AuthorityKey::derive(key)).expect("its parameters are fixed")
 }
 
-/// Its signatures are deterministic (RFC 6979), so the CA's certificate has the same bytes every time.
+/// The CA's key. It signs deterministically (RFC 6979), so the CA certificate has the same bytes every time.
 struct AuthorityKey {
     private: SigningKey,
     public: Vec<u8>,
@@ -148,7 +148,7 @@ struct AuthorityKey {
 
 impl AuthorityKey {
     fn derive(key: &Secret) -> Self {
-        // One value in 2^32 is not below the order of the curve. Then the next is taken.
+        // About one derived value in 2^32 is too large for a P-256 private key, so retry with a counter.
         let private =
             (0..=u8::MAX).find_map(|attempt| SigningKey::from_slice(key.derive("ca", &[attempt]).expose()).ok());
         let private = private.expect("one of 256 random values is a private key");

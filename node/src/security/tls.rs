@@ -40,9 +40,9 @@ use super::{
     tokens::Jwks,
 };
 
-/// The first byte of a TLS connection. A plaintext frame begins with its length, whose first byte is at most 8.
+/// The first byte of a TLS connection. Unambiguous, since a plaintext length prefix starts with a byte of at most 8.
 const HANDSHAKE: u8 = 0x16;
-/// rustls reads 4 KiB at a time, which would be one system call each.
+/// The read buffer beneath TLS. Without it, rustls would make one system call per 4 KiB.
 const CLIENT_BUFFER_BYTES: usize = 32 << 10;
 const PEER_BUFFER_BYTES: usize = 128 << 10;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -100,7 +100,7 @@ impl NodeSecurity {
 
     /// Fails unless the peer's certificate is that of `node`, or of any node of the cluster for `None`.
     pub(crate) async fn connect_peer(&self, stream: TcpStream, node: Option<NodeId>) -> io::Result<Socket> {
-        // The certificate of every node has the administrator's server name.
+        // To accept any node, expect the administrator's server name, which is in every node's certificate.
         let name = ServerName::try_from(node.map_or_else(|| ADMIN_SERVER_NAME.to_owned(), node_name))
             .expect("it is a host name");
         let stream = self.connector.connect(name, BufReader::with_capacity(PEER_BUFFER_BYTES, stream)).await?;
@@ -178,7 +178,7 @@ impl NodeSecurity {
         if self.files.contents().is_empty() {
             return Ok(());
         }
-        // The files may have changed since they were loaded.
+        // Start with `loaded` empty to force one reload: the files may have changed since start-up.
         let (mut hangups, mut loaded) = (signal(SignalKind::hangup())?, Vec::new());
         loop {
             let contents = self.files.contents();

@@ -26,7 +26,7 @@ use tokio_rustls::{
 };
 
 const REFRESH_AFTER: Duration = Duration::from_secs(3600);
-/// The minimum interval between fetches that tokens with unknown keys can cause.
+/// The minimum interval between refetches of the key set triggered by tokens with an unknown key.
 const FETCH_PAUSE: Duration = Duration::from_secs(60);
 /// The timeout of a fetch, and the retry interval while there are no keys.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -130,7 +130,7 @@ impl Jwks {
             }
             parse_keys(&Limited::new(response.into_body(), KEY_SET_BYTES_MAX).collect().await?.to_bytes())
         };
-        // The connection ends when the sender is gone. Its errors reach the response.
+        // The HTTP connection ends once its request sender is dropped. Its errors surface through `read`.
         tokio::join!(read, connection).0
     }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 
 const PREFIX: &str = "KAURI_";
-/// These configure applications, which may share a shell or a ConfigMap with a node.
+/// The prefix of SDK variables. A node ignores them, as it may share a shell or a ConfigMap with applications.
 const SDK_PREFIX: &str = "KAURI_SDK_";
 
 impl Layer {

@@ -1,6 +1,6 @@
 //! The settings for security. They name files, and hold no secret.
 //!
-//! Invariant: a key that would have no effect is an error, because the operator would rely on its protection.
+//! Invariant: a setting that would have no effect is an error, because the operator would wrongly rely on it.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -11,7 +11,7 @@ use kauri_core::{
 
 use crate::driver::Core;
 
-/// The faults of one start of a node. The cluster sets them, and the core's thread obeys them.
+/// The faults injected into one run of a node. The test cluster sets them, and the core's thread applies them.
 #[derive(Debug, Default)]
 pub(super) struct Switches {
     faults: Mutex<Faults>,
@@ -51,7 +51,7 @@ pub(super) struct Faulty<C> {
     core: C,
     switches: Arc<Switches>,
     held_inputs: Vec<Input>,
-    /// Only the effects on links.
+    /// The effects on peer links that are held back while the node is cut off.
     held_effects: Effects,
 }
 

@@ -76,7 +76,7 @@ impl Member {
         outside_runtime(|| node.kill());
     }
 
-    /// Does nothing to a node that is down. `what` is for the log.
+    /// Changes the node's injected faults and logs `what`. Does nothing if the node is down.
     pub(super) fn set_faults(&self, what: &str, change: impl FnOnce(&mut Faults)) {
         if let Some(running) = &*self.lock() {
             info!(self.logger, "{}", what);
@@ -84,7 +84,7 @@ impl Member {
         }
     }
 
-    /// Whether it runs without a fault.
+    /// Whether the node is running with no injected fault.
     pub(super) fn is_healthy(&self) -> bool {
         self.lock().as_ref().is_some_and(|running| {
             running.switches.faults() == Faults::default() && running.node.state().borrow().end.is_none()

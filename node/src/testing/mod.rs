@@ -16,7 +16,7 @@
 //! the end of a node, and are removed with the cluster. Tokio's clock must not be paused, because the nodes follow the
 //! real one.
 //!
-//! Invariant: a dropped cluster leaves no thread, socket or file. It learns about leaders as a client does.
+//! Invariant: a dropped cluster leaves no thread, socket or file. Leaders are looked up through the client API.
 
 mod builder;
 mod faults;
@@ -122,7 +122,7 @@ impl Cluster {
                 for member in self.members.iter().filter(|member| member.is_healthy()) {
                     responses.push(leader_named_by(member, topic, partition).await);
                 }
-                // One node may not have heard of the topic yet.
+                // Fail only if every node returns an error: some may not know the topic yet.
                 if responses.iter().all(Result::is_err) {
                     responses.pop().transpose()?;
                 }
@@ -208,7 +208,7 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// A new client each time, because one that has learned of other nodes might send its request to them.
+/// Creates a fresh admin client for one node. A reused client might send its request to another node.
 fn admin(member: &Member) -> Result<Admin, Error> {
     let builder = Client::builder(member.client_port.address.to_string()).client_id("kauri-testing");
     Ok(builder.timeout(REQUEST_TIMEOUT).connect_lazy()?.admin())

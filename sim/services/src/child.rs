@@ -70,7 +70,7 @@ impl Case {
     }
 
     pub(crate) fn run(&self, test: &str) -> io::Result<Report> {
-        // With a pipe, the child would block while this process is descheduled, and trigger the watchdog.
+        // Write to a file: a full pipe would block the child while the parent is descheduled, and trip the watchdog.
         let mut file = tempfile::tempfile()?;
         let mut command = Command::new(env::current_exe()?);
         command

@@ -13,7 +13,7 @@ use kauri_sim::{
 
 /// A pending crash fires after this time, even if its instance has not sent enough requests to trigger it.
 pub(crate) const CRASH_WITHIN: Span = Span::seconds(3);
-/// The longest pauses and cuts exceed the SDK's default session timeout of 15 seconds.
+/// Ranges of fault durations. The last range exceeds the SDK's default session timeout of 15 seconds.
 const LASTING_MILLISECONDS: [(u64, u64); 3] = [(0, 2_000), (2_000, 10_000), (16_000, 30_000)];
 /// The mean time between instance faults.
 const MEAN_GAP: Span = Span::seconds(6);
@@ -62,7 +62,7 @@ pub(crate) fn draw(seed: u64, duration: Span, instances: &[&'static str]) -> (Pl
             faults.push(TimedFault { at: Instant(at.0), fault: Fault::Cluster(fault) });
         }
     }
-    // Each seed omits some kinds, because one can mask another: a crash clears state that a pause made stale.
+    // Omit some fault kinds per seed, as one can mask another: a crash clears state that a pause made stale.
     let kinds = [(); 3].map(|()| *rng.pick(&KINDS));
     let mut at = rng.exponential(MEAN_GAP);
     while at + CRASH_WITHIN < duration {

@@ -1,6 +1,6 @@
 //! Thread-local context of the running instance, for the SDK, outside calls and the replaced libc functions.
 //!
-//! Invariant: a machine collects its instance's new drivers and calls before another instance runs.
+//! Invariant: the SDK drivers and outside calls that an instance starts are collected before another instance runs.
 
 use std::cell::{Cell, RefCell};
 
@@ -27,7 +27,7 @@ pub(crate) struct Started {
 }
 
 thread_local! {
-    // A plain `Cell`, because an allocator may read the clock at any moment.
+    // A plain `Cell`, because the replaced `clock_gettime` reads it, and an allocator may call that at any moment.
     static TURN: Cell<Option<Turn>> = const { Cell::new(None) };
     static IS_KILLED: Cell<bool> = const { Cell::new(false) };
     static STARTED: RefCell<Started> = RefCell::default();

@@ -51,7 +51,7 @@ pub(crate) struct Machine {
     drivers: Drivers,
     outside: Link,
     nodes: usize,
-    /// Chooses the node behind a bootstrap address.
+    /// Picks the node to dial when the service's bootstrap address names no simulated node.
     resolver: Rng,
     /// Sorted by time.
     faults: VecDeque<(Instant, InstanceFault)>,
@@ -111,7 +111,7 @@ impl Machine {
         }
     }
 
-    /// Alternates the tasks and the SDK's drivers until both wait. Returns the next state if the process ends.
+    /// Polls the tasks and the SDK's drivers in turn until all are idle. Returns the next state if the process ends.
     fn run(&mut self, now: Instant, effects: &mut ClientEffects) -> Option<State> {
         let State::Running(process) = &mut self.state else { return None };
         let mut is_active = self.paused_until.is_none();

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::{Run, journal, process::Program};
 
 pub(crate) const NAME: &str = "test";
-/// Longer than any run, so that no input has an unknown outcome.
+/// Longer than any run, so that sending an input record never times out with an unknown outcome.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// Services must be done at two polls this far apart, which gives work that follows a commit time to finish.
+/// A run ends after two polls this far apart find the services done, so that work after a commit can finish.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 type Condition = Box<dyn Fn(&Run) -> bool>;
@@ -125,7 +125,8 @@ impl Observer {
             let advice = "a service that does neither needs `until`";
             return Err(format!("{instance} has not returned Ok and is in no consumer group; {advice}").into());
         }
-        // Read offsets first, so that the topics hold all output for the committed input, even in a service chain.
+        // Read committed offsets before topics, so the topics hold all output for those offsets, even of chained
+        // services.
         let groups = read_groups(kauri).await?;
         let run = read_topics(kauri).await?;
         for Group { name, is_rebalancing, topics, offsets } in &groups {

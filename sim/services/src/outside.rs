@@ -120,7 +120,7 @@ enum Message {
     Reply(Reply),
 }
 
-/// The path between one machine and all outside state.
+/// The simulated network link between one machine and all [`Outside`] values.
 pub(crate) struct Link {
     rng: Rng,
     in_flight: BTreeMap<Instant, Vec<Message>>,

@@ -1,6 +1,6 @@
 //! The topics at the end of a run, as a check sees them.
 //!
-//! Invariant: they come from a `read_committed` read, which covers every record acknowledged before it began.
+//! Invariant: the records come from a `read_committed` read, which covers every record acknowledged before it began.
 
 use std::collections::BTreeMap;
 

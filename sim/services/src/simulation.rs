@@ -1,6 +1,6 @@
 //! The builder of a test: its topics, input, services and end condition.
 //!
-//! Invariant: the test's process and each of its children build the same declaration, and only children run it.
+//! Invariant: the test process and each child process build the same [`Simulation`], but only the children run it.
 
 use std::{fmt::Display, ops::Range, rc::Rc, time::Duration};
 

@@ -20,7 +20,7 @@ thread_local! {
     static RANDOM_BYTES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Seeded from process start, because `HashMap` and rand call this once per thread, possibly during test setup.
+/// Returns seeded bytes even during test setup, because `HashMap` and rand may fetch their per-thread seed then.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) -> isize {
     // SAFETY: the name is a C string. Unlike `std::env` this does not allocate, so an allocator may be the caller.
@@ -40,7 +40,7 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) ->
     length as isize
 }
 
-/// Every clock of an instance returns the simulation's true wall time.
+/// Inside a service instance, every clock id returns the simulated wall time, without skew.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: libc::clockid_t, time: *mut libc::timespec) -> c_int {
     let Some(turn) = host::turn() else {

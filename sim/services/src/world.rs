@@ -31,7 +31,7 @@ use crate::{
     watchdog,
 };
 
-/// Time to finish after the faults. An abandoned transaction alone holds readers back for a minute by default.
+/// The time limit for services after the last fault. An abandoned transaction can block readers for a minute.
 const FINISH_WITHIN: Span = Span::seconds(120);
 /// How often the run checks whether it has failed or ended.
 const SLICE: Span = Span::milliseconds(10);

@@ -158,7 +158,7 @@ fn repeated_send_of_unknown_outcome(version: Version) -> Option<Failure> {
             let ticket = format!("ticket {number}");
             let mut delivery = kauri.send("tickets", &ticket).key(&ticket).enqueue().await?;
             while timeout(Duration::from_secs(5), &mut delivery).await.is_err() {
-                // The SDK still retries the first send, and its retries make no duplicate.
+                // The bug: the SDK is still retrying the first send idempotently, so sending again creates a duplicate.
                 if version == Version::Mistaken {
                     delivery = kauri.send("tickets", &ticket).key(&ticket).enqueue().await?;
                 }

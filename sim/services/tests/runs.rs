@@ -135,7 +135,7 @@ fn a_panic_in_a_task_is_reported_with_a_trace_a_page_and_a_replay() {
     let page = fs::read_to_string(failure.page.unwrap()).unwrap();
     assert!(page.contains(events[0]) && page.contains(events[1]) && page.contains("sold out"));
 
-    // The replay runs this test again.
+    // The replay runs this same test with the variable set, and must not start another replay.
     if env::var_os("KAURI_SIM_FAULTS").is_none() {
         let (variables, command) = failure.replay.split_once(" cargo test ").unwrap();
         let replay = Command::new(env::current_exe().unwrap())

@@ -1,6 +1,6 @@
 //! Nodes enforce exactly the users, ACLs, sessions and quotas that are in force.
 //!
-//! The auditor compares each response with its model on arrival. This check reports the first mismatch.
+//! The auditor client checks each response against its model of these rules. This check reports the first mismatch.
 
 use super::Log;
 use crate::{failure::Failure, history::History};

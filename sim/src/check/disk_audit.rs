@@ -31,8 +31,8 @@ impl<C: Core> World<C> {
     /// Audits the disks of all nodes.
     pub(crate) fn audit(&mut self) -> Result<(), Failure> {
         let views: Vec<Option<NodeView>> = (0..self.nodes.len()).map(|node| self.view(node)).collect();
-        // Copies cannot be counted after WAL damage, which may have hit a counted copy, or after a disaster, whose
-        // survivors are a minority until the other nodes are refilled.
+        // Skip counting durable copies after WAL damage, which may have destroyed a copy, and after a disaster, which
+        // leaves only a minority of the copies until the wiped nodes catch up.
         let counts = !self.copies.any_damage_beyond_segments() && !self.aftermath.has_happened;
         let (committed, of_moving) = match (counts, self.plan.elastic) {
             (false, _) => (Vec::new(), Vec::new()),
@@ -87,7 +87,7 @@ impl<C: Core> World<C> {
         Some(view)
     }
 
-    /// The applied and durable index of each replica of a node. Empty if more than its segments may be damaged.
+    /// The applied and durable index of each replica of a node. Empty if the node may have damage outside its segments.
     fn applied<'a>(
         &self,
         node: usize,

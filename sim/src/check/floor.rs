@@ -7,7 +7,7 @@ pub const SIMULATED: Span = Span::seconds(120);
 /// The minimum number of acknowledged records in a run.
 pub const ACKNOWLEDGED: usize = 500;
 
-/// The rounds of `records` records per partition still needed for the minimum, if faults blocked earlier writes.
+/// How many more rounds of `records` records per partition are needed to reach [`ACKNOWLEDGED`].
 pub fn rounds(acknowledged: usize, partitions: u32, records: u64) -> u64 {
     let missing = ACKNOWLEDGED.saturating_sub(acknowledged) as u64;
     missing.div_ceil(u64::from(partitions) * records)

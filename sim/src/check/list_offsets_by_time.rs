@@ -1,10 +1,10 @@
 //! ListOffsets by timestamp returns the first record at or after that time, and by maximum timestamp a record with the
 //! highest one. Both must match the log at some moment between request and response.
 //!
-//! Producers set the timestamps, so a log is not sorted by time. At that moment the log holds every record up to the
-//! last one acknowledged, read or covered by a latest offset before the request. It ends before the first record sent
-//! after the response. A record with an unknown offset may be the result if enough records were sent to fill all
-//! earlier offsets. The returned leader epochs never decrease along the log.
+//! Producers set the timestamps, so a log is not sorted by time. The searched log includes every offset that clients
+//! knew to exist before the request. It ends before the first record sent after the response. A record with an unknown
+//! offset may be the result if enough records were sent to fill all earlier offsets. The returned leader epochs never
+//! decrease along the log.
 
 use kauri_core::ids::Offset;
 
@@ -64,7 +64,7 @@ fn check_epochs(history: &History) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Why the returned record cannot have been in the log when the response arrived, if so.
+/// Explains why the returned record cannot have been in the log at time `at`. `None` if it may have been.
 fn why_not_there(found: Found, at: Instant, places: &RecordOffsets<'_>) -> Option<String> {
     if let Some(send) = places.known.get(&found.offset)
         && send.timestamp() != found.timestamp
@@ -115,7 +115,7 @@ mod tests {
         *,
     };
 
-    /// Offsets 0 and 1 hold records of 0 ms, 2 and 3 of 1 ms.
+    /// The records at offsets 0 and 1 have timestamp 0 ms; those at offsets 2 and 3 have 1 ms.
     fn story() -> HistoryBuilder {
         HistoryBuilder::default()
             .acknowledged(1, 1, 0)

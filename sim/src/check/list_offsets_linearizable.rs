@@ -1,5 +1,5 @@
-//! The latest offset is a linearizable read: it covers every offset acknowledged, returned or read before the request,
-//! and no record sent after the response.
+//! ListOffsets for the latest offset is linearizable: the result covers every offset that clients saw before the
+//! request, and no record sent after the response.
 
 use std::collections::BTreeMap;
 

@@ -53,7 +53,7 @@ pub fn over_budget(stopped: &Stopped<'_>) -> Result<(), Failure> {
                     format!("{partition} stopped, though nothing that it needs was damaged beyond repair");
                 return Err(Failure::new("may_stop", explanation));
             }
-            // Some clients have topics of their own.
+            // A stuck client that lists no partition may be waiting for a private topic, which is not in `groups`.
             let is_other = |group: &GroupId| !stopped.groups.values().any(|known| known == group);
             if partitions.is_empty() && !forfeited.keys().any(is_other) {
                 let explanation = "a client waits, and for no partition that was damaged beyond repair";

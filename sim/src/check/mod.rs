@@ -1,4 +1,4 @@
-//! The properties that every run must satisfy, each in a file of its name.
+//! The properties that every run must satisfy, one per file.
 //!
 //! [`inside`] inspects the nodes while they run; most other checks examine the clients' history after the run. A check
 //! reports its first violation. Invariant: an operation with an unknown outcome may or may not have taken effect, and

@@ -36,7 +36,7 @@ pub fn check(history: &History, _log: &Log) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether the group of `before` may have ended before that of `after` began.
+/// Whether the consumer group may have been deleted and recreated between the assignments `before` and `after`.
 fn may_be_forgotten_between(history: &History, before: &Ownership, after: &Ownership) -> bool {
     // Committed offsets keep a consumer group alive, including those from before this generation.
     let lasted = history.has_offsets_since(&before.group).is_some_and(|since| since + RESPONSE_MAX <= before.at);

@@ -17,7 +17,7 @@ pub(super) struct RecordOffsets<'a> {
     pub(super) known: BTreeMap<Offset, &'a Send>,
     /// Records with an unknown outcome that were never read.
     pub(super) unknown: Vec<&'a Send>,
-    /// The records of `known` that were sent later than all before them in the log.
+    /// The records of `known` that were sent later than every record at a lower offset.
     steps: Vec<(Offset, &'a Send)>,
 }
 

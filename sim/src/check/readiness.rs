@@ -58,7 +58,7 @@ fn has_all_voters(image: &MetadataImage, nodes: &[Inspection], group: GroupId) -
     let newest = replicas().max_by_key(|replica| replica.applied).and_then(|replica| replica.membership.as_ref());
     let Some(membership) = newest else { return Ok(()) };
     let partition = image.partition_of_group(group);
-    // A node may not have learned of its new partition yet.
+    // An initial voter of a new partition counts as running, because its node may not have created the replica yet.
     let is_coming = |voter: ReplicaId| {
         let named = partition.and_then(|partition| partition.created_with().iter().find(|it| it.id == voter));
         named.is_some_and(|named| nodes.iter().any(|node| node.directory == named.directory))

@@ -1,4 +1,4 @@
-//! A record gets a higher offset than all records acknowledged, read or covered by a latest offset before it was sent.
+//! A record's offset is higher than every offset that any client knew to exist before the record was sent.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! A removed replica sends its consumers back to the leader, even if it never learns of its removal.
 //!
-//! Otherwise they would silently wait forever. The check sums the time in which a node serves as a follower with no
-//! replica in the newest metadata. Time without responses does not count, because faults may delay any message.
+//! Otherwise those consumers would wait forever. The check sums how long a node keeps serving follower fetches after
+//! the metadata drops its replica. Periods without responses do not count, because faults may delay any message.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::{failure::Failure, history::Partition, time::Span, world::elastic::DI
 
 /// The interval between checks.
 const PERIOD: Span = DISK_REPORT;
-/// A follower may hibernate, and then needs 3 s to notice that its leader is silent. The rest allows for partial
-/// periods and for late heartbeats and responses.
+/// How long a removed replica may keep serving: its hibernation, 3 s to notice that the leader is silent, and a margin
+/// for partial check periods and late messages.
 const SERVES_MAX: Span = Span::seconds(FOLLOWER_HIBERNATION.as_secs() + 10);
 
 /// A node, and a partition that it has served as a follower.

@@ -1,8 +1,8 @@
 //! `kauri-sim mutants`: checks that every planted bug is found, and measures how soon.
 //!
-//! Invariant: the reported seed is the lowest of its campaign that finds the bug, for any number of cores. Searches run
-//! round-robin in time slices, so that hard bugs do not starve the others. If no seed finds a bug, the saved plans are
-//! tried, because they reproduce rare states.
+//! Invariant: the reported seed is the lowest in its range that finds the bug, regardless of the core count. Searches
+//! run round-robin in time slices, so that hard bugs do not starve the others. If no seed finds a bug, the saved plans
+//! are tried, because they reproduce rare states.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,9 +31,9 @@ use super::{
     source,
 };
 
-/// One year, so that the deadline cannot overflow.
+/// Caps `--budget` at one year, so that the deadline cannot overflow.
 const BUDGET_SECONDS_MAX: u64 = 365 * 86_400;
-/// Bounds memory: each campaign allocates a search per bug up front.
+/// Caps `--campaigns` to bound memory: each campaign allocates one `Search` per bug up front.
 const CAMPAIGNS_MAX: u64 = 10_000;
 /// The time slice of one search.
 const TURN: Duration = Duration::from_secs(20);
@@ -176,7 +176,7 @@ impl Search {
     /// Tries more seeds for a while.
     fn go_on(&mut self, options: &Options, time: Duration) {
         mutant::plant(self.bug).expect("its name is known");
-        // A bug that only makes runs differ is found by running twice.
+        // A bug that only causes nondeterminism is detected by running each seed twice.
         let repeats = mutant::is_about_determinism(self.bug);
         let began = now();
         let next = AtomicU64::new(self.seeds.start);

@@ -12,7 +12,7 @@ use super::{Failed, print::say};
 const MANIFEST: &str = include_str!("../../template/manifest.toml");
 const MAIN: &str = include_str!("../../template/main.rs");
 const WORKFLOW: &str = include_str!("../../template/workflow.yml");
-/// The directories of the crates that the manifest names, each as `@DIRECTORY@`.
+/// The directories of the crates that the manifest template refers to with `@DIRECTORY@` placeholders.
 const CRATES: [&str; 3] = ["client", "core/raft-proto", "sim/services"];
 
 /// Where the new crate finds Kauri.

@@ -31,7 +31,7 @@ pub(super) fn run(Options { source, json }: Options) -> Result<(), Failed> {
 /// Converts a plan line to a JSON object: its keyword, its positional words and its key-value pairs.
 fn line_as_json(line: &str) -> Value {
     let (pairs, words): (Vec<&str>, Vec<&str>) = line.split_whitespace().partition(|word| word.contains('='));
-    // `seed 7`, `node`, or `at 12s cut`.
+    // JSON keys for the up to three positional words of a line, as in `node`, `seed 7` or `at 12s cut`.
     let names = ["line", "value", "fault"];
     let pairs = pairs.iter().filter_map(|pair| pair.split_once('='));
     with_schema(names.into_iter().zip(words).chain(pairs).collect())

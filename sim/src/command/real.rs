@@ -1,4 +1,4 @@
-//! `kauri-sim real`: the same clients, faults and checks, on processes.
+//! `kauri-sim real`: runs the simulator's clients, faults and checks against real broker processes.
 
 use std::{
     env, fs,

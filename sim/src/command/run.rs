@@ -35,7 +35,7 @@ use super::{
 const REPEATED: u64 = 64;
 /// The most failures printed as text. The rest are only counted.
 const PRINTED: u64 = 10;
-/// For larger ranges, the progress line estimates the number of elastic seeds.
+/// Above this many seeds, the progress line estimates the number of elastic seeds instead of counting them.
 const COUNTED_MAX: u64 = 1_000_000;
 
 /// The name of the check that fails if two runs of a seed end with different hashes.
@@ -118,7 +118,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
     let mut summary = Summary::default();
     let mut cases = Vec::new();
     let mut progress = Progress::new(match options.elastic {
-        // Counting a huge range would take as long as running a part of it.
+        // Counting the elastic seeds of a huge range is too slow, so estimate them as a quarter.
         true if options.seeds.end - options.seeds.start > COUNTED_MAX => (options.seeds.end - options.seeds.start) / 4,
         true => options.seeds.clone().filter(|seed| Plan::is_elastic_seed(*seed)).count() as u64,
         false => options.seeds.end - options.seeds.start,

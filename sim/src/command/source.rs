@@ -6,7 +6,7 @@ use kauri_sim::plan::Plan;
 
 use super::{Failed, arguments::Media};
 
-/// A hundred times as much as the longest plan of any seed.
+/// The size limit of a plan file: a hundred times the longest generated plan.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(clap::Args)]

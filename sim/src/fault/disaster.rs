@@ -1,8 +1,8 @@
 //! Disasters: most disks are lost, and an operator recovers from the rest as in `docs/operations/recover.md`.
 //!
-//! All machines lose power at once, and the code of `kauri recover` runs on the surviving disks. Then these nodes
-//! start, and the others with empty disks; directories with abandoned replicas are wiped one at a time, once all other
-//! replicas are in sync. Invariant: only the simulator's own parsers decide which records must survive. The check
+//! All machines lose power at once, and the code of `kauri recover` runs on the surviving disks. The survivors restart,
+//! then the other nodes with empty disks. Data directories with abandoned replicas are wiped one at a time, once all
+//! other replicas are in sync. Invariant: only the simulator's own parsers decide which records must survive. The check
 //! `recovered_keeps_best_copy` verifies the result.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Describes a group that the nodes in `left` do not know or have no complete voter of, if any.
+    /// Names a group, if any, that the surviving nodes `left` do not know, or for which they hold no complete voter.
     fn group_without_copy(&self, left: &[usize]) -> Option<String> {
         let processes = || left.iter().filter_map(|node| self.nodes[*node].process.as_ref());
         let votes = |found: &Members| found.voters.contains(&found.replica).then_some(found.group);
@@ -186,7 +186,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Wipes the next directory with abandoned replicas, once all other replicas are in sync.
+    /// Wipes the next data directory with abandoned replicas, once all other replicas are in sync.
     pub(crate) fn aftermath(&mut self) {
         let Some(node) = self.aftermath.given_up.keys().next().copied() else { return };
         match self.is_everything_else_in_sync() {
@@ -225,7 +225,7 @@ impl<C: Core> World<C> {
             members.retain(|member| !is_given_up(member));
             nodes.push(members);
         }
-        // A group with learners may have only two voters, and would lose its majority with the directory.
+        // A group with learners may have only two voters, so wiping a data directory could cost it its majority.
         if let Some(member) =
             nodes.iter().flatten().find(|member| !member.learners.is_empty() && member.group != GroupId::METADATA)
         {

@@ -170,7 +170,8 @@ impl<C: Core> World<C> {
             DiskFault::Full { .. } if is_full => {}
             DiskFault::Full { .. } => queue.set_room(None),
             DiskFault::Rollback { down, .. } => {
-                // Copies from a previous incarnation were discarded, because the node would refuse to start with them.
+                // The disk copy is gone if the node has since begun a new incarnation, which would refuse to start from
+                // it.
                 let Some(copy) = self.nodes[node].copies.remove(&entry) else { return };
                 if self.try_charge_node(node, "its disk is an older one") {
                     self.fault_effects.add(FaultEffect::Rollback);
@@ -255,7 +256,7 @@ impl<C: Core> World<C> {
         for other in others {
             let durable_bytes = DurableBytes::of(self.nodes.iter().map(Node::platter));
             let is_there = self.nodes[other].queue.disk().platter(file, at, 1).is_some_and(|byte| !byte.is_empty());
-            // The remaining copy's checksum file must cover the chunk, or a restart could drop it.
+            // A third node's checksum file must cover the chunk, or a restart could drop that last intact copy.
             let is_kept = (0..self.nodes.len())
                 .filter(|third| ![node, other].contains(third) && !self.copies.may_have_lost_state(*third))
                 .any(|third| durable_bytes.names_chunk(third, file, at));
@@ -284,7 +285,7 @@ impl<C: Core> World<C> {
         }
     }
 
-    /// Notes that a node abandoned its directory and replicas. Fails unless it may have lost votes or acknowledgements.
+    /// Notes that a node abandoned its data directory. Fails unless damage may have cost it votes or acknowledgements.
     pub(crate) fn incarnation_began(&mut self, index: usize) -> Result<(), Failure> {
         if !self.copies.may_have_lost_state(index) {
             let explanation =

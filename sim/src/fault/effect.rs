@@ -54,7 +54,7 @@ named_enum! {
         Pause = "pause",
         /// A turn took longer because its node was slow.
         SlowNode = "slow_node",
-        /// A turn found more than 100 inputs.
+        /// An event loop turn had more than 100 pending inputs.
         Backlog = "backlog",
         /// An operation was in flight when its process was killed, and was carried out only in part.
         OperationCut = "operation_cut",
@@ -70,7 +70,7 @@ named_enum! {
         SizeWithoutData = "size_without_data",
         /// Appended data survived a power loss, but the file's new size did not.
         DataWithoutSize = "data_without_size",
-        /// A change of a directory survived a power loss although an earlier one in it did not.
+        /// A change to a directory survived a power loss, although an earlier change to the same directory was lost.
         NamesReordered = "names_reordered",
         /// An unsynced entry of a directory was lost with the power.
         DirectoryEntryLost = "directory_entry_lost",
@@ -136,7 +136,7 @@ named_enum! {
         Maintenance = "maintenance",
         /// A node began to leave.
         Leaving = "leaving",
-        /// A node was given a successor.
+        /// A node was assigned another node as its replacement.
         Replaced = "replaced",
         /// A node restarted with a different build.
         BuildChanged = "build_changed",

@@ -110,7 +110,7 @@ impl<C: Core> World<C> {
                 self.deliver();
                 Some(lasting)
             }
-            // Disk space reports look this fault up while it is active.
+            // Nothing to do here: each disk space report checks whether this fault is active.
             Fault::LowDisk { lasting, .. } => Some(lasting),
             // The operator is a client, and reads the plan itself.
             Fault::Operator(_) => None,

@@ -44,7 +44,7 @@ impl Restore {
         self.has_happened
     }
 
-    /// After a restore, the view without replicas that have applied only restored entries.
+    /// `view` without the replicas that have applied no new entry since the restore. `None` before a restore.
     pub(crate) fn without_restored(&mut self, view: &NodeView) -> Option<NodeView> {
         let mut view = self.has_happened.then(|| view.clone())?;
         self.decided.extend(view.groups.iter().filter(|replica| replica.serves).map(|leader| leader.group));
@@ -61,7 +61,7 @@ impl Restore {
 }
 
 impl<C: Core> World<C> {
-    /// Takes the next copy, or restores them all.
+    /// Backs up the next disk or, once all are backed up, restores the backups.
     pub(crate) fn advance_restore(&mut self, entry: usize) -> Result<(), Failure> {
         let Fault::Restore { copied, apart, started, late } = self.plan.faults[entry].fault.clone() else {
             unreachable!("only a restore schedules this")

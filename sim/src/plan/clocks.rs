@@ -1,4 +1,4 @@
-//! Bounds the time that a cluster may agree on, given the clock errors of a plan.
+//! Computes bounds on the wall time that a majority of nodes may agree on, given a plan's clock errors.
 //!
 //! The plan generator and clients use this to decide which data may expire. Invariant: the bounds hold whichever nodes
 //! can reach each other. Times are in milliseconds ahead of true time.
@@ -21,7 +21,7 @@ pub(crate) struct AgreedTime(Vec<Moment>);
 
 #[derive(Clone, Copy, Debug)]
 struct Moment {
-    /// The latest time that a majority may agree on. While there is none, nothing expires.
+    /// The latest time that a majority of the clocks may agree on. `None` if no majority agrees; nothing expires then.
     agreed: Option<i64>,
     /// The earliest timestamp that the cluster may assign.
     stamped: i64,
@@ -49,7 +49,7 @@ impl Plan {
 }
 
 impl Moment {
-    /// The bounds for an elastic cluster, in which any single node may become the majority.
+    /// The worst-case bounds for an elastic cluster, which may shrink to any single node and use that node's clock.
     fn of_any(clocks: &[i64]) -> Self {
         let alone = clocks.iter().map(|clock| Self::of(&[*clock]));
         let worst = alone.reduce(|a, b| Self {
@@ -69,7 +69,7 @@ impl Moment {
         };
         Self {
             agreed: clocks.iter().rev().copied().find(|clock| agree(*clock, 2 * ERROR)),
-            // Without agreement, a node uses the latest clock that it sees, and a leader sees a majority.
+            // Without agreement, a leader uses the latest clock among the majority it reaches: at least the median.
             stamped: clocks[clocks.len() / 2] - 2 * ERROR,
             is_right: agree(0, ERROR / 2),
             is_exact: agree(0, RIGHT) && clocks.iter().all(|clock| clock.abs() <= RIGHT || clock.abs() > 4 * ERROR),
@@ -93,12 +93,12 @@ impl AgreedTime {
         self.0.last().is_some_and(|moment| moment.is_right)
     }
 
-    /// Whether data with a true timestamp may appear to be `by` old during the run.
+    /// Whether the cluster's time may run at least `by` ahead of true time, so that new data looks that old.
     pub(crate) fn may_be_ahead(&self, by: Duration) -> bool {
         self.0.iter().any(|moment| moment.agreed.is_some_and(|agreed| agreed >= milliseconds(by)))
     }
 
-    /// Whether data that the cluster timestamped during the run may later appear to be `by` old.
+    /// Whether the cluster's time may jump forward by at least `by`, so that data it just timestamped looks that old.
     pub(crate) fn may_leap(&self, by: Duration) -> bool {
         let mut earliest = i64::MAX;
         self.0.iter().any(|moment| {
@@ -129,7 +129,7 @@ mod tests {
         plan.agreed_time()
     }
 
-    /// How many years the cluster may be ahead, and how many it may leap.
+    /// The most years by which the cluster's time may be ahead, and the most by which it may jump forward.
     fn years(time: &AgreedTime) -> (u64, u64) {
         let most = |may: &dyn Fn(Duration) -> bool| {
             (1..100).take_while(|years| may(Duration::from_secs(years * 365 * 86_400))).last().unwrap_or(0)

@@ -6,7 +6,7 @@
 use super::{Fault, Plan, TimedFault};
 use crate::{rng::Rng, time::Span};
 
-/// Late enough that all partitions hold records, and early enough that other faults hit the refilling nodes.
+/// A disaster comes after all partitions hold records, but early enough that other faults hit the recovery.
 const EARLIEST: Span = Span::seconds(55);
 const LATEST: Span = Span::seconds(90);
 
@@ -26,7 +26,7 @@ pub(super) fn draw(rng: &mut Rng, nodes: usize) -> Option<TimedFault> {
 pub(super) fn draw_restore(rng: &mut Rng, nodes: usize) -> TimedFault {
     let mut copied: Vec<usize> = (0..nodes).collect();
     rng.shuffle(&mut copied);
-    // If the oldest copies start first, they outvote the newest.
+    // Start nodes in backup order half of the time, so that the oldest backups can outvote the newest.
     let mut started = copied.clone();
     if rng.below(2) == 0 {
         rng.shuffle(&mut started);
@@ -41,8 +41,8 @@ pub(super) fn draw_restore(rng: &mut Rng, nodes: usize) -> TimedFault {
 }
 
 impl Plan {
-    /// Keeps either the disaster or the other damage in `faults`, and raises replication factors as a disaster
-    /// requires. Returns whether other damage remains.
+    /// Removes either the disaster or the other disk damage from `faults`. If the disaster stays, raises replication
+    /// factors as needed. Returns whether other damage remains.
     pub(super) fn settle_disaster(&mut self, faults: &mut Vec<TimedFault>, is_damage: fn(&TimedFault) -> bool) -> bool {
         let is_disaster = |fault: &TimedFault| fault.fault.loses_records();
         if faults.iter().filter(|fault| is_disaster(fault)).count() > 1 {

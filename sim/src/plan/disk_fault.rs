@@ -38,7 +38,7 @@ plan_entries! {
         /// The next sync with unsynced data fails. The data is marked clean: it stays in the page cache but reaches the
         /// disk only in part, if at all. The following sync succeeds.
         SyncError = "sync-error" { within: Span, draw: u64 },
-        /// Like `SyncError`, but that sync succeeds, and the next sync of any file reports the error.
+        /// Like `SyncError`, but the sync that drops the data reports success, and the next sync of any file fails.
         LateSyncError = "late-sync-error" { within: Span, draw: u64 },
         /// All writes and syncs fail; reads succeed.
         Broken = "broken-disk" { read_only: bool, lasting: Span as "for" },

@@ -39,7 +39,7 @@ pub(crate) const FIRST_PAUSE: Span = Span::milliseconds(400);
 /// All faults end at least this long before the chaos does.
 pub(crate) const LAST_END: Span = Span::milliseconds(500);
 
-/// The number of nodes and of all sites that faults may target.
+/// The number of nodes, and the number of sites (nodes and clients) that faults may target.
 struct Sites {
     nodes: usize,
     all: usize,
@@ -69,7 +69,7 @@ impl Plan {
         }
         let shared = &mut Rng::new(seed, "plan late workload", 0, 0);
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults && fits(kind));
-        // The replicas that survive a disaster may forget producers earlier.
+        // No producer expiry with a disaster, because the surviving replicas may forget producers early.
         if !has_disaster && plan.agreed_time().is_exact() {
             plan.configuration.producers_expire = draw_expiry(seed);
         }
@@ -109,14 +109,14 @@ impl Plan {
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults);
         // Real nodes run without security.
         plan.workload.auditors.clear();
-        // Real runs are few, so give each a consumer group, if necessary from another seed. Step far, or neighbouring
-        // seeds would get the same group.
+        // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
+        // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
         plan.workload.members = groups.find(|members| !members.is_empty()).expect("half of all seeds have one");
         plan
     }
 
-    /// A seed's faults for `nodes` real nodes with external clients, which all share the first site after the nodes.
+    /// Draws a plan with faults but no workload, for `nodes` nodes. External clients all share one network site.
     pub fn draw_for_others(seed: u64, nodes: usize) -> Self {
         Self::draw_with_workload(seed, Some(nodes), |_, _| Workload::default()).0
     }
@@ -378,7 +378,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
         Kind::CrashAll => {
             let mut nodes: Vec<usize> = (0..sites.nodes).collect();
             if sites.nodes > 2 && rng.below(3) == 0 {
-                // A power domain that holds a majority.
+                // Spare one node, as if it had a separate power supply.
                 nodes.remove(node);
             }
             Fault::Crash {
@@ -402,7 +402,7 @@ fn draw_fault(kind: Kind, rng: &mut Rng, sites: &Sites, left: Span) -> Option<Fa
             Fault::Aimed {
                 node,
                 moment,
-                // Votes are rare, so crash at the next one and wait longer for it.
+                // Votes are rare, so crash at the first vote, and keep the trigger armed for longer.
                 count: if is_vote { 1 } else { u32::try_from(rng.range(1, 20)).expect("few") },
                 kind: if rng.below(4) == 0 { CrashKind::Process } else { CrashKind::Power },
                 down: short,

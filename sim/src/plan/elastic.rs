@@ -58,7 +58,8 @@ plan_entries! {
 }
 
 plan_line! {
-    /// Selects a partition from the topics with the prefix `topic`. The number wraps, because topics come and go.
+    /// Selects a partition among the topics with prefix `topic`. `number` is taken modulo their current partition
+    /// count.
     pub struct PartitionChoice {
         pub topic: String,
         pub number: usize as "partition",
@@ -213,7 +214,7 @@ impl Plan {
         self.faults.sort_by_key(|fault| fault.at);
     }
 
-    /// Limits clock errors. Any node may become the majority, so one wrong clock would rule out consumer groups.
+    /// Limits clock errors: an elastic cluster may adopt any node's clock, so one bad clock could expire group offsets.
     fn tame_clocks(&mut self, rng: &mut Rng) {
         let most = *rng.pick(&[1_000, 1_000, 3_600_000, i64::MAX]);
         for node in self.nodes.iter_mut().filter(|node| node.wall_offset_milliseconds.abs() > most) {
@@ -245,7 +246,7 @@ impl Plan {
 
     fn draw_removals(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan removals", 0, 0);
-        // From one node to many, and back to one.
+        // Most clusters that start with one node grow and then shrink back to one.
         let shrinks_to_one = shape.founders == 1 && rng.below(4) > 0;
         let (mut at, mean) = match shrinks_to_one {
             true => (Span::seconds(45), Span::seconds(6)),
@@ -406,8 +407,8 @@ impl Plan {
         }
     }
 
-    /// A node is cut off from all others and its replicas move away, while a consumer in its rack still reaches it.
-    /// That needs racks, and a node that keeps running meanwhile.
+    /// Cuts a node off from its peers and moves its replicas away, while a consumer in its rack still reaches it. Does
+    /// nothing unless the plan has racks and a node that stays up throughout.
     pub(super) fn draw_unheard_removal(&mut self, shape: Shape) {
         let mut rng = Rng::new(self.seed, "plan unheard removal", 0, 0);
         let lasting = Span::seconds(45);

@@ -44,7 +44,7 @@ named_enum! {
         VoteWritten = "vote-written",
         /// Like [`Moment::WalSynced`], for a write that records a new term or vote.
         VoteSynced = "vote-synced",
-        /// Any other operation that changes the disk is done.
+        /// A modifying disk operation other than a WAL write or sync has completed.
         OtherDone = "other-done",
         /// Any operation that changes the disk has completed.
         AnyDone = "any-done",
@@ -71,7 +71,7 @@ plan_entries! {
         Shutdown = "shutdown" { node: usize, down: Span },
         /// A process does nothing for a while.
         Pause = "pause" { node: usize, lasting: Span as "for" },
-        /// A processor takes `factor` times as long.
+        /// The node's CPU is `factor` times slower.
         SlowNode = "slow-node" { node: usize, factor: u64 [FACTORS], lasting: Span as "for" },
         SlowDisk = "slow-disk" { node: usize, factor: u64 [FACTORS], lasting: Span as "for" },
         DiskStall = "disk-stall" { node: usize, lasting: Span as "for" },
@@ -83,7 +83,8 @@ plan_entries! {
         Loss = "loss" { ways: Vec<(usize, usize)>, loss: Chance as "ppm", lasting: Span as "for" },
         /// All connections between two sites are reset.
         Reset = "reset" { a: usize, b: usize },
-        /// Some nodes restart with a build that cannot apply records with this number, and later with one that can.
+        /// Some nodes restart with a build that cannot apply any producer's `number`-th record, and later with a fixed
+        /// build.
         Poison = "poison" { nodes: Vec<usize>, number: u32, lasting: Span as "for" },
         /// All nodes lose power at once, and all disks except `left` are lost. `kauri recover` runs on the surviving
         /// disks, and the other nodes start empty.

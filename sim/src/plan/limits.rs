@@ -15,7 +15,7 @@ use crate::{rng::Chance, time::Span};
 pub(crate) const TIME_MAX: Span = Span::seconds(3_600);
 pub(crate) const NODES_MAX: usize = 32;
 const CLIENTS_MAX: usize = 256;
-/// The limit across all topics.
+/// The maximum number of partitions across all topics.
 pub(crate) const PARTITIONS_MAX: u32 = 1_000;
 /// The allowed client pauses. With longer ones, a client would test almost nothing.
 pub(crate) const PAUSES: RangeInclusive<Span> = Span::milliseconds(1)..=Span::seconds(60);
@@ -30,13 +30,13 @@ pub(crate) const DISK_TIME_MAX: Span = Span::milliseconds(100);
 /// The limits on a path's typical delay and on its outliers.
 pub(crate) const DELAY_MAX: Span = Span::milliseconds(100);
 pub(crate) const LATE_DELAY_MAX: Span = Span::seconds(10);
-/// The limit on permanent segment loss, above which no cluster could work. Temporary faults may reach 100%.
+/// The limit on a path's baseline packet loss; no cluster could work above it. Temporary faults may reach 100%.
 pub(crate) const USUAL_LOSS_MAX: Chance = Chance::percent(10);
 pub(crate) const SPEED_MAX: u64 = 1_000_000;
 pub(crate) const TURN_MAX: Span = Span::milliseconds(1);
 pub(crate) const SOCKET_TIMEOUTS: RangeInclusive<Span> = Span::milliseconds(100)..=Span::seconds(30);
 pub(crate) const CLOCK_PPM: RangeInclusive<i64> = -100_000..=100_000;
-/// A hundred years.
+/// Wall clock offsets and jumps are limited to a hundred years in either direction.
 pub(crate) const CLOCK_MILLISECONDS: RangeInclusive<i64> = -3_153_600_000_000..=3_153_600_000_000;
 pub(crate) const FACTORS: RangeInclusive<u64> = 1..=1_000_000;
 /// Bits or sectors that one fault damages.
@@ -57,7 +57,7 @@ pub(super) fn check(plan: &Plan) -> Result<(), PlanError> {
     plan.faults.iter().try_for_each(|timed| check_fault(timed).map_err(|error| of(timed, error)))
 }
 
-/// Each line is within its own limits, so no sum overflows.
+/// Checks plan-wide totals. Call after checking each line's limits, so that no sum overflows.
 fn check_totals(plan: &Plan) -> Result<(), OutOfRange> {
     plan.chaos.check_limits("chaos")?;
     plan.heal.check_limits("heal")?;

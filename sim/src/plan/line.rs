@@ -1,4 +1,4 @@
-//! Declares the lines of a plan. One row gives a field its type, key, limits and default:
+//! Macros that declare the line types of a plan file. Each field is declared with its type, key, limits and default:
 //!
 //! ```text
 //! name: Type as "key" [least..=most] = Default(value),
@@ -101,7 +101,7 @@ pub(crate) trait Value: Sized {
     }
 }
 
-/// A part of a line: one pair, an optional pair, or all pairs of a declared type. The last ignores `key`.
+/// A part of a plan line: a `key=value` pair, an optional pair, or a nested struct or enum, which ignores `key`.
 pub(crate) trait Field {
     fn read(pairs: &mut Pairs<'_>, key: &'static str) -> Result<Self, LineError>
     where

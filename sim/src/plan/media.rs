@@ -34,7 +34,7 @@ named_enum! {
         Poison = "poison",
         /// Bit rot in segments, at the same place on two nodes.
         TwinRot = "twin-rot",
-        /// Bit rot in the last finished chunks of segments, so late that they are rarely read or written again.
+        /// Bit rot in segments' last finished chunks, so late in the run that they are rarely read or written again.
         LateRot = "late-rot",
         /// An isolated node's log diverges, and some conflicting entries are damaged before it returns.
         ForkRot = "fork-rot",
@@ -50,7 +50,7 @@ named_enum! {
 }
 
 impl MediaKind {
-    /// The default kinds, which Kauri must survive. Add a kind here once it does. The others lose durable data
+    /// The fault kinds drawn by default: all that Kauri is known to survive. The other kinds lose durable data
     /// silently, which is detected only if a peer that remembers the data reports it in time.
     pub const DRAWN: [Self; 14] = [
         Self::FullDisk,
@@ -155,7 +155,7 @@ impl Plan {
         let voters = u32::try_from(self.nodes.iter().filter(|node| node.voter).count()).expect("few nodes");
         let fewest = self.workload.topics.iter().map(|topic| topic.replicas).fold(voters, u32::min);
         let mut rng = Rng::new(self.seed, "plan disk budget", 0, 0);
-        // If most nodes lose their state, the cluster cannot report on its partitions, so allow that only with `+over`.
+        // Faults that erase node state exceed the budget only with `+over`: no node might be left to report the loss.
         let loses_nodes = self
             .faults
             .iter()

@@ -104,11 +104,11 @@ plan_line! {
         pub wal_budget_bytes: u64 [0..=DISK_BYTES_MAX],
         /// A checkpoint is taken after this time if anything changed.
         pub checkpoint_interval: Span [Span::milliseconds(10)..=TIME_MAX],
-        /// Applied batches that a checkpoint may carry instead of having them written to segments.
+        /// The bytes of applied batches that a checkpoint may store itself instead of flushing them to segments.
         pub checkpoint_tail_bytes: u64 [0..=Resources::REFERENCE.tail_bytes as u64]
             = Default(Resources::REFERENCE.checkpoint_tail_bytes()),
         pub segment_bytes: u64 [0..=SEGMENT_BYTES_MAX],
-        /// How long preferred leaders wait until they lead again.
+        /// The delay before a preferred leader takes its leadership back.
         pub preferred_leader_after: Span [Span::ZERO..=Span::seconds(PREFERRED_LEADER_AFTER_MAX.as_secs())]
             = Default(Span::seconds(2)),
         /// The memory that connections share for requests. `None`: the default.
@@ -196,7 +196,7 @@ impl Plan {
         administrators + self.workload.lines().count()
     }
 
-    /// Whether the plan is as large as a generated one. Handwritten and shrunk plans need not do the minimum of work.
+    /// Whether the plan is as large as a generated one. Only such plans must pass the minimum-work check.
     pub fn is_full(&self) -> bool {
         u64::from(self.partitions()) + 1 >= draw::GROUPS_MIN
             && self.workload.producers.len() >= 2

@@ -5,7 +5,7 @@
 use super::{Fault, MediaKind, Plan, Swarm};
 
 const NODES: usize = 3;
-/// Kept small, because brokers reject records that seem to be from the future, and delete those that seem old.
+/// Clock errors stay small, because brokers reject records that seem future-dated and delete those that seem old.
 const CLOCK_ERROR_MILLISECONDS_MAX: i64 = 60_000;
 
 impl Plan {

@@ -36,14 +36,14 @@ pub struct Shrinker<'a> {
 }
 
 impl Shrinker<'_> {
-    /// The smallest plan found. A cluster without the bug passes it.
+    /// Returns the smallest failing plan found. The plan stays valid, so it passes once the bug is fixed.
     pub fn shrink(mut self, mut failing: Failing) -> Failing {
         let heal = failing.plan.heal;
         self.cut_short(&mut failing);
         loop {
             let before = failing.plan.clone();
             self.remove_faults(&mut failing);
-            // The check for minimum work does not apply to reduced plans, so keep all parts.
+            // Reduced plans skip the minimum-work check (`floor`), so removing parts would hide its failure.
             if failing.failure.checker != "floor" {
                 self.remove_parts(&mut failing);
             }

@@ -100,7 +100,7 @@ impl Value for RareSites {
     }
 }
 
-/// One direction between two sites.
+/// A one-way path between two sites, written `from>to`.
 impl Value for (usize, usize) {
     fn parse(text: &str) -> Option<Self> {
         let (from, to) = text.split_once('>')?;

@@ -1,7 +1,7 @@
 //! A cluster of processes under the faults of a plan, for clients that are not the simulator's.
 //!
 //! Every node advertises the address of a proxy, so any client is subject to the plan's delays, losses, cuts and
-//! resets. All clients share the same paths. Invariant: no process outlives this value.
+//! resets. All clients share the same paths. Invariant: no process outlives the [`FaultyCluster`].
 
 use std::{
     net::SocketAddr,
@@ -81,7 +81,7 @@ impl FaultyCluster {
         self.nemesis.is_over()
     }
 
-    /// Whether a majority of the nodes runs, and nothing disturbs its paths to each other and to clients.
+    /// Whether a majority of the nodes is running, with fault-free paths to each other and to clients.
     pub fn has_majority(&self) -> bool {
         self.nemesis.has_majority()
     }

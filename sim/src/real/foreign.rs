@@ -68,8 +68,8 @@ impl ExternalCluster {
         Ok(left_out)
     }
 
-    /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while that record is
-    /// uncommitted, and clients must retry.
+    /// Ignores empty responses to maximum-timestamp queries (KIP-734). Apache Kafka 4.3 sends them while the matching
+    /// record is uncommitted, and clients must retry.
     pub(super) fn tolerate(history: &mut History) {
         history.disregard(|search| search.sought == SearchTarget::Latest && matches!(search.answer, Some((_, None))));
     }

@@ -1,4 +1,4 @@
-//! The clients, faults and checks of a plan, on real processes.
+//! Runs a plan's clients, faults and checks against real broker processes.
 //!
 //! Faults are injected through sockets and signals. The simulator's clients talk to `kauri server` processes or any
 //! Kafka-compatible cluster. Invariant: this nondeterministic module leaves history checks to [`crate::check`].
@@ -116,7 +116,7 @@ pub fn run(plan: &Plan, target: &Target, tell: ProgressCallback<'_>) -> Result<R
             (cluster.names, Nemesis::new(&plan, clock, Arc::clone(&network), None))
         }
     };
-    // These clients speak plaintext, so nobody can log in.
+    // Remove the auditors: they need to log in, and real runs have security off.
     if !std::mem::take(&mut plan.workload.auditors).is_empty() {
         left_out.push("auditor");
     }

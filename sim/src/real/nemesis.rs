@@ -256,7 +256,7 @@ impl Nemesis {
     }
 
     fn resume(&mut self, node: usize) {
-        // Another pause may last longer.
+        // Resume the node only if no overlapping pause is still active.
         if self.paused_until.get(&node).is_some_and(|until| *until <= self.clock.now())
             && let Some(nodes) = &mut self.nodes
         {

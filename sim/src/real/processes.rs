@@ -1,7 +1,7 @@
 //! The nodes of a plan as `kauri server` processes.
 //!
 //! Each has a directory with its configuration, its data and its log. A node reaches each peer through a separate proxy
-//! address. Invariant: no process outlives this value.
+//! address. Invariant: no process outlives [`Nodes`].
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -20,7 +20,7 @@ use tokio::{net::TcpListener, runtime::Handle};
 use super::{RealError, failed, names::Names, network::Network, ports};
 use crate::plan::Plan;
 
-/// The smallest size that a node accepts.
+/// The smallest WAL file size that a real node accepts.
 const WAL_FILE_BYTES: u64 = 40 << 20;
 
 pub(super) struct Nodes {
@@ -58,7 +58,7 @@ impl Nodes {
         Self::start_with(plan, program, directory, network, runtime, "", |_, address| Ok(address))
     }
 
-    /// Starts all nodes for external clients. Nodes advertise proxies on the paths of the plan's first client.
+    /// Starts all nodes for external clients. Each advertises a proxy that applies the first client's network faults.
     pub(super) fn start_for_others(
         plan: &Plan,
         program: &Program,

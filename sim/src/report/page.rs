@@ -145,7 +145,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
     PAGE.replacen(PLACE, &run, 1)
 }
 
-/// A JavaScript string that cannot end the script around it.
+/// Quotes `text` as a JavaScript string, escaping `<` so that it cannot close the `<script>` element.
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string().replace('<', "\\u003c")
 }

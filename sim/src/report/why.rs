@@ -81,7 +81,7 @@ fn entries_of(events: &[(Instant, Event)], value: Value) -> Entries {
     holding.map(|Durable { group, index, term, .. }| (*group, *index, *term)).collect()
 }
 
-/// The steps of the record that an event shows.
+/// Describes what `event` means for the record `value`, one line per step.
 fn about(
     event: &Event,
     value: Value,

@@ -80,7 +80,7 @@ impl Admin {
     fn grew(&mut self, answer: &CreatePartitionsResponse) {
         for topic in &answer.results {
             match topic.error_code {
-                // An earlier request whose response was lost may have added them.
+                // An earlier request whose response was lost may have added the partitions.
                 ErrorCode::None | ErrorCode::InvalidPartitions => {
                     self.growing.retain(|growing| growing.name != topic.name.as_str());
                 }

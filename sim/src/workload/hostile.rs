@@ -54,7 +54,7 @@ impl ClientPlan for HostilePlan {
         WorkloadKind { survives_disaster: true, ..WorkloadKind::named("hostile") }
     }
 
-    /// Hostile clients are numbered after all sites that faults refer to.
+    /// Hostile clients get higher site numbers than any fault refers to, so no fault targets them.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan hostile clients", 0, 0);
         let pauses = [Span::milliseconds(50), Span::milliseconds(500), Span::seconds(5)];

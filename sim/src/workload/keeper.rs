@@ -111,7 +111,7 @@ impl Keeper {
         let mut rng = Rng::new(plan.seed, "keeper", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
         let delete_version = version(&mut rng, DeleteTopicsRequest::API);
-        // Older versions would create the topic.
+        // Metadata requests before version 4 would auto-create the topic.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let alter_version = version(&mut rng, IncrementalAlterConfigsRequest::API);
@@ -143,7 +143,7 @@ impl Keeper {
         Str::from(format!("{}-{}", self.kafka.name, self.number))
     }
 
-    /// Switches to an unused name. A topic with an unknown outcome may be left behind.
+    /// Switches to an unused topic name. The old topic may be left behind if a request's outcome is unknown.
     fn take_new_name(&mut self) {
         self.number += 1;
         self.is_fresh = true;
@@ -270,7 +270,7 @@ impl Keeper {
                     }
                     _ if error.is_retriable() && error != ErrorCode::UnknownTopicOrPartition => {
                         self.last_error = Some(error);
-                        // The change may have been applied, which does not affect the deletion.
+                        // The size limit may have been set despite the error. The topic can be deleted either way.
                         self.is_limited = true;
                         self.step = if self.counts { Step::Limit } else { Step::Delete };
                     }
@@ -284,7 +284,7 @@ impl Keeper {
                     ErrorCode::None => {
                         self.healed |= self.counts;
                         self.step = Step::Create;
-                        // A node that has not applied the deletion would reject records for a new topic of this name.
+                        // Never reuse a size-limited topic's name: a lagging node would still apply the old limit.
                         let was_limited = std::mem::take(&mut self.is_limited);
                         if self.kafka.rng.coin() || was_limited {
                             self.take_new_name();

@@ -47,9 +47,9 @@ pub(crate) fn clients_with_names(plan: &Plan, suffix: &str) -> Vec<Box<dyn Clien
     numbered_from(plan, 0, suffix)
 }
 
-/// The replacement clients after a disaster, in site order. Consumers and probes restart, because records that they saw
-/// may be lost. So do producers that cannot continue once a partition has lost their last batches. `None` keeps the
-/// existing client: the SDK's producer just retries.
+/// The replacement clients after a disaster, in site order. Consumers and probes are replaced, because records that
+/// they saw may be lost, as are producers that cannot handle the loss of their last batches. `None` keeps the existing
+/// client: the SDK's producer just retries.
 pub(crate) fn clients_after_disaster(plan: &Plan) -> Vec<Option<Box<dyn Client>>> {
     let goes_on = |site: usize| {
         let producer = site.checked_sub(1).and_then(|producer| plan.workload.producers.get(producer));

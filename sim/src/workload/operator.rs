@@ -2,7 +2,7 @@
 //!
 //! Node intents are sent in order, and each is retried until it gets a result. A reassignment is sent once, without
 //! waiting for the previous one. The cluster may refuse any of them with the matching Kafka error. Invariant: after the
-//! chaos every node that is not to leave is active.
+//! chaos every node is active unless the plan removes it.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -40,7 +40,7 @@ impl Racks {
         self.configuration.racks > 0 && self.rng.below(30) == 0
     }
 
-    /// The node for a fetch: its leader, or any other node, as if the reader had just been redirected there.
+    /// Sends a fetch to a random node by setting that node's rack. Returns the node, or `leader` if racks are unusable.
     pub(super) fn divert(&mut self, request: &mut FetchRequest, version: i16, leader: usize) -> usize {
         let node = self.rng.index(self.nodes);
         let Some(rack) = self.of_node(node).filter(|_| version >= RACK_VERSION) else { return leader };

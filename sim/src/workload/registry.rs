@@ -1,6 +1,7 @@
 //! The list of all workloads, and the trait through which a plan draws, checks and starts them.
 //!
-//! Invariant: one line of a plan is one client and one site. Sites and printed lines have the order of the list.
+//! Invariant: each workload line of a plan describes one client on its own simulated machine (site). Sites are
+//! numbered, and lines are printed, in the order of this list.
 
 use crate::{
     client::Client,
@@ -18,7 +19,7 @@ pub(crate) trait ClientPlan: Field {
     where
         Self: Sized;
 
-    /// Generates a seed's lines. New workloads must use their own random stream: using `shared` changes the others.
+    /// Generates the plan lines for a seed. New workloads must not draw from `shared`, as other lines would change.
     fn draw(seed: u64, shared: &mut Rng) -> Vec<Self>
     where
         Self: Sized;
@@ -38,12 +39,12 @@ pub(crate) trait ClientPlan: Field {
         Ok(())
     }
 
-    /// Whether the client would report an expired offset as lost.
+    /// Whether the client would mistake the expiry of a committed offset for data loss.
     fn relies_on_offsets(&self) -> bool {
         false
     }
 
-    /// Whether the client joins a consumer group through the SDK, which justifies slow runs with default timeouts.
+    /// Whether the client joins a consumer group through the SDK. Some such plans run with the default timeouts.
     fn joins_group_with_sdk(&self) -> bool {
         false
     }
@@ -73,7 +74,7 @@ impl WorkloadKind {
     }
 }
 
-/// The choices of a seed that concern all workloads.
+/// The randomly chosen parameters that apply to all workloads of a plan.
 #[derive(Clone, Copy)]
 pub(crate) struct Tuning {
     /// The factor by which busy clients lengthen their pauses.
@@ -104,7 +105,7 @@ macro_rules! workloads {
                 [$(($line::kind(), self.$field.len())),*].into_iter()
             }
 
-            /// Each line, with its number among those of its workload.
+            /// Each client's plan line, with its workload and its index within that workload.
             pub(crate) fn lines(&self) -> impl Iterator<Item = (WorkloadKind, usize, &dyn ClientPlan)> {
                 let mut lines: Vec<(_, _, &dyn ClientPlan)> = Vec::new();
                 $(for (number, line) in self.$field.iter().enumerate() {
@@ -169,7 +170,7 @@ workloads! {
 }
 
 impl Workload {
-    /// Whether any client would report an expired offset as lost.
+    /// Whether any client would mistake the expiry of a committed offset for data loss.
     pub(crate) fn relies_on_offsets(&self) -> bool {
         self.lines().any(|(_, _, line)| line.relies_on_offsets())
     }

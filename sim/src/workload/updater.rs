@@ -2,8 +2,8 @@
 //!
 //! No other client writes there, so it knows each key's newest value, except for writes with an unknown outcome. It
 //! reports missing or stale values, tombstones removed too early, and deleted keys that reappear. With a short
-//! tombstone retention, a read concurrent with compaction may miss a deletion, so an exact read is required only after
-//! the chaos.
+//! tombstone retention, a read concurrent with compaction may miss a deletion, so only a read after the chaos must
+//! match exactly.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -135,7 +135,7 @@ struct Updater {
     open: BTreeSet<(u8, Value)>,
     end: i64,
     reading: Option<Scan>,
-    /// After the chaos, the numbers of writes and of scans that matched exactly.
+    /// Two counts since the chaos ended: writes, and scans that found no stale value.
     done_since_heal: Option<(u32, u32)>,
     last_error: Option<ErrorCode>,
 }
@@ -144,7 +144,7 @@ impl Updater {
     fn new(plan: &Plan, number: usize, updater: &UpdaterPlan, suffix: &str) -> Self {
         let mut rng = Rng::new(plan.seed, "updater", number, 0);
         let create_version = version(&mut rng, CreateTopicsRequest::API);
-        // Older versions would create the topic.
+        // Before version 4, a Metadata request cannot disable automatic topic creation.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let fetch_version = version(&mut rng, FetchRequest::API);
@@ -273,7 +273,7 @@ impl Updater {
         self.judge(&reading)
     }
 
-    /// Checks a finished scan. Only writes with an unknown outcome can have been stored during it.
+    /// Checks a finished scan: each key must show its last acknowledged write, or a write with an unknown outcome.
     fn judge(&mut self, reading: &Scan) -> Result<(), String> {
         let mut is_exact = true;
         for key in 0..u8::try_from(self.keys).expect("few keys") {

@@ -38,7 +38,7 @@ impl ClientSite {
         Some(socket)
     }
 
-    /// Converts a network event to the client's input, if it has one.
+    /// Converts a network event to a client input. `None` if the client does not need the event.
     pub(crate) fn translate(&mut self, arrival: Arrival) -> Option<ClientInput> {
         match arrival {
             Arrival::Connected { socket, .. } => Some(ClientInput::Connected { socket: *self.names.get(&socket)? }),

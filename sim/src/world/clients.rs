@@ -39,7 +39,7 @@ impl<C: Core> World<C> {
         waiting.map(|site| site.client.stuck(history)).collect()
     }
 
-    /// Replaces the clients that cannot continue after a disaster.
+    /// Replaces the clients that cannot continue after a disaster (a fault that loses acknowledged records).
     pub(crate) fn replace_clients(&mut self) {
         for (client, successor) in workload::clients_after_disaster(&self.plan).into_iter().enumerate() {
             let Some(successor) = successor else { continue };

@@ -21,7 +21,7 @@ pub trait Core: Sized {
     fn handle(&mut self, now: Now, input: Input) -> Urgency;
     fn poll(&mut self, now: Now, effects: &mut Effects);
     fn next_deadline(&self) -> Option<Monotonic>;
-    /// Fills `view` for the checks. Shallow views must cost less than a turn; deep ones may hash whole states.
+    /// Fills `view` for the checks. A shallow view must be cheaper than a poll; a deep view may hash all state.
     fn view(&self, depth: Depth, view: &mut NodeView);
     /// Only [`NodeView::states_received`], cheap enough to read after every turn.
     fn states_received(&self) -> u64;
@@ -41,7 +41,7 @@ pub trait Core: Sized {
     fn placement_counts(&self) -> PlacementCounts {
         PlacementCounts::default()
     }
-    /// The node with all its memberships and load reports.
+    /// A snapshot of the node's state, including its groups' memberships and its load reports.
     fn placement(&self) -> Option<Inspection> {
         None
     }
@@ -89,7 +89,7 @@ pub struct NodeView {
     pub missing_segments: usize,
     /// Groups that the node leads.
     pub led: Vec<LeaderView>,
-    /// Pending transaction markers whose coordinator and partition this node both leads.
+    /// Pending transaction markers for which this node is both the coordinator and the partition leader.
     pub awaited_markers: Vec<AwaitedMarker>,
 }
 
@@ -108,7 +108,7 @@ pub struct GroupView {
     pub last: LogIndex,
     /// The first damaged entry that is not repaired yet.
     pub faulty: Option<LogIndex>,
-    /// Equal on all replicas that applied the same index.
+    /// A hash of the state machine. It must be equal on all replicas with the same applied index.
     pub state_hash: Option<u64>,
     /// None for the metadata group.
     pub partition: Option<PartitionView>,

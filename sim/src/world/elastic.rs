@@ -1,7 +1,7 @@
-//! The machines of an elastic cluster: they start late, report their disks, and are switched off when they are removed.
+//! The machines of an elastic cluster, in which nodes join, report their disk space and are removed during a run.
 //!
-//! Also feeds the checks of moves. Invariant: nothing here happens in a plan that is not elastic. Admin requests come
-//! from the operator, which is a client.
+//! This module also supplies data to the checks of replica moves. It is inactive unless the plan is elastic. Admin
+//! requests come from a separate client, the simulated operator.
 
 use kauri_core::{
     config::BalanceMode,
@@ -35,7 +35,7 @@ use crate::{
 
 /// The interval between disk space reports.
 pub(crate) const DISK_REPORT: Span = Span::seconds(2);
-/// A cluster is at rest when no assignment has changed for this long. An idle balancer plans every 10 s.
+/// The cluster counts as stable after this long without a replica reassignment. An idle balancer runs every 10 s.
 pub(crate) const REST: Span = Span::seconds(15);
 /// The supervisor's restart delay for a removed node.
 const RESTART: Span = Span::seconds(2);
@@ -66,7 +66,7 @@ impl Elasticity {
 }
 
 impl<C: Core> World<C> {
-    /// Passes a node's metadata and memberships to the checks of moves. Call after each turn.
+    /// Passes a node's metadata and Raft memberships to the checks of replica moves. Call after each event loop turn.
     pub(crate) fn follow_moves(&mut self, index: usize) -> Result<(), Failure> {
         let Some(process) = self.nodes[index].process.as_ref().filter(|_| self.plan.elastic.is_some()) else {
             return Ok(());
@@ -184,7 +184,8 @@ impl<C: Core> World<C> {
         self.elasticity.directories[index] = None;
     }
 
-    /// Handles a lost data directory. If founders may be removed, the node rejoins instead of using its initial peers.
+    /// Handles a lost data directory. If the plan may remove initial nodes, the node is set to join through any
+    /// machine.
     pub(crate) fn directory_lost(&mut self, index: usize) {
         self.elasticity.directories[index] = None;
         let founders = || (0..self.plan.nodes.len()).filter(|node| self.plan.nodes[*node].joins.is_none());
@@ -211,7 +212,7 @@ impl<C: Core> World<C> {
         Ok(())
     }
 
-    /// Counts the durable copies, on voters only, of each group's last applied entries.
+    /// For each group's most recently applied entries, counts the voters that store the entry durably.
     pub(crate) fn find_applied(&mut self, entries: u64) -> Result<Vec<committed_is_durable::Durability>, Failure> {
         for inspection in self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.placement()) {
             self.elasticity.moves.follow_memberships(&inspection)?;
@@ -238,7 +239,8 @@ impl<C: Core> World<C> {
         Ok(found)
     }
 
-    /// Tells the damage budget which copies will remain: those of voters that are in the target assignment.
+    /// Tells the damage budget, which limits disk faults, which replicas will stay: the voters in the target
+    /// assignment.
     pub(crate) fn update_keepers(&mut self) {
         if self.plan.elastic.is_none() {
             return;

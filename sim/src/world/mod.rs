@@ -92,12 +92,12 @@ pub(crate) enum Event {
     FaultEnds {
         entry: usize,
     },
-    /// One path of a clog reopens.
+    /// One of the network paths that a clog fault has stalled delivers data again.
     Unclog {
         entry: usize,
         way: usize,
     },
-    /// Attempts the plan's disaster at index `entry`.
+    /// Tries to inject the plan's fault at index `entry`, a disaster that may lose acknowledged records.
     Disaster {
         entry: usize,
     },
@@ -162,8 +162,8 @@ impl<C: Core> World<C> {
         Self::assemble(plan, clients, logger, trace)
     }
 
-    /// The cluster of a [plan for services](Plan::draw_for_services), with any number of clients. Its nodes create
-    /// missing topics, as a server does by default.
+    /// Creates a cluster for [testing applications](Plan::draw_for_services), with any number of clients. Its nodes
+    /// create missing topics, as a server does by default.
     pub fn for_services(plan: Plan, clients: Vec<Box<dyn Client>>, trace: Trace) -> Self {
         let mut world = Self::assemble(plan, clients, Logger::root(slog::Discard, slog::o!()), trace);
         for node in &mut world.nodes {
@@ -260,7 +260,7 @@ impl<C: Core> World<C> {
         self.digest.value()
     }
 
-    /// The number of events so far, and how many of them were turns.
+    /// The number of events so far, and how many of them were event loop turns of nodes.
     pub fn events(&self) -> (u64, u64) {
         (self.schedule.scheduled(), self.turns)
     }

@@ -31,7 +31,7 @@ use crate::{
 const CLIENT_PORT: u16 = 9092;
 const PEER_PORT: u16 = 9192;
 
-/// Accepted links are numbered from here; dialled ones have the top bit set by the core, so the ids never collide.
+/// The first id for accepted peer links. Outgoing links have the top bit set in their ids, so ids never collide.
 const FIRST_ACCEPTED_LINK: u64 = 1;
 
 /// The core's id for one of the node's sockets.
@@ -49,7 +49,7 @@ pub(crate) struct ArmedCrash {
     pub(crate) kind: CrashKind,
     pub(crate) down: Span,
     pub(crate) until: Instant,
-    /// The sum of the node's terms when the crash was armed. A write after the sum has grown holds a vote.
+    /// The sum of the node's Raft terms when the crash was armed. Once it grows, the next WAL write counts as a vote.
     pub(crate) terms: u64,
     pub(crate) vote_in_flight: bool,
 }
@@ -72,7 +72,7 @@ pub(crate) struct Node<C> {
     pub(crate) aim: Option<ArmedCrash>,
     /// Copies of the disk, by the index of the fault that took them.
     pub(crate) copies: BTreeMap<usize, Disk>,
-    /// The message of the last exit caused by the disk, until the node serves again.
+    /// The message of the last process exit that the disk caused. Cleared when the node serves again.
     pub(crate) disk_exit: Option<String>,
     /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
@@ -149,7 +149,7 @@ impl<C> Node<C> {
         }
     }
 
-    /// For [`DurableBytes::of`](crate::fault::budget::DurableBytes::of).
+    /// The disk queue and WAL cache, as [`DurableBytes::of`](crate::fault::budget::DurableBytes::of) needs them.
     pub(crate) fn platter(&self) -> (&Queue, &WalCache) {
         (&self.queue, &self.wal_cache)
     }
@@ -238,7 +238,7 @@ impl<C> Process<C> {
         connection
     }
 
-    /// Removes a closed socket. Returns the input that notifies the core, only the first time.
+    /// Removes a closed socket. Returns the input that notifies the core, or `None` if it was already removed.
     pub(crate) fn forget(&mut self, socket: Socket) -> Option<Input> {
         match self.owners.remove(&socket)? {
             SocketOwner::Client(connection) => {
@@ -329,7 +329,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if plan.nodes[index].joins.is_some() {
         configure_join(&mut configuration, plan.nodes.len());
     }
-    // Idle Raft groups cost time and expose no bugs.
+    // Use few coordinator partitions: idle Raft groups slow the simulation down and expose no bugs.
     configuration.coordinator_partitions = COORDINATOR_PARTITIONS;
     if let Some(after) = offsets_expire {
         configuration.offsets_retention = std::time::Duration::from_nanos(after.0);
@@ -337,7 +337,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if !default_timeouts {
         configuration.group_initial_delay = std::time::Duration::from_millis(500);
         configuration.producer_id_expiration_check = std::time::Duration::from_secs(1);
-        // Without `offsets_expire`, the retention outlasts the run, and clock jumps must not expire offsets.
+        // Check for expired offsets often even if none should expire, to test that clock jumps do not expire them.
         configuration.offsets_retention_check = std::time::Duration::from_secs(2);
     }
     configuration.retention_check = std::time::Duration::from_secs(1);
@@ -354,7 +354,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if let Some(after) = producers_expire {
         configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);
     } else if plan.agreed_time().may_leap(configuration.producer_id_expiration) {
-        // A majority of clocks may jump past the expiration, which would permit duplicates, so disable it.
+        // Disable producer id expiry: most clocks may jump far enough to trigger it, which would permit duplicates.
         configuration.producer_id_expiration = std::time::Duration::MAX;
     }
     configuration

@@ -61,7 +61,7 @@ impl<C: Core> World<C> {
         self.start_operations(index);
     }
 
-    /// Crashes the node if this is the trigger of its armed crash. Returns whether it did.
+    /// Crashes the node if it has a crash armed for this point of a disk operation. Returns whether it crashed.
     fn is_aimed_at(&mut self, index: usize, boundary: Boundary) -> bool {
         let now = self.schedule.now();
         let Some(aim) = &mut self.nodes[index].aim else { return false };
@@ -111,7 +111,7 @@ impl<C: Core> World<C> {
         node.view.groups.iter().map(|group| group.term.0).sum()
     }
 
-    /// Called at each WAL write. If a term has grown since the crash was armed, this write records it.
+    /// Called at each WAL write. Treats the write as a vote if a Raft term has grown since the crash was armed.
     pub(super) fn watch_votes(&mut self, index: usize) {
         let Some(aim) = self.nodes[index].aim else { return };
         if matches!(aim.moment, Moment::VoteWritten | Moment::VoteSynced) && self.terms(index) > aim.terms {

@@ -240,7 +240,7 @@ impl<C: Core> World<C> {
             }
             self.start_operations(index);
             if self.nodes[index].process.is_none() {
-                // An aimed crash hit the operation, so drop the remaining effects.
+                // Starting a disk operation triggered an armed crash, so drop the remaining effects.
                 return Ok(());
             }
         }

@@ -1,6 +1,6 @@
 //! The driver's part of security, without TLS: the nodes' configuration, the identity of clients, and PBKDF2.
 //!
-//! Invariant: every result depends on its arguments alone, so the cache changes no run.
+//! Invariant: these functions are pure, so caching salted passwords across runs does not affect determinism.
 
 use std::{
     cell::RefCell,
@@ -14,7 +14,7 @@ use kauri_protocol::sasl::{Secret, scram::Hash};
 
 use crate::{client, time::Span};
 
-/// Below the configurable minimum, so that many connections outlive their session.
+/// The SASL session lifetime. It is below the configurable minimum, so that many connections outlive their session.
 pub(crate) const SESSION_LIFETIME: Span = Span::seconds(15);
 /// The source address of clients that use SASL.
 const LOGIN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));

@@ -1,9 +1,10 @@
 //! Rolling upgrades: chooses each machine's build, and checks invariants while the feature level rises.
 //!
-//! The old build is this one with `newest_level` at the first level. The new build supports the artificial level.
+//! Both builds run the current code. The "old" build supports only the first feature level, and the "new" build also
+//! supports the test-only `FeatureLevel::ARTIFICIAL`.
 //!
 //! - `level_known_by_all`: every member's last registration supports the cluster's feature level.
-//! - `level_saved_first`: the identity file names a level before the node writes its WAL at that level.
+//! - `level_saved_first`: a node saves a feature level in its identity file before it writes its WAL at that level.
 //! - An old build exits only after the level was raised; any other exit is an `unexpected_exit`.
 
 use kauri_core::{
@@ -21,7 +22,7 @@ use crate::{
     world::{World, core::Core},
 };
 
-/// The operator needs this long to install the new build on a node that was refused.
+/// The time to install the new build on a node that exited because its build was too old.
 const REINSTALL: Span = Span::seconds(1);
 
 #[derive(Debug)]
@@ -33,7 +34,7 @@ pub(crate) struct Builds {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Machine {
-    /// When the old build was last refused. This overrides all earlier installs in the plan.
+    /// When the node last exited because its build was too old. The plan's installs before this time are ignored.
     refused_at: Option<Instant>,
     /// The feature level of the process, and the level last seen in its identity file.
     level: FeatureLevel,
@@ -76,7 +77,8 @@ impl<C: Core> World<C> {
 
     /// Returns whether the process exited because its build lacks the cluster's feature level, and upgrades it if so.
     pub(crate) fn ends_outdated(&mut self, index: usize, exit: &Exit) -> bool {
-        // A node that was downgraded and has not registered yet may be the first to apply a finalization.
+        // A downgraded node that has not registered again may apply a level increase before any other node has reported
+        // it.
         let is_asked =
             self.plan.operations().any(|(at, it)| *it == Operation::Finalize && Instant::default() + at <= self.now());
         let possible = if is_asked { self.elasticity.moves.image().common_level() } else { FeatureLevel::FIRST };
@@ -89,7 +91,7 @@ impl<C: Core> World<C> {
         true
     }
 
-    /// Checks the identity file's level at each WAL write. Skipped with disk damage, which can look like a late save.
+    /// Checks that the feature level was saved before a WAL write. Skipped if disk damage could cause a false alarm.
     pub(crate) fn check_level_saved(&mut self, index: usize) -> Result<(), Failure> {
         let machine = &mut self.builds.machines[index];
         if machine.level <= machine.saved_level || self.plan.budget.disks > 0 {

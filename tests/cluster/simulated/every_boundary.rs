@@ -30,7 +30,7 @@ const CRASH_MODES: [(char, &str); 9] = [
     ('G', "power"),
     ('H', "power"),
 ];
-/// About four records are written between the first second and this time.
+/// The length of the fault injection phase. About four records are written in it, all after the first second.
 const CHAOS: Span = Span::milliseconds(2_200);
 
 fn plan(seed: u64, sector: u64, mode: char, faults: &str) -> Plan {

@@ -1,6 +1,6 @@
 //! Replays `sim/regressions/*.plan`. Each plan exposed a bug that is now fixed, and is named after it.
 //!
-//! Plans are stored instead of seeds, because a seed yields a different plan when the generator changes. They also
+//! Plans are stored instead of seeds, because a seed yields a different plan when the generator changes. The plans also
 //! cover the faults that cannot affect the toy core in `world.rs`.
 
 use std::{fs, path::Path};

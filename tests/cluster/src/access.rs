@@ -118,7 +118,7 @@ fn full_cluster() -> World {
 #[test]
 fn a_user_without_rights_learns_nothing_and_changes_nothing_with_any_api() {
     let (mut empty, mut full) = (World::secured(1, secure), full_cluster());
-    // A baseline is needed because an open transaction appends entries for its age without any request.
+    // A control cluster that gets no requests. Its log grows too, because an open transaction's age is recorded there.
     let mut untouched = full_cluster();
     let applied = |world: &World| world.groups(NODE).values().map(|group| group.applied).collect::<Vec<_>>();
     let before = applied(&empty);
@@ -295,7 +295,7 @@ fn quotas_of_request_time_and_of_connections_delay_requests() {
         }
         world.now.since(start).as_secs()
     };
-    // Strimzi removes every quota that a user does not have.
+    // Removing a quota that is not set must succeed, because Strimzi does that.
     world.set_quota("slow", "request_percentage", None);
     world.set_quota("slow", "no_such_quota", None);
     world.set_quota("slow", "request_percentage", Some(0.0001));

@@ -35,7 +35,7 @@ use kauri_core::{
 };
 
 pub(super) const TOPIC: &str = "story";
-/// A group id is the number of partitions created before, plus one.
+/// The Raft group of the first partition created. Partitions get group ids from 1, in creation order.
 pub(super) const GROUP: GroupId = GroupId(1);
 
 impl World {

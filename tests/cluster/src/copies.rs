@@ -74,8 +74,8 @@ fn places<'a>(slices: impl IntoIterator<Item = &'a Bytes>) -> BTreeSet<usize> {
     slices.into_iter().filter_map(place).collect()
 }
 
-/// A batch that fills most of its frame reaches the WAL without a copy. It is copied once per follower, and once into
-/// the log tail, which all fetch responses share.
+/// A batch that fills most of its request frame reaches the WAL without a copy. It is copied once per follower, and
+/// once into the in-memory log tail, which all fetch responses share.
 #[test]
 fn a_small_batch_is_copied_once_for_all_readers() {
     let BatchBuffers { frame, seen, .. } = produce_and_fetch(1000, &[]);

@@ -29,7 +29,7 @@ impl World {
         });
     }
 
-    /// Starts creating a topic and stops once `NODE` has over half of its replicas. Turns take time per byte written.
+    /// Returns a cluster midway through creating a topic: `NODE` has created just over half of its replicas.
     fn with_half_a_topic() -> Self {
         let mut world = Self::formed_with(3, |config| config.checkpoint_interval = Duration::from_millis(100));
         world.time_per_byte = Duration::from_micros(1);

@@ -180,8 +180,8 @@ fn lost_entry_that_peers_compacted_is_repaired_by_snapshot() {
     world.assert_nothing_waits();
 }
 
-/// The request for the lost entry times out while a slow disk persists the switch to the snapshot. If the node
-/// busy-loops on that deadline, this test hangs.
+/// The repair request for a lost entry times out while a slow disk delays installing a snapshot. If the node busy-loops
+/// on the expired deadline, this test hangs.
 #[test]
 fn snapshot_install_on_a_slow_disk_does_not_busy_loop() {
     let (mut world, values) = world_with_lost_entry_compacted();
@@ -197,7 +197,7 @@ fn snapshot_install_on_a_slow_disk_does_not_busy_loop() {
     assert_eq!(world.read_all(), values);
 }
 
-/// Only the replica with the longest log can be elected, but it has lost an entry that its live peer has compacted.
+/// The only electable replica (longest log) has a damaged entry, which its running peer has only in a snapshot.
 #[test]
 fn only_electable_replica_is_repaired_by_a_follower_snapshot() {
     let mut world = World::formed(3);

@@ -21,7 +21,7 @@ impl World {
         Identity::decode(&self.nodes[&node].disk.bytes(FileName::Identity)).unwrap()
     }
 
-    /// Corrupts the header of the first WAL write, the only record of that write's number and predecessor.
+    /// Corrupts the first WAL write's header, the only place that stores that write's number and predecessor.
     fn damage_log(&mut self, node: NodeId) {
         self.damage_payload(node, (FIRST_FILE, 20));
     }
@@ -193,7 +193,7 @@ fn interrupted_restore_of_set_aside_files_can_be_repeated() {
             disk.run(action)
         })
     };
-    // The thirteenth operation puts the final identity in place.
+    // Interrupt the restore at each disk operation up to the 13th, which installs the final identity file.
     for operations in 0..13 {
         let mut disk = world.nodes[&victim].disk.clone();
         assert!(attempt(&mut disk, operations).is_err());
@@ -234,7 +234,7 @@ fn directory_with_a_damaged_identity_is_left_untouched() {
     assert_eq!(world.nodes[&victim].disk.bytes(FileName::Identity), before);
 }
 
-/// If recovery finds damage after it has begun writing, the second start retries and the third resets the directory.
+/// Recovery finds damage after it has begun writing. The second start retries; the third resets the data directory.
 #[test]
 fn damage_that_is_found_late_takes_three_starts() {
     let (mut world, victim) = world_with_a_record();

@@ -1,4 +1,4 @@
-//! Tests of restore drills, which run copied data directories next to the live cluster, and of real node moves.
+//! Tests of restore drills (running copies of data directories beside the live cluster) and of node address changes.
 //!
 //! Machine 10 + N runs a copy of node N.
 
@@ -73,7 +73,7 @@ fn write(world: &mut World, machine: i32, value: &str) {
     assert_eq!(world.produce(connection, batch(&[value])).error_code, ErrorCode::None);
 }
 
-/// Asserts that `machines` form one cluster: all replicate a new record, which stays readable once the rest stop.
+/// Asserts that `machines` form one cluster: all replicate a new record, and serve it after other machines stop.
 fn assert_cluster(world: &mut World, machines: &[i32], before: &[&str]) {
     world.run_for(A_WHILE);
     write(world, machines[0], "z");
@@ -103,7 +103,7 @@ fn copies_of_the_founders_leave_a_joined_node_alone() {
         if restarts {
             world.kill(NodeId(4));
         }
-        // At their second start the copies have registered their new addresses.
+        // Start the copied nodes twice: by the second start, their metadata holds their new addresses.
         for _ in 0..2 {
             start_copied_founders(&mut world);
             world.run_for(A_WHILE);
@@ -147,14 +147,15 @@ fn copies_without_a_controller_advertise_no_live_broker() {
 
 #[test]
 fn one_copy_whose_configuration_names_the_live_cluster_does_not_displace_its_original() {
-    // Run each copy with its own addresses, and with the original's addresses as a full machine clone.
+    // Run each copied node once with new addresses, and once with the original's, as a cloned machine would.
     let founder = [(1, place(11, &[11, 2, 3], &[])), (1, place(1, &[1, 2, 3], &[]))];
     for (node, place) in founder.into_iter().chain([(4, place(14, &[14], &[2])), (4, place(4, &[4], &[2]))]) {
         let mut world = live_cluster();
         copy(&mut world, node);
         write(&mut world, 1, "b");
         restart(&mut world, 10 + node, place);
-        // Restart a peer to make it forget the original process, then the original to match the copy's boot number.
+        // Restart node 2, so that it forgets the original node's process. Then restart the original, so that its boot
+        // number equals its copy's.
         for restarted in [2, node] {
             world.run_for(A_WHILE);
             let metadata = world.metadata(NodeId(3), &[TOPIC]);
@@ -192,13 +193,13 @@ fn a_copy_with_a_new_id_is_a_cluster_of_its_own() {
         set_cluster_id(&mixed, id, &mut |_, _| panic!("nothing changes")),
         Err(SetClusterIdError::OtherCluster(1))
     );
-    // The first run is interrupted after two directories.
+    // Simulate an interrupted first attempt, which sets a new cluster id in only two data directories.
     for (last, id) in [(12, ClusterId(Uuid([6; 16]))), (14, id)] {
         let identities: Vec<Identity> = (11..=last).map(|machine| identity(&world, machine)).collect();
         let mut disks = |number, action| world.nodes.get_mut(&NodeId(11 + number as i32)).unwrap().disk.run(action);
         set_cluster_id(&identities, id, &mut disks).unwrap();
     }
-    // With the old id, the copy of node 4 would count as node 4 after a move.
+    // Without a new cluster id, the live cluster would mistake the copy of node 4 for node 4 at a new address.
     world.kill(NodeId(4));
     start_copied_founders(&mut world);
     restart(&mut world, 14, place(14, &[14], &[1, 11]));

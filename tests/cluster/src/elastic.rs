@@ -247,7 +247,7 @@ fn a_node_with_the_id_of_a_member_is_refused_and_disturbs_nothing() {
     fn duplicate<const ID: i32, const SEED: i32>(config: &mut NodeConfig) {
         if config.node == NodeId(9) {
             (config.node, config.peers[0].node, config.join) = (NodeId(ID), NodeId(ID), vec![format!("n{SEED}:1")]);
-            // The id of a directory comes from the random seed and the node id.
+            // Change the seed to get a different data directory id, which is derived from the seed and the node id.
             config.seed += 100;
         }
     }
@@ -313,7 +313,7 @@ fn a_removal_that_waits_keeps_the_voters() {
     world.create_topic(3);
     world.kill(NodeId(2));
     world.run_for(Duration::from_secs(5));
-    // The partition cannot lose a replica while one of the other two is down, so the removal waits.
+    // Node 3's replica cannot be removed while another replica is down, so the node's removal waits.
     world.set_intent(&[3], NodeIntent::Leaving);
     world.run_for(Duration::from_secs(30));
     assert_eq!(world.metadata_voters(), 3);

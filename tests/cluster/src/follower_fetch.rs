@@ -186,7 +186,7 @@ fn follower_waits_for_a_future_offset_then_redirects_to_the_leader() {
     fixture.produce(batch(&["c"]));
     assert_eq!(values_of(&fixture.wait(connection).0), ["c"]);
 
-    // The follower's three-second wait for the offset accumulates across requests.
+    // A follower waits up to three seconds for an offset that it lacks, summed over consecutive fetches.
     for _ in 0..5 {
         let data = fixture.call(fixture.follower, &fixture.request(9, 500));
         assert_eq!((data.error_code, values_of(&data).len(), data.high_watermark), (ErrorCode::None, 0, 3));

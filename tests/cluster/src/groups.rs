@@ -234,7 +234,8 @@ fn assert_offset_fetch_redirected(world: &mut World, connection: ConnectionId) {
     }
 }
 
-/// Consumers treat COORDINATOR_NOT_AVAILABLE as fatal here, and only FindCoordinator can create the coordinators.
+/// Consumers treat COORDINATOR_NOT_AVAILABLE from OffsetFetch as fatal. NOT_COORDINATOR makes them send
+/// FindCoordinator, which creates the coordinators.
 #[test]
 fn offset_fetch_returns_not_coordinator_before_coordinators_exist() {
     let mut world = World::formed(1);
@@ -288,7 +289,7 @@ fn a_member_that_leaves_and_hangs_up_at_once_has_left() {
     let members = vec![MemberIdentity { member_id: alone.member.clone(), ..Default::default() }];
     world.send(alone.connection, &LeaveGroupRequest { group_id: NAME, members, ..Default::default() }, 5);
     world.close(alone.connection);
-    // Wait until the leave is applied, since heartbeats read applied state. This is far below the 10 s session timeout.
+    // Heartbeats read applied state, so let the LeaveGroup apply. 100 ms is too short for the session to expire.
     world.run_for(Duration::from_millis(100));
     alone.connection = world.connect(NodeId(1));
     assert_eq!(heartbeat(&mut world, &alone), ErrorCode::UnknownMemberId);
@@ -353,7 +354,7 @@ fn with_a_node_away_a_clock_that_is_wrong_drops_no_offsets_either() {
     }
 }
 
-/// A group learns the time only from its leader's entry timestamps, and there is no earlier timestamp here.
+/// A coordinator takes the time from its log entries. Here no earlier entry shows that the leader's clock is behind.
 #[test]
 fn first_commit_under_a_lagging_clock_does_not_expire_early() {
     let mut world = world_that_forgets_after_a_minute();

@@ -305,7 +305,7 @@ fn a_response_is_not_many_times_as_long_as_its_request() {
     assert!(
         world.call(connection, &request, 12).topics.iter().filter(|topic| !topic.partitions.is_empty()).count() <= 1
     );
-    // The Java client names a topic by its id in this way.
+    // The Java client requests a topic by id with an empty name instead of a null one.
     let by_id =
         MetadataRequestTopic { name: Some("".into()), topic_id: world.metadata(node, &[TOPIC]).topics[0].topic_id };
     let request = MetadataRequest { topics: Some(vec![by_id; 100]), ..Default::default() };

@@ -46,7 +46,7 @@ fn node_returning_during_a_failed_handover_is_marked_live() {
 }
 
 /// Regression (seed 1573): with a controller change every two seconds, a node with a new data directory could never
-/// rejoin, because each controller restarted the wait for the node's old incarnation.
+/// rejoin, because each new controller reset the timeout for marking the node's old process down.
 #[test]
 fn dead_node_is_marked_down_despite_frequent_controller_changes() {
     let mut world = World::formed(5);

@@ -35,7 +35,7 @@ const SESSION: Duration = SecurityConfig::SESSION_LIFETIME_MIN;
 const SCRAM: Mechanism = Mechanism::Scram(Hash::Sha256);
 const WITH_PASSWORD: [Mechanism; 3] = [SCRAM, Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
 
-/// Replaces the driver's credential check. Only `subject.issuer.audience.valid_from.expires` tokens count as signed.
+/// A fake credential check. A token counts as signed if it has the form `subject.issuer.audience.valid_from.expires`.
 pub(super) fn verify(proof: Proof) -> Verified {
     match proof {
         Proof::Password { hash, password, salt, iterations } => {
@@ -168,7 +168,7 @@ impl World {
         is_accepted
     }
 
-    /// Whether a Metadata request gets a response. Otherwise the node has closed the connection.
+    /// Sends a Metadata request. Returns true if the node responds, and false if it closes the connection.
     pub(super) fn is_served(&mut self, connection: ConnectionId) -> bool {
         if !self.clients[&connection].closed {
             self.send(connection, &MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 12);

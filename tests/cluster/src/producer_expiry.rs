@@ -1,4 +1,4 @@
-//! Tests that idle producers expire by the time that a majority agrees on, and can resume afterwards.
+//! Tests that idle producers expire according to the majority's clocks, and can resume afterwards.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ fn idle_producer_expires_and_resumes_its_sequence() {
     assert_eq!(world.send_as(connection, 7, 4).error_code, ErrorCode::OutOfOrderSequenceNumber, "it is known again");
 }
 
-/// One clock is a day ahead, and then no two agree.
+/// First one node's clock is a day ahead; later all clocks disagree.
 #[test]
 fn no_producer_is_forgotten_because_a_clock_is_wrong() {
     let mut world = World::formed_with(3, soon);

@@ -119,7 +119,7 @@ fn replica_stays_quarantined_until_another_build_starts() {
         let leader = world.create_topic(3);
         assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
         let answer = world.produce_to_leader(batch(&[POISON]));
-        // The entry commits, but a leader that is quarantined by it cannot acknowledge it.
+        // The entry commits, but if the leader itself fails to apply it, the producer gets no acknowledgement.
         assert_eq!(answer, if leader == victim { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None });
         world.run_until("it is held", |world| world.held(victim).is_some());
         world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != victim));
@@ -317,7 +317,8 @@ fn command_of_a_newer_feature_level_quarantines_replicas() {
             }
         }
         world.restart_all(config);
-        // A different build retries the entry. With two replicas quarantined, the third cannot learn of its commit.
+        // The new build retries the entry. Once two replicas are quarantined, the third may never learn that it
+        // committed.
         world.run_until("a majority is held", |world| world.nodes_held() >= 2);
     }
 }

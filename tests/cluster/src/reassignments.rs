@@ -177,7 +177,7 @@ fn the_throttle_of_kafkas_tool_is_accepted_for_any_number_of_partitions() {
     assert_eq!(&*balance(&mut world, &[]).mode, "suggest");
 }
 
-/// Returns a move's unthrottled speed in MiB/s, after WAL writes on the source nodes took `write` for a while.
+/// Holds the source nodes' WAL write latency at `write` for a while, then returns a replica move's speed in MiB/s.
 fn speed_of_a_move(write: Duration) -> u64 {
     fn throttle(world: &mut World, rate: u64) {
         let (name, value) = ("follower.replication.throttled.rate".into(), Some(rate.to_string().into()));
@@ -198,7 +198,7 @@ fn speed_of_a_move(write: Duration) -> u64 {
     for round in 0..60 {
         assert_eq!(world.produce(connection, batch_of_bytes(500_000, round)).error_code, ErrorCode::None);
     }
-    // Throttle the move so that it lasts until the source node's budget has adapted.
+    // Throttle the move, so that it is still running when the source node has adapted its rate to the WAL latency.
     throttle(&mut world, 512 << 10);
     let mut target = replicas(&mut world);
     target.push(4);

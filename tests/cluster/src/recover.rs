@@ -66,7 +66,7 @@ pub(super) fn carry_out_plan(
     assert_eq!(done.len(), plan.alone().count());
     for (group, outcome) in done {
         if let Err(reason) = outcome {
-            // An unreadable payload fails only its own group.
+            // An injected disk error may fail a single group instead of the whole recovery, if it hits a payload read.
             assert!(operations > operations_max, "group {group}: {reason}");
             return Err(Exit::Refused(reason.to_string()));
         }

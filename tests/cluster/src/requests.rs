@@ -77,7 +77,7 @@ fn describe_producers_returns_producer_state() {
     assert_eq!(ask(&mut world, follower, &[0])[0], partitions[0], "kafka-transactions asks followers too");
 }
 
-/// Clients reset their position on OFFSET_OUT_OF_RANGE, and a stale leader lacks records that they may have read.
+/// A stale leader may lack records that a consumer has read. OFFSET_OUT_OF_RANGE would reset the consumer's position.
 #[test]
 fn deposed_leader_never_returns_offset_out_of_range() {
     let mut world = World::formed(3);
@@ -414,7 +414,7 @@ fn producer_ids_are_handed_out_once() {
     }
 }
 
-/// Timestamps may be at most an hour ahead, so by its own clock this leader would reject every current record.
+/// Records over an hour in the future are rejected, so a leader that trusted its lagging clock would reject them all.
 #[test]
 fn leader_with_a_lagging_clock_accepts_current_timestamps() {
     let mut world = World::formed(3);

@@ -54,7 +54,7 @@ fn given_up(world: &World, node: NodeId, group: GroupId) -> Vec<(u64, u64)> {
     world.inspect(node).given_up.iter().filter(|it| it.group == group).map(|it| (it.from, it.to)).collect()
 }
 
-/// Starts [`NEWEST`]. Asserts that it sets offsets `1..end` aside and becomes a replica of `expected`.
+/// Starts [`NEWEST`]. Asserts that it sets its diverged offsets `1..end` aside, and the topic then holds `expected`.
 fn rejoin(world: &mut World, end: u64, expected: &[&str]) {
     world.start(NEWEST);
     world.run_for(10 * SECOND);
@@ -178,7 +178,7 @@ fn without_a_majority_the_partition_stops_although_the_old_history_has_the_highe
 
 #[test]
 fn first_record_after_a_restore_survives_before_followers_learn_its_commit() {
-    // Create terms without records. The first of these terms is reused after the restore.
+    // Hold elections without writing records. The first of these Raft terms is reused after the restore.
     let mut world = restored(|world| {
         NODES.into_iter().for_each(|node| world.kill(node));
         NODES[..2].iter().for_each(|node| world.start(*node));
@@ -272,7 +272,8 @@ fn write_and_compact(world: &mut World, content: u8) {
     NODES[..2].iter().for_each(|node| world.compact_on(*node, GROUP));
 }
 
-/// [`NEWEST`] has fetched batches of the lost history, but none of its entries.
+/// Restores nodes 1 and 2 during a snapshot transfer to [`NEWEST`]. That node is left with record batches that the
+/// restore discarded, but without their Raft entries.
 fn restored_during_transfer(has_checkpoint: bool) -> World {
     restored(|world| {
         world.kill(NEWEST);
@@ -372,7 +373,7 @@ impl Producer {
         Self { identity: (started.producer_id, started.producer_epoch), partition, coordinator }
     }
 
-    /// Writes the first record and returns its offset if acknowledged. A leader may refuse a new connection once.
+    /// Writes this producer's first record and returns its offset if acknowledged. Retries a retriable error once.
     fn write(&self, world: &mut World, value: &str) -> Option<i64> {
         let mut send = || only_part(world.call(self.partition, &transactions::produce(self.identity, 0, value), 12));
         let response = Some(send()).filter(|first| !first.error_code.is_retriable()).unwrap_or_else(send);
@@ -403,7 +404,7 @@ fn assert_stable(world: &mut World, leader: NodeId, end: i64, aborted: &[i64]) {
     assert_eq!(data.aborted_transactions.iter().flatten().map(|it| it.first_offset).collect::<Vec<_>>(), aborted);
 }
 
-/// Runs `lost`, which writes offset 0, and rolls the coordinator back. Asserts that at most one new instance fails.
+/// Runs `lost`, which writes offset 0, then rolls the coordinator back. One of the next two producers must commit.
 fn assert_next_record_is_stored(aborted: &[i64], lost: impl FnOnce(&mut World, NodeId, Producer)) {
     let (mut world, leader) = single_replica();
     let producer = Producer::start(&mut world, leader);

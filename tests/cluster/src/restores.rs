@@ -103,7 +103,7 @@ fn diverged_copy_is_replaced() {
     let mut world = World::formed(3);
     world.create_topic(3);
     let common = NODES.map(|node| snapshot(&mut world, node));
-    // The lost history is the longer one, in the metadata too.
+    // Make the diverged logs longer than the logs that must survive, in the metadata group too.
     for name in ["a", "b", "c", "d", "e", "f"] {
         world.create_topics(NODES[0], &[name], 1, 3);
         let leader = world.run_until_led(GROUP);

@@ -102,7 +102,7 @@ impl World {
     }
 }
 
-/// Asserts that every segment on the node matches the checksums in its side file.
+/// Asserts that every segment on the node matches the checksums in its checksum file.
 fn verify(world: &World, node: NodeId) {
     let disk = &world.nodes[&node].disk;
     for (file, length) in logs(world, node) {

@@ -138,7 +138,7 @@ fn join(group: &str, member_id: Str) -> JoinGroupRequest {
 fn a_user_with_many_groups_does_not_fill_the_coordinator() {
     let mut fixture = Fixture::new();
     let group_bytes = PARTITIONS as usize * OFFSET_METADATA_BYTES_MAX;
-    // Updates of existing offsets have a higher limit than new offsets, so Eve creates them first.
+    // Eve commits small offsets and enlarges them later, because updates may use more space than new offsets.
     let groups: Vec<String> = (0..2 * GROUPS_BYTES_MAX / group_bytes).map(|number| format!("eve-{number}")).collect();
     groups.iter().for_each(|group| assert_eq!(fixture.commit(fixture.eve, group, 0), ErrorCode::None));
     let grown =
@@ -160,7 +160,7 @@ fn pending_member_ids_of_one_user_do_not_evict_those_of_another() {
     let mut fixture = Fixture::new();
     let given = fixture.world.call(fixture.bob, &join("z", Str::default()), 9);
     assert_eq!(given.error_code, ErrorCode::MemberIdRequired);
-    // With such a long group id, each pending member id counts as a hundred.
+    // The long group id makes each pending member id count a hundred times towards the limit.
     for number in 0..200 {
         fixture.world.call(fixture.eve, &join(&format!("{number:025600}"), Str::default()), 9);
     }

@@ -419,7 +419,7 @@ fn any_node_describes_the_metadata_group() {
     world.assert_nothing_waits();
 }
 
-/// After a reconnect the leader does not know the follower's progress, and an idle partition has no append to probe it.
+/// After a reconnect, the leader must relearn the follower's progress, although an idle partition sends no appends.
 #[test]
 fn an_idle_partition_goes_back_to_its_preferred_leader_after_a_link_broke() {
     let mut world = World::formed_with(3, |config| config.preferred_leader_after = Duration::from_secs(15));

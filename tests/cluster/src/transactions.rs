@@ -487,7 +487,7 @@ fn offsets_cannot_enter_the_open_transaction_of_another_transactional_id() {
     let mut fixture = Fixture::new();
     assert_eq!(fixture.send_offset(5, 1), ErrorCode::None);
     let forged = TxnOffsetCommitRequest { transactional_id: "other".into(), ..offsets(fixture.producer, 9) };
-    // Send twice, because the first request on a new connection may be rejected as delayed.
+    // Send twice: the first request on a new connection may be rejected as a possible stale request.
     fixture.call(&forged, 5);
     assert_eq!(fixture.call(&forged, 5).topics[0].partitions[0].error_code, ErrorCode::InvalidProducerIdMapping);
     assert_eq!(fixture.send_offset(5, 2), ErrorCode::None);

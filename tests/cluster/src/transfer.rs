@@ -105,7 +105,7 @@ fn small(config: &mut NodeConfig) {
     config.wal_budget_bytes = WAL_BUDGET;
 }
 
-/// Compaction is not forced here: the peers take checkpoints and recycle their WAL files on their own.
+/// The test does not force Raft log compaction: the peers take checkpoints and recycle WAL files on their own.
 #[test]
 fn node_catches_up_after_missing_three_wal_budgets() {
     let mut world = World::formed_with(3, small);
@@ -290,8 +290,8 @@ fn receiver_may_crash_at_any_step_of_a_snapshot_install() {
     }
 }
 
-/// Recovery copies WAL records that no checkpoint covers into a single write in a new file. Entries after a snapshot
-/// install record in that write are not part of the snapshot, and must survive because they were acknowledged.
+/// Recovery rewrites all WAL records that no checkpoint covers as a single write. If that write holds a snapshot
+/// install followed by acknowledged entries, the next recovery must keep those entries: the snapshot lacks them.
 #[test]
 fn entries_after_a_snapshot_install_survive_restarts() {
     let (mut world, leader, laggard) = World::with_a_laggard();
@@ -320,7 +320,7 @@ fn entries_after_a_snapshot_install_survive_restarts() {
     assert_eq!(world.read_all(), ["a", "b", "c", "d", "e", "f"]);
 }
 
-/// Announcements, requests and reports that the network partition dropped are resent.
+/// Snapshot transfer messages that were lost during the network partition must be resent.
 #[test]
 fn snapshot_transfer_survives_a_network_partition() {
     let mut world = World::formed(3);

@@ -144,7 +144,7 @@ fn refill_resumes_after_a_crash_at_any_step() {
     }
 }
 
-/// The membership still lists the node's old replica, so the repair must not send a request to its own node.
+/// The Raft membership still lists this node's old replica. The node must not send a repair request to itself.
 #[test]
 fn entry_damaged_during_a_refill_is_repaired_from_peers() {
     let mut lost = 0;
@@ -177,7 +177,7 @@ fn entry_damaged_during_a_refill_is_repaired_from_peers() {
     assert!(lost > 3, "{lost}");
 }
 
-/// A node that was down during a peer's disk replacement learns of it from a replica whose id it does not know.
+/// A node that was down while a peer's disk was replaced must accept messages from the peer's unknown new replica id.
 #[test]
 fn a_node_that_was_away_finds_a_leader_with_a_new_replica() {
     let mut world = World::formed(3);
@@ -189,7 +189,7 @@ fn a_node_that_was_away_finds_a_leader_with_a_new_replica() {
     world.run_until_refilled(GROUP, 3);
     world.kill(away);
     world.wipe(wiped);
-    // Two of three disks are left, and the one that is down is needed to add the new replica.
+    // Only two old replicas remain, so the new replica cannot be added until node `away` is back.
     world.run_for(Duration::from_secs(5));
     world.start(away);
     world.run_until_refilled(GroupId::METADATA, 3);
@@ -201,7 +201,7 @@ fn a_node_that_was_away_finds_a_leader_with_a_new_replica() {
     world.assert_nothing_waits();
 }
 
-/// A node that missed a topic's creation starts its replica with the initial membership, despite later replacements.
+/// A node that missed a topic's creation starts from the initial Raft membership, even if replicas were since replaced.
 #[test]
 fn a_topic_created_and_moved_while_a_node_was_away() {
     let mut world = World::with_config(5, |_| {});

@@ -50,7 +50,7 @@ pub(super) struct World {
     /// Machines that no other machine's configuration lists; see [`World::add_machine`].
     unlisted: BTreeSet<NodeId>,
     pub(super) change_config: fn(&mut NodeConfig),
-    /// Set while send windows spuriously report being full. An idle node may then still have messages to send.
+    /// Set while the test fakes full send windows on peer links. An idle node may then still have messages to send.
     pub(super) fakes_full_windows: bool,
     /// Virtual time that a turn takes per byte written to the WAL or sent to peers. No other node runs meanwhile.
     pub(super) time_per_byte: Duration,
@@ -579,7 +579,8 @@ fn frames(mut bytes: Bytes) -> Vec<Bytes> {
 }
 
 impl World {
-    /// Runs one turn on every node, `victim` first with at most one disk operation, so a test can kill it after any.
+    /// Runs one turn per node. `victim` goes first and does at most one disk operation, so a test can crash it
+    /// anywhere.
     pub(super) fn step(&mut self, victim: NodeId) {
         let ids: Vec<NodeId> = self.nodes.keys().copied().filter(|id| *id != victim).collect();
         let node = self.nodes.get_mut(&victim).unwrap();

@@ -102,7 +102,7 @@ impl State {
         }
     }
 
-    /// Returns a node's attributes for an entry reply, and counts the kernel's new reference.
+    /// Returns an inode's attributes for an entry reply, and counts the kernel's new reference.
     fn entry(&mut self, node: NodeId) -> Result<FileAttr, DiskError> {
         let attributes = attributes(&self.disk.attributes(node)?);
         self.disk.retain(node);

@@ -1,9 +1,10 @@
 //! `powerfs`: a file system whose power can be cut.
 //!
-//! Passes a directory through, but holds everything that was not synced in memory and drops it on command. Invariant:
-//! the backing directory holds what was synced, and nothing else. Syncs are fsync, fdatasync, and writes to files
-//! opened with O_SYNC or O_DSYNC; sync, syncfs and RWF_DSYNC do not reach a FUSE file system and make nothing durable.
-//! Not modelled: hard and symbolic links, modes and times after a cut, and drives that lie about their syncs.
+//! Mirrors a backing directory through FUSE, but holds everything that was not synced in memory and drops it on
+//! command. Invariant: the backing directory holds what was synced, and nothing else. Syncs are fsync, fdatasync, and
+//! writes to files opened with O_SYNC or O_DSYNC; sync, syncfs and RWF_DSYNC do not reach a FUSE file system and make
+//! nothing durable. Not modelled: hard and symbolic links, modes and times after a cut, and drives that lie about their
+//! syncs.
 #![forbid(unsafe_code)]
 #![expect(clippy::disallowed_methods, reason = "a file system lives in real time, on threads of its own")]
 
@@ -169,7 +170,7 @@ fn mount(backing: &Path, mountpoint: &Path, socket: &Path, arguments: &Arguments
         start("commit", move || repeat(period, &shared, Disk::sync_all_entries))?;
     }
     if let Some(period) = arguments.write_back {
-        // Running twice per period writes each change back within half a period to one period.
+        // A change is written back by the second call after it, so call twice per `period` to stay within `period`.
         start("write-back", move || repeat(period / 2, &shared, Disk::write_back))?;
     }
     session.run()?;

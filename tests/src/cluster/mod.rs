@@ -31,7 +31,7 @@ use crate::{
 pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of one readiness probe: another process may have taken the port, and never respond.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a start is tried with new ports when another process has taken one.
+/// The maximum number of attempts to start a cluster. If another process takes a port, the next attempt uses new ports.
 const ATTEMPTS: usize = 5;
 
 /// Options for the nodes of a cluster.

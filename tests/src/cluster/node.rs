@@ -36,7 +36,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Writes the configuration of a node. `peers` are the ports for peers of all nodes, by id.
+    /// Writes a node's configuration file. `peers` holds every node's id and peer port.
     pub(super) fn configure(directory: &Path, id: i32, client_port: u16, peers: &[(i32, u16)], setup: &Setup) -> Self {
         let data_directory = directory.join(format!("node-{id}"));
         let address = format!("127.0.0.1:{client_port}");
@@ -143,7 +143,7 @@ impl Node {
     /// The processor time that the process has used, of all its threads.
     pub fn processor_time(&self) -> Duration {
         let text = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("a running process has counters");
-        // The name of the program, which may contain anything, ends with the last parenthesis; see proc(5).
+        // Skip the program name, which may contain any character and ends at the last parenthesis; see proc(5).
         let (_, fields) = text.rsplit_once(") ").expect("the kernel puts the name in parentheses");
         let ticks = |number: usize| -> u64 {
             let field = fields.split(' ').nth(number - 3).expect("the kernel tells it of every process");

@@ -1,7 +1,7 @@
 //! A node is down while more is written than its peers' WALs hold. It catches up by snapshot while producers continue.
 //!
-//! Checks that no written partition changes its leader, no WAL exceeds its budget, the common prefixes of all segments
-//! are identical, and `kauri log verify` finds no damage.
+//! Checks that the partitions being written keep their leaders, no WAL exceeds its budget, replicas of a segment are
+//! identical up to the shortest one's length, and `kauri log verify` finds no damage.
 
 use std::{
     collections::BTreeMap,
@@ -207,7 +207,7 @@ fn compare_segments(directories: &[PathBuf]) -> u64 {
     compared
 }
 
-/// Asserts that the files are equal up to the shortest one's length, and returns it. A missing file counts as empty.
+/// Asserts that the files match up to the shortest one's length. Returns that length, or 0 if a file is missing.
 fn equal_bytes(paths: &[PathBuf]) -> u64 {
     let open = |path: &PathBuf| match fs::File::open(path) {
         Ok(file) => Some(file),

@@ -69,7 +69,7 @@ pub(super) fn run(extent: Extent) {
     });
 
     let began = Instant::now();
-    // Twice the table, because a dirty ratio below one half triggers no compaction.
+    // Allow twice the size of the live data, because compaction starts only when half of the log is dirty.
     let most = 2 * (keys * (VALUE_BYTES + 40)) as u64 + SLACK_BYTES;
     let left = until("the partition compacted on all nodes", TIMEOUT, || {
         let left: Vec<u64> = cluster.nodes.iter().map(|node| stored(&node.data_directory)).collect();
@@ -110,7 +110,7 @@ fn write(bootstrap: &str, records: u64, table: &Mutex<Vec<u64>>) -> Vec<Duration
     batches.collect()
 }
 
-/// The number of the last value of each key that a reader from the beginning sees.
+/// Reads the topic from the beginning, and returns the number in each key's last value.
 fn read(bootstrap: &str, keys: usize) -> Vec<u64> {
     let mut client = Client::new(bootstrap, TIMEOUT);
     let end = client.end_offset(TOPIC, 0);

@@ -27,10 +27,10 @@ const OUTPUT: &str = "output";
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The pause between two input records.
 const PAUSE: Duration = Duration::from_millis(2);
-/// The pause between input records with the proxy. The proxy closes a connection in most transactions, which costs a
-/// client up to a second, and copiers take at most 500 records per transaction.
+/// A longer pause between input records, so that the copiers keep up behind the proxy. It closes a connection in most
+/// transactions, which costs up to a second, and a transaction copies at most 500 records.
 const PAUSE_WITH_PROXY: Duration = Duration::from_millis(20);
-/// A counting copier groups the records by their number modulo this value.
+/// Copiers that also count records use this many counters. Record N increments counter `N % COUNTERS`.
 const COUNTERS: u64 = 7;
 
 #[derive(clap::Args)]
@@ -123,7 +123,7 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
     cluster.assert_all_running();
 }
 
-/// Asserts that the output has each number once, and each count of each counter once.
+/// Asserts that each input number was copied exactly once, and each counter took the values 1, 2, ... exactly once.
 fn judge(written: u64, output: &[Vec<u64>]) {
     let mut numbers: Vec<u64> = output.iter().map(|value| value[0]).collect();
     numbers.sort_unstable();

@@ -1,8 +1,8 @@
 //! Nodes join, are drained and leave while an idempotent producer writes with acks=all. Everything is done with the
 //! commands that an operator has. Afterwards every acknowledged record is in the log once and in order.
 //!
-//! The full form has 300 partitions, and adds upgrades, automatic ids and traffic balancing. Further scenarios measure
-//! a large move, a balancer at rest, and thirty nodes.
+//! With `--full`, the test has 300 partitions and adds upgrades, automatic node ids and traffic balancing. Other
+//! scenarios here measure a large replica move, an already balanced cluster, and a cluster of thirty nodes.
 
 use std::{
     collections::BTreeSet,
@@ -76,7 +76,7 @@ fn spread_traffic() {
     println!("traffic of each node in KiB/s: {before:?} with even counts, {after:?} after balancing");
 }
 
-/// The new build is this one with the artificial feature level 2.
+/// Tests a rolling upgrade. The "new" build is the same binary with the test-only feature level 2 enabled.
 fn upgrade_and_replace() {
     let mut cluster = Cluster::start_with(3, "newest_feature_level = 1");
     kauri(&cluster, &format!("topic create {TOPIC} --partitions {PARTITIONS}"), 0);
@@ -112,7 +112,7 @@ fn upgrade_and_replace() {
     verify(&mut cluster, writer);
 }
 
-/// After a fourth node has its share of 300 partitions, nothing moves for an hour.
+/// Checks that no replica moves for an hour after a fourth node has received its share of 300 partitions.
 pub(super) fn rest(extent: Extent) {
     let mut cluster = Cluster::start(3);
     kauri(&cluster, "topic create many --partitions 300", 0);
@@ -139,7 +139,7 @@ pub(super) fn rest(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// From one node to thirty and back to one, with the cost of idle nodes.
+/// Grows a cluster from one node to thirty and back to one, and measures the resource use of idle nodes.
 pub(super) fn thirty_nodes(extent: Extent) {
     const IDLE: Duration = Duration::from_secs(20);
     let mut cluster = Cluster::start(1);
@@ -259,18 +259,18 @@ fn one_to_three_to_one() {
     writer.wait_for(RECORDS, TIMEOUT);
     refuse_unsafe_stops(&mut cluster);
     let started = Instant::now();
-    // Node 1 is removed too, so only copied data remains.
+    // Remove the original node 1 too, so that verification reads only data that was copied to a new node.
     kauri(&cluster, "node remove 1 2 --lower-replicas", 0);
     await_end(&mut cluster, 1);
     await_end(&mut cluster, 2);
     println!("1 -> 3 nodes in {} ms, 3 -> 1 in {} ms", grown.as_millis(), started.elapsed().as_millis());
     verify(&mut cluster, writer);
-    // Restart only after the writer has ended: without connections it would fall back to the removed node 1.
+    // Restart node 3 only now: a running writer would lose its last connection and fall back to the removed node 1.
     cluster.node(3).start();
     kauri(&cluster, &format!("bench produce --topic {TOPIC} --records {RECORDS}"), 0);
 }
 
-/// On three nodes, `maintenance` allows one stop at a time, and none during a removal.
+/// Checks that `node maintenance` lets only one of three nodes stop at a time, and none during a node removal.
 fn refuse_unsafe_stops(cluster: &mut Cluster) {
     let in_maintenance = |cluster: &Cluster| -> Vec<i32> {
         balance(cluster).nodes.into_iter().filter(|(_, node)| node.is_in_maintenance).map(|(id, _)| id).collect()
@@ -342,7 +342,7 @@ fn join_with_automatic_ids() {
     cluster.node(5).start_with(&[&AUTO[..], &["--peer-listen", &elsewhere]].concat());
     assert_eq!(settled_ids(&mut cluster), ids, "the data directory keeps its id");
 
-    // A new node at the old address of node 5 derives the id that node 5 still has.
+    // A new node at node 5's old address must be refused: it derives the same automatic id as node 5.
     let vacant = cluster.node(5).peer_address.clone();
     cluster.configure_joining(Setup::default()).start_with(&[&AUTO[..], &["--peer-listen", &vacant]].concat());
     let refused = cluster.node(7).data_directory.clone();
@@ -392,9 +392,9 @@ fn join_with_a_cluster_key() {
     println!("with a cluster key: a node joined and took over, and one with another key did not");
 }
 
-/// A fourth node is filled while producers write at half of the rate that they reached without a limit.
+/// Measures moving replicas to a fourth node while producers write at half of their maximum throughput.
 pub(super) fn measure_a_move(extent: Extent) {
-    // Three quarters of the data move. The full form needs 50 GiB of disk.
+    // Three quarters of the data move. With `--full`, this needs 50 GiB of disk.
     let gib: u64 = if extent == Extent::Full { 14 } else { 2 };
     let mut cluster = Cluster::start_with(3, "balance = \"suggest\"\nretention_check_interval_ms = 1000");
     let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
@@ -424,7 +424,7 @@ pub(super) fn measure_a_move(extent: Extent) {
         took.as_secs_f64()
     });
     let moved = metrics::read(cluster.node(4), "kauri_moved_bytes_total", &[]);
-    // Use the final size, not the first plan's: above 75 % disk usage, the balancer plans few moves at a time.
+    // Use node 4's final size: above 75 % disk usage, the balancer's first plan covers only some of the moves.
     let (needed, in_gib) = (balance(&cluster).nodes[&4].bytes as f64, f64::from(1 << 30));
     println!("{:.2} GiB moved in {took:.0} s", needed / in_gib);
     println!(

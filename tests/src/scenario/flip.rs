@@ -27,10 +27,10 @@ const SCRUB_TIMEOUT: Duration = Duration::from_secs(180);
 const SECTOR_BYTES: u64 = 512;
 /// The unit of segment repair.
 const CHUNK_BYTES: u64 = 64 << 10;
-/// A fast scrubber finds unread damage soon, and small segments fill up.
+/// Fast scrubbing, to find damage in unread data soon, and small segments, so that the test fills some.
 const CONFIGURATION: &str = "scrub_bytes_per_second = 67108864\nsegment_bytes = 1048576\n";
 
-/// One payload in the log of a node.
+/// The location of an entry's payload in a node's WAL.
 #[derive(Clone, Debug)]
 struct Payload {
     file: PathBuf,
@@ -191,7 +191,7 @@ pub(super) fn kauri(cluster: &Cluster, topic: &str, arguments: &[&str], input: V
     output
 }
 
-/// Returns the newest location of each entry's payload by group and index, and the number of the last write. Skips
+/// Returns the newest location of each entry's payload by group and index, and the number of the last WAL write. Skips
 /// writes up to `after`, which a checkpoint may cover, and the last write, where damage looks like a torn write.
 fn payloads(node: &Node, after: u64) -> (BTreeMap<(u64, u64), Payload>, u64) {
     let dump = node.run_offline(&["log", "dump"]);

@@ -1,6 +1,6 @@
 //! Third-party consumers read from the follower in their rack, and from leaders once it stops or is killed.
 //!
-//! Each node is a rack with one consumer, so the bytes that a node has served as a follower belong to one client. A
+//! Each node has its own rack with one consumer, so all bytes that it serves as a follower go to that consumer. A
 //! consumer is a group member (tests/clients/README.md) that takes its rack from `KAURI_CLIENT_RACK`.
 
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const TOPIC: &str = "racked";
 const NODES: usize = 3;
 const PARTITIONS: i32 = 3;
 const RECORDS: usize = 10;
-/// Less than the five minutes after which clients ask the leader again by themselves.
+/// Less than five minutes, after which a client would stop using its preferred read replica anyway.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn run(commands: &[String]) {
@@ -64,7 +64,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
         }
     };
 
-    // The consumers find the first round as a backlog, and wait for the second.
+    // Write some records before the consumers start, to test reading a backlog as well as waiting for new records.
     let backlog = write(&mut client);
     // Leaders do not redirect consumers until the followers of a new partition have responded.
     let first_leaders = until("a leader on each node that redirects to both followers", TIMEOUT, || {
@@ -97,7 +97,7 @@ fn lose_a_follower(commands: &[String], is_killed: bool) {
             metrics::read(node, "kauri_follower_fetch_refusals_total", &[])
         );
     }
-    // Check now: later a member may lose its session with the stopped node, and re-read from its last commit.
+    // Check for duplicates before stopping a node: that may end a member's session and make it re-read records.
     assert!(works.iter().all(|work| work.records().values().all(|times| *times == 1)), "each record is read once");
     cluster.assert_all_running();
 

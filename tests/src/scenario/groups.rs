@@ -78,7 +78,7 @@ pub(super) fn run(extent: Extent) {
     cluster.assert_all_running();
 }
 
-/// How long after `since` every member has begun and finished a commit.
+/// Waits until every member has completed an offset commit begun after `since`. Returns how long that took.
 fn everybody_commits(members: &[Member], since: Instant) -> Duration {
     let last = members.iter().map(|member| {
         until("a commit of every member", TIMEOUT, || member.state().committed.filter(|(begun, _)| *begun > since)).1

@@ -1,6 +1,7 @@
 //! Sends malformed and abusive requests beside a well-behaved client.
 //!
-//! That client must keep writing and reading, and the nodes must stay within the memory limit of a normal load.
+//! The well-behaved client must keep writing and reading, and the nodes must stay within the memory limit of a normal
+//! load.
 
 use std::{
     io::{self, Read, Write},
@@ -66,7 +67,7 @@ pub(super) fn run(extent: Extent) {
     let slowest = AtomicU64::new(0);
     thread::scope(|scope| {
         let client = scope.spawn(|| behave(&bootstrap, &over, &slowest));
-        // On its own thread, so that a failure stops the other client too.
+        // Attack from a separate thread, so that this thread can stop the well-behaved client even if an attack panics.
         let attacks = scope.spawn(|| {
             for (name, attack) in attacks {
                 let start = Instant::now();
@@ -101,7 +102,7 @@ pub(super) fn run(extent: Extent) {
     assert_memory(&cluster);
 }
 
-/// Attacks one node. The number scales the duration, and is 1 in the quick form.
+/// Attacks one node. The second argument multiplies the attack's duration, and is 1 without `--full`.
 type Attack = fn(&Target, usize);
 
 struct Target {
@@ -256,7 +257,7 @@ fn truncated(target: &Target, scale: usize) {
                 assert!(drain(&mut stream), "half a frame keeps a connection open");
             }
             for length in 8..whole.len() - 4 {
-                // The frame is complete, but its content is not. A shorter content may still be a request.
+                // Send the truncated request with a matching length prefix. It may happen to be a valid request.
                 let mut stream = target.open();
                 stream.write_all(&frame(&[&whole[4..length]])).expect("a node reads a frame");
                 drop(stream.shutdown(Shutdown::Write));
@@ -325,7 +326,7 @@ fn bombs(target: &Target, scale: usize) {
         (Compression::Gzip, Some(256)),
         (Compression::Zstd, Some(256)),
         (Compression::Lz4, Some(128)),
-        // Snappy cannot reach the ratio that is refused.
+        // Snappy cannot compress well enough to exceed the broker's decompression limit.
         (Compression::Snappy, None),
     ]) {
         let bomb = |mebibytes: usize| {

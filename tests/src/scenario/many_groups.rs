@@ -36,7 +36,7 @@ use crate::{
 const MEMBERS: usize = 10;
 /// The number of members that join one group at once, in each of two waves.
 const CROWD: usize = 100;
-/// At most one in this many groups may need a second generation.
+/// The test fails if more than one in this many consumer groups rebalances again after forming.
 const GROUPS_PER_REPEATED: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const HEARTBEAT: Duration = Duration::from_secs(3);
@@ -62,7 +62,8 @@ pub(super) fn run(extent: Extent) {
     println!("{groups} groups of {MEMBERS} members are stable after {:.1} s", began.elapsed().as_secs_f64());
     let again = all.stable(MEMBERS).values().filter(|generation| **generation > 1).count();
     println!("{again} of them needed more than one generation");
-    // A coordinator move costs a generation. Many moves mean that the load made nodes declare each other dead.
+    // A coordinator change during a join causes an extra rebalance. Many of those mean that overloaded nodes declared
+    // each other dead.
     assert!(again * GROUPS_PER_REPEATED <= groups, "{again} of {groups} groups did not stay with their coordinators");
 
     let used: Vec<Duration> = cluster.nodes.iter().map(Node::processor_time).collect();
@@ -180,7 +181,7 @@ async fn live(bootstrap: &str, group: &str, told: impl Fn(i32)) -> io::Result<()
         let joined = connection.call(&request, 9).await?;
         member_id = joined.member_id.detached();
         match joined.error_code {
-            // The coordinator moved before this member joined with its id, so the member needs a new one.
+            // The new coordinator does not know the pending member id that the old one issued, so request a new id.
             ErrorCode::UnknownMemberId => {
                 member_id = Str::default();
                 continue;

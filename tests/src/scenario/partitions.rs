@@ -24,14 +24,14 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// More partitions are split into several topics, as in real clusters.
+/// The maximum partitions per topic. Larger counts are split over several topics, as in real clusters.
 const TOPIC_PARTITIONS: i32 = 1_000;
 /// The time after a change until the nodes count as idle.
 const SETTLE: Duration = Duration::from_secs(10);
-/// Idle CPU use of all nodes together, in percent of one processor, for up to a thousand partitions and for more. At
-/// least twice the goals, because machines differ; without hibernation it is 10 % and 75 %.
+/// Limits on the idle CPU use of all nodes together, in percent of one core: for up to 1,000 partitions, and for more.
+/// They are at least twice the design goals, because machines differ. Without hibernation, use is 10 % and 75 %.
 const IDLE_PERCENT_MAX: [f64; 2] = [5.0, 20.0];
-/// How long partitions of a killed node may have no leader. Others notice within a second.
+/// How long a killed node's partitions may stay leaderless. Its peers detect the failure within a second.
 const FAILOVER_MAX: Duration = Duration::from_secs(10);
 
 pub(super) fn run(extent: Extent) {

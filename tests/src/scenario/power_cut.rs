@@ -23,7 +23,7 @@ const PARTITIONS: i32 = 6;
 const NODES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RECORDS: u64 = 500;
-/// Small files, so that cuts also hit file creation.
+/// Small files, so that power cuts also hit file creation.
 const CONFIGURATION: &str = "wal_file_bytes = 41943040\nsegment_bytes = 4194304";
 
 #[derive(Clone, Debug)]
@@ -95,7 +95,7 @@ pub(super) fn planted(extent: Extent) {
     let without = count_losses(None, sound, |_| false);
     println!("without the bug: {} acknowledged records, {} lost", without.acknowledged, without.lost);
     assert_eq!(without.lost, 0, "acknowledged records are lost without a bug");
-    // The quick form stops at the first loss.
+    // Without `--full`, stop as soon as a record is lost.
     let with = count_losses(Some("acknowledge-before-sync"), broken, |kept| extent == Extent::Quick && kept.lost > 0);
     println!("with acknowledgements before syncs: {} acknowledged records, {} lost", with.acknowledged, with.lost);
     assert!(with.lost > 0, "a Kauri that acknowledges before its sync lost nothing: power cuts are not noticed");
@@ -113,7 +113,7 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&LossCounts) -> 
     };
     let mut all = LossCounts::default();
     for number in 0..cuts {
-        // A new cluster for each cut, because the behaviour after a loss is not under test.
+        // Use a new cluster for each power cut, because the behaviour after data loss is not under test.
         let mut cluster = Cluster::start_as(NODES, &setup);
         Client::new(&cluster.bootstrap(), TIMEOUT).create_topic(TOPIC, PARTITIONS, 3);
         let mut writer = Writer::start(&cluster, TOPIC, PARTITIONS);
@@ -136,8 +136,8 @@ fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&LossCounts) -> 
 
 /// Cuts the power of all victims at once, kills them, and restores the power. Returns a description.
 fn cut_power(cluster: &mut Cluster, cut: &Cut) -> String {
-    // The processes keep running, so that the cut hits syncs in flight. All I/O now fails, so a record that is still
-    // acknowledged must have been durable before.
+    // Cut the disks' power before killing the processes, to interrupt syncs in flight. All later I/O fails, so a record
+    // that is acknowledged after the cut must have been durable before it.
     let victims = cut.victims.iter().map(|victim| &cluster.nodes[*victim]);
     let disks: Vec<(&PowerDisk, u64)> =
         victims.clone().zip(&cut.victims).map(|(node, victim)| (node.disk(), cut.seed(*victim))).collect();

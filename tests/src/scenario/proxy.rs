@@ -14,7 +14,7 @@ use std::{
 
 use kauri_protocol::messages::*;
 
-/// One of this many requests of each API is held.
+/// The proxy delays one in this many transactional requests of each API.
 const HELD_ONE_IN: usize = 8;
 const DELAYS_MS: [u64; 4] = [200, 350, 500, 800];
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,13 +22,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 struct Count {
     seen: usize,
-    /// Held requests that a node has responded to.
+    /// The number of delayed requests that a node has responded to.
     late: usize,
 }
 
 type Counts = Arc<Mutex<BTreeMap<&'static str, Count>>>;
 
-/// One port for each node. Its threads end with the process.
+/// A proxy that listens on one port per node. Its threads run until the process exits.
 pub(super) struct Proxy {
     listeners: Vec<TcpListener>,
     counts: Counts,
@@ -78,7 +78,8 @@ fn forward(client: &TcpStream, node: &str, counts: &Counts) -> io::Result<()> {
         scope.spawn(move || {
             let mut client = client;
             while let Ok(response) = read_frame(node) {
-                // The node's side stays open without the client: a held request may still need it.
+                // Ignore a closed client connection: the connection to the node must stay open to deliver a delayed
+                // request.
                 drop(client.write_all(&response));
                 drop(responded.send(response[4..8].to_vec()));
             }

@@ -1,7 +1,7 @@
 //! Two of three data directories are lost permanently, and `kauri recover` continues from the third.
 //!
 //! The command must change nothing without `--yes`. Afterwards all nodes start, every acknowledged record is read, the
-//! two empty nodes catch up, and the cluster survives the loss of the third.
+//! two empty nodes catch up, and the cluster survives the loss of the node that it was recovered from.
 
 use std::{
     collections::BTreeMap,

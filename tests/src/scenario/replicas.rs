@@ -115,7 +115,7 @@ fn held(partitions: i32) -> u64 {
     (u64::from(partitions.unsigned_abs()) * BATCH_BYTES as u64).min(HELD_BYTES_MAX)
 }
 
-/// Checks the memory and CPU time of an idle node. `others` is the memory that does not count for replicas.
+/// Checks an idle node's CPU use and memory per replica. `others` bytes are first subtracted from its total memory.
 fn measure(what: &str, node: &Node, partitions: i32, others: u64, time: Duration) {
     let before = node.processor_time();
     let started = Instant::now();

@@ -4,7 +4,7 @@
 //! After each loss the node is started on an empty directory, is refilled by the others, and `kauri topic describe`
 //! shows it in sync again; partitions that it did not lead keep their leader's epoch all along. Afterwards every
 //! acknowledged record is in the log once and in order, also with one of the other nodes gone, and `kauri log verify`
-//! finds nothing.
+//! finds no damage.
 
 use std::{
     collections::BTreeMap,

@@ -39,7 +39,7 @@ pub(super) struct Verified {
 /// The acknowledgements that a writer has received.
 #[derive(Debug)]
 pub(super) struct Acknowledged {
-    /// Number and offset, by partition.
+    /// The record number and offset of each acknowledged record, by partition.
     records: BTreeMap<i32, Vec<(u64, i64)>>,
 }
 
@@ -103,7 +103,7 @@ impl Writer {
 
     /// Kills the writer, and returns its acknowledgements so far.
     pub(super) fn end(mut self) -> Acknowledged {
-        // A report flushes the file of acknowledgements.
+        // Requesting a report makes the writer flush its file of acknowledgements.
         self.report();
         self.acknowledged()
     }
@@ -120,7 +120,7 @@ impl Writer {
         Acknowledged { records }
     }
 
-    /// Waits for `records` more acknowledgements per partition. Returns each one's longest gap since the last report.
+    /// Waits for `records` more acks per partition. Returns each partition's longest ack gap since the last report.
     pub(super) fn wait_for(&mut self, records: u64, patience: Duration) -> Vec<Duration> {
         let first = self.report();
         let mut gaps: Vec<Duration> = first.iter().map(|partition| partition.longest_gap).collect();

@@ -1,4 +1,4 @@
-//! Generates the page that lists the supported Kafka APIs and versions, and explains the missing ones.
+//! Generates the documentation page that lists the supported Kafka APIs and versions, and explains the missing ones.
 
 use std::fmt::Write as _;
 

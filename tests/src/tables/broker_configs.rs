@@ -1,4 +1,4 @@
-//! The page about the configuration of a broker.
+//! Generates the documentation page on broker configuration.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Pages that are generated from the code. `kauri-tests docs` writes them, and a tidy test fails if they are stale.
+//! Generated documentation pages. `kauri-tests docs` writes them, and a tidy test fails if they are stale.
 
 mod apis;
 mod broker_configs;

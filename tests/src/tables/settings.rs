@@ -1,4 +1,4 @@
-//! The page that lists the settings of a node.
+//! Generates the documentation page on node settings.
 
 use kauri_core::config::{ConfigKind, Key};
 

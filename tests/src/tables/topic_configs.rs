@@ -1,4 +1,4 @@
-//! The page about the configurations of a topic.
+//! Generates the documentation page on topic configuration.
 
 use std::fmt::Write as _;
 

@@ -2,8 +2,8 @@
 
 use super::files::File;
 
-/// The layers, top first. A module may use lower layers. Outside core/src it may also use its own layer; inside, that
-/// would allow dependency cycles.
+/// The layers, highest first. A module may use modules of lower layers. Only modules outside core/src may also use
+/// others of the same layer, because within core/src that would allow dependency cycles.
 const LAYERS: &[&[&str]] = &[
     &["shard", "recover"],
     &["api", "startup"],
@@ -66,7 +66,7 @@ fn used_modules(code: &str) -> Vec<String> {
     used
 }
 
-/// The first name of each item in a list of imports, which ends with the brace that closes it.
+/// The first path segment of each item in a `use` list. `list` starts just after the opening brace.
 fn list_heads(list: &str) -> Vec<String> {
     let mut heads = Vec::new();
     let mut depth = 0;

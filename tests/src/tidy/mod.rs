@@ -15,7 +15,7 @@ const LINES_MAX: usize = 1000;
 /// Larger files do not belong in a source repository.
 const BLOB_BYTES_MAX: usize = 1 << 20;
 
-/// Words that the pure crates may not contain, each with its replacement.
+/// Words that the sans-I/O crates may not contain, each with its replacement.
 const BANNED_IN_PURE_CODE: [(&str, &str); 10] = [
     ("std::fs", "an effect"),
     ("std::net", "an effect"),
@@ -42,7 +42,7 @@ fn rust_files() -> Vec<File> {
 fn pure_files() -> Vec<File> {
     let is_pure = |file: &File| {
         file.is_below("core") && file.has_component("src")
-            // Except the client's tokio half, and lib.rs, which declares it.
+            // Exclude the client's `tokio` module, and lib.rs, which declares that module.
             || file.is_below("client/src") && !file.is_below("client/src/tokio") && !file.is_below("client/src/lib.rs")
     };
     rust_files().into_iter().filter(is_pure).collect()

@@ -64,7 +64,7 @@ impl Member {
     pub(super) fn new(assignor: Assignor, id: Str, instance_id: Option<Str>, subscription: Subscription) -> Self {
         let Subscription { topics, user_data, owned, generation } = subscription;
         let (owned, generation) = match assignor {
-            // Malformed user data only loses stickiness.
+            // If the user data is malformed, treat the member as having had no partitions.
             Assignor::Sticky => user_data.and_then(|data| decode_sticky(data).ok()).unwrap_or((BTreeSet::new(), -1)),
             Assignor::Range | Assignor::RoundRobin | Assignor::CooperativeSticky => (owned, generation),
         };

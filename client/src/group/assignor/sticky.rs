@@ -1,8 +1,8 @@
 //! The sticky assignor: as even as possible, with few moves.
 //!
-//! Members keep their partitions, and unowned partitions go to the least loaded subscriber. Then partitions move along
-//! chains of members until no chain improves the balance. The result is optimal even if subscriptions differ (Harvey et
-//! al., "Semi-matchings for bipartite graphs and load balancing", 2006).
+//! Members keep their partitions, and unowned partitions go to the least loaded subscriber. Then load moves along
+//! chains (A gives a partition to B, B another to C) until no chain improves the balance. The result is optimal even if
+//! subscriptions differ (Harvey et al., "Semi-matchings for bipartite graphs and load balancing", 2006).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -56,7 +56,7 @@ struct Balance<'a> {
 
 impl Balance<'_> {
     fn reach(mut self) -> Vec<BTreeSet<TopicPartition>> {
-        // Members without a chain to a less loaded member. Later searches can skip them.
+        // Marks members that cannot pass load to a less loaded member, even indirectly. Later searches skip them.
         let mut settled = vec![false; self.members.len()];
         while let Some(from) =
             (0..self.members.len()).filter(|index| !settled[*index]).max_by_key(|index| self.shares[*index].len())
@@ -66,8 +66,8 @@ impl Balance<'_> {
         self.shares
     }
 
-    /// Moves one partition along the shortest chain to a member with at least two fewer. If there is none, marks all
-    /// reached members as settled.
+    /// Shifts one partition's load from `from`, through as few members as possible, to a member with at least two
+    /// partitions fewer. If there is no such member, marks all members that the search reached as settled.
     fn relieve(&mut self, from: usize, settled: &mut [bool]) {
         let load = self.shares[from].len();
         // The predecessor and topic by which the search reached each member.
@@ -105,7 +105,7 @@ impl Balance<'_> {
         }
     }
 
-    /// Prefers a partition that the taker owned before, then one that the giver did not own: neither adds a move.
+    /// Picks the partition to move. To minimize moves, prefers one that `taker` owned, then one that `giver` did not.
     fn to_give(&self, giver: usize, taker: usize, topic: &Str) -> TopicPartition {
         let count = self.topics.get(topic).copied().unwrap_or_default();
         let of_topic = || self.shares[giver].range((topic.clone(), 0)..(topic.clone(), count));

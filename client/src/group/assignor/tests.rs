@@ -116,7 +116,7 @@ fn the_claim_of_the_newer_generation_wins() {
 
 #[test]
 fn load_is_shifted_along_a_chain() {
-    // Only b can take a partition of t from a, and b then passes one of u to c.
+    // Only member b can take a partition of topic t from a. In turn, b passes a partition of topic u to c.
     let mut group = members(&["a: t", "b: t u", "c: u"]);
     let all = topics(&[("t", 4), ("u", 2)]);
     group[0].owned = (0..3).map(|partition| ("t".into(), partition)).collect();
@@ -147,7 +147,7 @@ fn any_group() -> impl Strategy<Value = (Vec<Member>, BTreeMap<Str, i32>)> {
 
 /// Whether the assignment has the smallest possible sum of squared loads.
 fn is_most_even(members: &[Member], shares: &BTreeMap<Str, BTreeSet<TopicPartition>>) -> bool {
-    // By Harvey's theorem it suffices that no chain leads to a member with two fewer partitions.
+    // Harvey's theorem: it is optimal if no chain of handovers reaches a member with two partitions fewer.
     let wants = |member: &Member, place: &TopicPartition| member.topics.contains(&place.0);
     members.iter().all(|from| {
         let mut reached = BTreeSet::from([&from.id]);

@@ -195,7 +195,7 @@ impl Brokers {
         self.sessions.clear();
     }
 
-    /// `None` for a Produce with `acks=0`, a held join, or an empty fetch while `patient` is set.
+    /// The response. `None` for `acks=0`, a delayed JoinGroup, or an empty fetch that may still wait (`patient`).
     pub fn answer(&mut self, node: i32, request: Request, patient: bool) -> Option<Response> {
         let (is_isolated, error_code) = (self.isolated == Some(node), ErrorCode::RequestTimedOut);
         Some(match request {

@@ -46,9 +46,9 @@ pub struct Group {
     /// The client's member id.
     member: Option<Str>,
     ids: u32,
-    /// Another member leads, and assigns this to the client.
+    /// If set, an imaginary member leads the group and assigns these partitions to the client.
     pub assigns: Option<Places>,
-    /// The client's assignment to itself in this generation. A repeated request does not change it.
+    /// The assignment that the client, as group leader, gave itself. A repeated SyncGroup does not change it.
     assigned: Bytes,
     /// Holds JoinGroup requests, as if another member were slow.
     pub holds: bool,

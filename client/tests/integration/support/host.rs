@@ -1,6 +1,6 @@
 //! Runs an application's future and the drivers of its clients in a [`World`], without a runtime and in virtual time.
 //!
-//! A future or driver is polled only after its waker, input or deadline, so a missed wake-up fails the test.
+//! Futures and drivers are polled only on a wake-up, an input or a deadline, so a missed wake-up fails the test.
 
 use std::{
     cell::{RefCell, RefMut},
@@ -45,7 +45,7 @@ impl Wake for Flag {
     }
 }
 
-/// The upper half of a connection's id is the number of its driver.
+/// All drivers of a test. The upper 32 bits of a connection id hold the index of its driver.
 struct Drivers {
     host: TestHost,
     all: Vec<Option<(Driver, Arc<Flag>)>>,

@@ -30,7 +30,7 @@ enum Event {
     Connected(ConnectionId),
     Refused(ConnectionId),
     Request(ConnectionId, Bytes),
-    /// Another try of a held request, with its deadline.
+    /// Processes a request again whose response the broker has delayed. Includes the deadline for responding.
     Held(ConnectionId, Bytes, Monotonic),
     Response(ConnectionId, Bytes),
     Closed(ConnectionId),
@@ -55,7 +55,7 @@ struct Connection {
 /// What happens to bytes on a connection that the other end has lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// The machine has started again.
+    /// The broker's machine has rebooted, and responds with a TCP reset.
     Reset,
     /// A firewall has forgotten the connection.
     Dropped,
@@ -334,7 +334,7 @@ impl World {
                 connection.to_client = at;
                 if self.corrupt {
                     for _ in 0..3 {
-                        // The correlation id stays, so that there is something to decode.
+                        // Leave the correlation id intact, so that the client goes on to decode the corrupted body.
                         let at = 4 + self.delay().subsec_nanos() as usize % (frame.len() - 4);
                         frame[at] ^= 1 << (self.delay().subsec_nanos() % 8);
                     }

@@ -124,7 +124,7 @@ macro_rules! record {
             }
         }
     };
-    // Names an unnamed field. A repetition has to mention a variable, hence the unused type.
+    // Expands to the binding for a tuple field. `$type` is there only because `$(...)` needs a metavariable.
     (@bind $binding:ident $type:ty) => { $binding };
 }
 

@@ -88,7 +88,7 @@ impl NodeConfig {
     /// The name of the one listener for clients.
     pub const LISTENER: &'static str = "PLAINTEXT";
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
-    /// Holds the largest snapshot and two full writes. A batch that is larger than a file extends it.
+    /// The smallest WAL file size. It fits the largest snapshot and two full writes; a larger batch extends the file.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
     /// Kafka's lower bound is 1 MiB as well.
     pub const SEGMENT_BYTES_MIN: u64 = 1 << 20;

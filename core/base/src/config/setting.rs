@@ -1,6 +1,6 @@
 //! One row of the settings table, and the macro that declares the table.
 //!
-//! Invariant: a text reaches a field only after it has passed the row's range, and that range fits the field's type.
+//! Invariant: a value is stored only after it passes the setting's range check, and the range fits the field's type.
 
 use std::{num::NonZeroU32, str::FromStr, time::Duration};
 
@@ -196,7 +196,7 @@ impl Setting {
         self.dynamic_within(self.kind)
     }
 
-    /// Makes the setting dynamic with its own range, for values that Kafka's tools send but a file may not contain.
+    /// Lets AlterConfigs set values in `range`, which may include values that a configuration file may not contain.
     pub(super) const fn dynamic_within(self, range: ConfigKind) -> Self {
         assert!(self.kafka.is_some(), "AlterConfigs finds a setting by its Kafka name");
         Self { dynamic: Some(range), ..self }

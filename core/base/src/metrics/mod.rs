@@ -13,7 +13,7 @@ use std::borrow::Cow;
 pub use histogram::Histogram;
 pub use requests::Requests;
 
-/// Samples of one name.
+/// All samples of one metric name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Family {
     pub name: &'static str,

@@ -1,7 +1,7 @@
 //! Latency, size and errors of client requests, by API.
 //!
-//! Latency runs from the turn that starts a request to the turn that responds. It excludes the processing time within a
-//! turn, and the time that the client takes to read.
+//! Latency is measured between the event loop turns that start a request and respond to it. It excludes processing time
+//! within a turn, and the time that the client takes to read.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -28,7 +28,7 @@ pub enum Crash {
     Prefix,
     /// A prefix of each file's changes survives, but no unsynced creation, rename or removal.
     FilePrefix,
-    /// Any subset of the changes survives, names independently of contents.
+    /// Any subset of the changes survives. Directory entries survive independently of file contents.
     Subset,
     /// Like `Subset`, but sector by sector.
     Sectors,
@@ -41,7 +41,7 @@ pub enum Crash {
 /// The inode number of each file.
 type Names = BTreeMap<FileName, usize>;
 
-/// The public fields are faults to inject and records to inspect.
+/// An in-memory disk. Tests use its public fields to inject faults and to inspect its activity.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     inodes: Vec<Inode>,
@@ -89,7 +89,7 @@ struct Inode {
     unsynced: Vec<Change>,
 }
 
-/// A write at `offset`, or without `bytes` a truncation there, and the data that undoes it.
+/// An unsynced write at `offset`, with the data needed to undo it. If `bytes` is `None`, it is a truncation.
 #[derive(Clone, Debug)]
 struct Change {
     time: u64,
@@ -153,7 +153,7 @@ impl Disk {
                 if self.inodes[inode].content.len() > size {
                     self.inodes[inode].change(self.time, size, None);
                 }
-                // A full disk fails halfway.
+                // On a full disk, write half of the file and then fail.
                 self.inodes[inode].change(self.time, 0, Some(vec![0; if fits { size } else { size / 2 }].into()));
                 if !fits {
                     return Err(DiskError::Full);
@@ -272,7 +272,7 @@ impl Disk {
         Ok(DiskOutput::Read(bytes.into()))
     }
 
-    /// Crashes during these operations are left to the simulator: they make all names durable.
+    /// Changes `previous/` atomically and makes all file names durable. Only the simulator tests crashes midway.
     fn move_previous(&mut self, action: PreviousFiles) {
         match action {
             PreviousFiles::SetAside { boot, directory } => {
@@ -403,7 +403,7 @@ impl Disk {
     }
 }
 
-/// Compares the files, synced or not, and the syncs of partitions.
+/// Compares the files' contents, synced or not, and the `partition_syncs` counters.
 impl PartialEq for Disk {
     fn eq(&self, other: &Self) -> bool {
         self.files().eq(other.files())
@@ -414,7 +414,7 @@ impl PartialEq for Disk {
 }
 
 impl Crash {
-    /// Whether an atomic change survives. `moment` is the end of a `Prefix`.
+    /// Whether an atomic change made at `time` survives the crash. `Prefix` keeps the changes up to `moment`.
     fn keeps(self, time: u64, moment: u64, rng: &mut Stream) -> bool {
         match self {
             Self::Process => true,

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 
 use crate::{ids::NodeId, rng::Stream};
 
-/// The distance between the cases that run: `sampled`, or 1 in an exhaustive run.
+/// The step between the test cases that are run: `sampled`, or 1 in an exhaustive run.
 pub fn stride(sampled: usize) -> usize {
     if std::env::var_os("TEST_EXHAUSTIVE").is_some() { 1 } else { sampled }
 }

@@ -84,7 +84,7 @@ pub(crate) enum Frame {
 pub(crate) struct Closing {
     /// The number of group frames.
     pub(crate) groups: u64,
-    /// Replicas that were removed from this node and that the metadata may still show.
+    /// Replicas that were removed from this node, although the cluster metadata may still assign them to it.
     pub(crate) destroyed: BTreeSet<(GroupId, ReplicaId)>,
 }
 

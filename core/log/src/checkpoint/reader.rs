@@ -42,13 +42,13 @@ pub struct FoundSection {
     pub section: GroupSection,
     /// The state machine's image, whether inline or from an image file.
     pub image: Bytes,
-    /// The locations of the inline entries.
+    /// Where the file holds the payloads of the Raft entries that this section stores inline.
     pub placed: Vec<PlacedEntry>,
 }
 
 #[derive(Debug)]
 pub enum Read {
-    /// Poll again after an operation was handled.
+    /// A disk read is pending. Poll again after passing its result to `handle`.
     Waiting,
     Whole(Box<Checkpoint>),
     Unusable(Unusable),

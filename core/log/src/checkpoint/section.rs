@@ -19,7 +19,7 @@ pub struct GroupSection {
     pub level: FeatureLevel,
     pub group: GroupId,
     pub replica: ReplicaId,
-    /// Replay skips the group's records up to this WAL write. Later ones may be included too; replay is idempotent.
+    /// Replay skips the group's records up to this WAL write. It may repeat later changes, which is harmless.
     pub write: WriteNumber,
     /// A creation record, as in the WAL.
     pub creation: Bytes,
@@ -34,7 +34,7 @@ pub struct GroupSection {
     pub truncated_term: Term,
     /// The encoded running hash of the entries up to `truncated`.
     pub history: Bytes,
-    /// Set if a state transfer has stored batches of entries after `applied`.
+    /// Set if a snapshot transfer has already stored record batches that belong to entries after `applied`.
     pub fetched: Option<BatchOrigin>,
     /// The encoded membership as of `applied`.
     pub membership: Bytes,
@@ -51,7 +51,7 @@ pub struct GroupSection {
     pub quarantine: Option<Quarantine>,
 }
 
-/// Stops a replica before an entry that a build failed to apply.
+/// Marks a Raft entry that a Kauri build failed to apply. The replica stops applying before that entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
     pub index: LogIndex,
@@ -115,7 +115,7 @@ pub enum SectionError {
     Value(&'static str),
 }
 
-/// Smaller slices are copied into one buffer.
+/// When a section is encoded, slices below this size are copied into one buffer.
 const GATHERED_BYTES_MAX: usize = 4 << 10;
 
 const INLINE: u8 = 0;

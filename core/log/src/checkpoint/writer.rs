@@ -137,7 +137,7 @@ impl Writer {
         placed
     }
 
-    /// Ends the checkpoint. `destroyed`: replicas that are gone for good, though the metadata may still show them.
+    /// Ends the checkpoint. `destroyed` lists replicas removed from this node that the metadata may still assign to it.
     pub fn close(&mut self, destroyed: BTreeSet<(GroupId, ReplicaId)>) {
         let body = vec![Closing { groups: self.groups, destroyed }.encode()];
         self.append_frame(&FrameHeader::of_closing(&body), body);

@@ -30,11 +30,11 @@ const TRUST_SHIFT: u32 = 4;
 impl Identity {
     /// The whole file: two identical copies. All numbers are little-endian: magic, version (u16), level (u16), CRC-32C
     /// of the rest of the copy (u32), node (i32), directory id (16 bytes), boot number (u64), key of the WAL (u64),
-    /// flags (u8: 1 has a WAL, 2 has a cluster, 4 has previous files, 8 is needed; from 16 on a number: 1 suspect, 2
-    /// unexplained, 3 acknowledgements lost, 4 needs an operator), cluster id (16 bytes), length of the formation
-    /// (u32), formation, the unfinished move (u8: 0 none, 1 aside, 2 back) and its boot number (u64); directory id (16
-    /// bytes), key (u64) and boot number (u64) of the previous incarnation, or zeros; whether it has a home (u8), and
-    /// if so its hash and image version (u64 each); zeros up to the next block.
+    /// flags (u8: 1 has a WAL, 2 has a cluster, 4 has previous files, 8 `is_needed`; the upper four bits are the
+    /// directory's state: 1 suspect, 2 unexplained, 3 acknowledgements lost, 4 needs an operator), cluster id (16
+    /// bytes), length of the formation (u32), formation, the unfinished move (u8: 0 none, 1 aside, 2 back) and its boot
+    /// number (u64); directory id (16 bytes), key (u64) and boot number (u64) of the previous incarnation, or zeros;
+    /// whether it has a home (u8), and if so its hash and image version (u64 each); zeros up to the next block.
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(2 * BLOCK_BYTES);
         out.put_slice(&MAGIC);

@@ -44,31 +44,32 @@ pub struct Identity {
     pub wal_key: WalKey,
     /// The highest feature level that any file in the directory may use.
     pub level: FeatureLevel,
-    /// A WAL was opened here before: its absence is damage.
+    /// Whether this directory has ever had a WAL. If so, a missing WAL counts as damage.
     pub has_wal: bool,
     /// Set once this node knows that the cluster has formed.
     pub cluster: Option<ClusterId>,
     /// The encoded parameters of cluster formation. Empty until the cluster has formed.
     pub formation: Bytes,
-    /// `previous/` may hold files. They are removed when other nodes have refilled this one.
+    /// Whether `previous/` may hold files. They are removed once this node has copied its data back from its peers.
     pub has_previous_files: bool,
-    /// While this is set, the directories may hold files of two incarnations.
+    /// An unfinished move to or from `previous/`. Meanwhile, files of two incarnations may be mixed.
     pub moving: Option<Move>,
     pub trust: DirectoryState,
     /// Some group has no majority without this node, so the directory is never abandoned automatically.
     pub is_needed: bool,
     /// The previous incarnation, while it can be restored.
     pub before: Option<PreviousIncarnation>,
-    /// `None` until the directory has run as a part of its cluster at the node's current addresses.
+    /// `None` until this data directory has been used in its cluster under the node's current addresses.
     pub home: Option<Home>,
 }
 
-/// Where a directory last ran as a part of its cluster. Anywhere else it may be a copy.
+/// The addresses at which a data directory was last used in its cluster. At other addresses it may be a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Home {
     /// A hash of the node's peer address and advertised address.
     pub addresses: u64,
-    /// Addresses in the metadata are trusted from this version on. Older ones may be those of another cluster.
+    /// Node addresses are trusted from this metadata version on. In a copy, older ones may lead to the original
+    /// cluster.
     pub since: ImageVersion,
 }
 
@@ -149,7 +150,7 @@ pub struct IdentityKeeper {
     window: Window,
 }
 
-/// The number of bad sectors to tolerate: the usual size of one of the file's two copies.
+/// How many unreadable sectors to tolerate: as many as one of the identity's two copies usually occupies.
 const UNREADABLE_SECTORS_MAX: usize = 8;
 
 /// The ids for a new directory or incarnation.
@@ -180,8 +181,8 @@ enum Step {
 }
 
 impl IdentityKeeper {
-    /// `random` gives a new directory its id and the key of its WAL; it must differ from start to start. A directory
-    /// above `newest_level` is refused.
+    /// `random` generates the id and WAL key of a new data directory, and must differ between starts. A directory with
+    /// a feature level above `newest_level` is refused.
     pub fn start(node: NodeId, newest_level: FeatureLevel, random: &mut Stream) -> Self {
         let fresh = Fresh { directory: DirectoryId(Uuid(random.bytes16())), wal_key: WalKey(random.next_u64()) };
         let (step, window) = (Step::Read, window());
@@ -199,7 +200,7 @@ impl IdentityKeeper {
         let known = self.wanted.clone().expect("the start is counted first");
         let before = match known.trust {
             DirectoryState::Sound | DirectoryState::Suspect | DirectoryState::Unexplained => {
-                // If several incarnations were never admitted, keep the oldest: it is the last with complete data.
+                // If the cluster never admitted the current incarnation, keep the earlier one: it has the full data.
                 Some(known.before.unwrap_or(known.as_before()))
             }
             DirectoryState::AcksLost | DirectoryState::NeedsOperator => None,
@@ -218,7 +219,7 @@ impl IdentityKeeper {
         });
     }
 
-    /// The cluster gave this directory replicas of its own: the previous incarnation cannot return.
+    /// Rules out a rollback to the previous incarnation, once the cluster has assigned replicas to the new one.
     pub fn forget_before(&mut self) {
         self.wanted.as_mut().expect("the start is counted first").before = None;
     }
@@ -227,7 +228,7 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").home = home;
     }
 
-    /// The next start gets a number above `boot`. The node must exit when this is durable.
+    /// Makes the next boot number higher than `boot`. The node must exit once the change is durable.
     pub fn skip_boots(&mut self, boot: BootNumber) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
         wanted.boot = wanted.boot.max(boot);
@@ -242,7 +243,7 @@ impl IdentityKeeper {
         self.wanted.as_mut().expect("the start is counted first").trust = trust;
     }
 
-    /// Raises [`Identity::level`]. Nothing of that level may be written until [`IdentityKeeper::has_level`] says so.
+    /// Raises [`Identity::level`]. Write no data in the new formats until [`IdentityKeeper::has_level`] is true.
     pub fn raise_level(&mut self, level: FeatureLevel) {
         let wanted = self.wanted.as_mut().expect("the start is counted first");
         wanted.level = wanted.level.max(level);
@@ -450,11 +451,11 @@ impl IdentityKeeper {
 
 /// Reads the whole file at once, with zeros for unreadable sectors.
 fn window() -> Window {
-    // More unreadable sectors in such a small file mean a broken device.
+    // More than `UNREADABLE_SECTORS_MAX` bad sectors in such a small file mean that the device is broken.
     Window::new(IDENTITY_BYTES_MAX + 1).with_rescue(SECTOR_BYTES, UNREADABLE_SECTORS_MAX)
 }
 
-/// A new identity over existing data would make the node forget its votes and acknowledgements.
+/// Fails if a WAL exists without an identity file: a new identity would forget votes and acknowledgements.
 fn refuse_data_without_identity(result: &Result<DiskOutput, DiskError>) -> Result<(), Exit> {
     match result {
         Ok(DiskOutput::List(files)) if files.is_empty() => Ok(()),

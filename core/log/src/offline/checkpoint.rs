@@ -1,6 +1,6 @@
 //! Checks one checkpoint file and lists its contents.
 //!
-//! A file without a WAL record is unfinished and unused.
+//! A checkpoint file that no WAL record commits is unfinished, and is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
 

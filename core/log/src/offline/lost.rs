@@ -7,7 +7,7 @@ use kauri_base::ids::{FileSequence, GroupId, LogIndex, Term};
 
 use crate::checkpoint::GroupSection;
 
-/// The effect of a WAL record on lost payloads.
+/// How a WAL record changes the set of Raft entries whose payloads are lost.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mark {
     /// An entry that truncates the log from its index on.
@@ -42,7 +42,7 @@ pub(super) struct EntryKey {
     pub(super) crc: u32,
 }
 
-/// Derives the marks of one WAL file.
+/// Derives a [`Mark`] from each record of one WAL file that affects which payloads are lost.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
     /// The newest entry of each group so far.
@@ -68,7 +68,7 @@ impl Marks {
     }
 }
 
-/// Accumulates lost payloads from marks in WAL order.
+/// The entries whose payloads are lost, computed by applying each [`Mark`] in WAL order.
 #[derive(Debug, Default)]
 pub(super) struct Lost {
     groups: BTreeMap<GroupId, BTreeMap<LogIndex, (EntryKey, FileSequence, u64)>>,

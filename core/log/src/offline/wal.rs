@@ -1,7 +1,7 @@
 //! Lists the writes, records and damage of WAL files.
 //!
-//! Invariant: a record is reported as intact only if its header, directory and payload all verify. [`damage`] sees all
-//! files and tells a missing write from the end of the log: a write existed if a later one refers to it.
+//! Invariant: a record is reported as intact only if its payload and its write's header and record directory verify.
+//! [`damage`] distinguishes a lost write from the end of the log: a write existed if a later one refers to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +45,7 @@ pub struct WalWrite {
     previous: PreviousWrite,
     damage: Vec<Finding>,
     marks: Vec<Mark>,
-    /// The start of a range without a readable header before this write.
+    /// If blocks without a readable header directly precede this write, the byte offset of the first such block.
     gap: Option<u64>,
 }
 
@@ -133,7 +133,7 @@ pub fn scan(key: WalKey, file: FileSequence, bytes: &Bytes, mut each: impl FnMut
                 found.unreadable = Some((at as u64, what));
                 break;
             }
-            // The block is unused, stale, payload or damaged. Only later headers can tell which.
+            // No valid header. Only later headers can tell whether the block is unused, stale, payload or damaged.
             Ok(_) | Err(HeaderError::Absent | HeaderError::Foreign) => {
                 gap.get_or_insert(at as u64);
                 at += WAL_BLOCK_BYTES;
@@ -177,7 +177,7 @@ fn check_write(
     let copy = place(start + own, u64::from(header.previous_directory.length));
     if !copy.is_some_and(|copy| header.previous_directory.matches(&copy)) {
         let what = format!("the copy of the previous directory in write {} is damaged", header.number);
-        // Use the same offset as recovery, which treats both directories as one.
+        // Report it at `start`, like recovery, which checks the write's record directory and this copy as one unit.
         write.damage.push(finding(start, what));
     }
     let Some(directory) = directory else {
@@ -226,7 +226,7 @@ fn check_write(
     write
 }
 
-/// Derives a record's effect on lost payloads.
+/// How a record changes the set of entries whose payloads are lost.
 fn mark(
     kind: WalItemKind,
     crc: u32,
@@ -263,7 +263,7 @@ fn to_usize(place: u64) -> usize {
 pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&CheckpointFile>) -> Vec<Finding> {
     let by_sequence: BTreeMap<FileSequence, &WalFile> = files.iter().map(|file| (file.file, file)).collect();
     let mut findings = Vec::new();
-    // Each file's end according to its successor. A file without one ends with its last intact header.
+    // Each file's end offset, as recorded in the next file. The newest file ends with its last readable write.
     let mut ends: BTreeMap<FileSequence, u64> = BTreeMap::new();
     let mut needed = None;
     for file in by_sequence.values().rev() {
@@ -285,7 +285,7 @@ pub fn damage(files: &[WalFile], base: Option<FileSequence>, newest: Option<&Che
             // The first header is lost, and with it the link to the previous file.
             break;
         }
-        // Even a torn first write gives the end of the previous file.
+        // The header of a file's first write records where the previous file ends, even if that write is torn.
         needed = Some(first.previous.file);
         if first.previous.file.0 == 0 || base.is_some_and(|base| first.previous.file < base) {
             break;
@@ -340,7 +340,7 @@ fn lost<'a>(
     lost.places()
 }
 
-/// `end` is this file's end according to its successor.
+/// Reports the damage in one WAL file. `end` is its end offset as recorded in the next file, if any.
 fn check_file(file: &WalFile, end: Option<u64>, findings: &mut Vec<Finding>) {
     let name = FileName::Wal(file.file);
     let mut found = Vec::new();
@@ -372,6 +372,6 @@ fn check_file(file: &WalFile, end: Option<u64>, findings: &mut Vec<Finding>) {
             found.push(Finding { file: name, offset: reached, what, entry: None });
         }
     }
-    // The caller reverses all findings.
+    // Append in reverse: the caller visits the newest file first, and reverses the whole list at the end.
     findings.extend(found.into_iter().rev());
 }

@@ -8,7 +8,7 @@
 pub(super) enum Proof {
     /// A later write exists or refers to this one. Each write is issued only after the previous one was synced.
     Proven,
-    /// No valid write follows. This write was acknowledged only if it was synced, which is unknown.
+    /// No valid write follows, so it is unknown whether this write was synced and acknowledged.
     Last,
 }
 
@@ -50,7 +50,7 @@ pub(super) enum Decision {
     Damage(Part),
 }
 
-/// The decision for one write. `directory` covers the write's own directory and its copy of the previous one.
+/// The decision for one WAL write. `directory` covers its record directory and its copy of the previous write's.
 pub(super) fn decide(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
     match (proof, header, directory, payload) {
         (Proof::Proven, Header::Absent, _, _) => Decision::Damage(Part::Header),

@@ -100,11 +100,12 @@ struct Reading {
 #[derive(Debug)]
 enum Part {
     Proven,
-    /// The previous run's file, which may be rewritten. `before` is the end of the log without that file.
+    /// Reading the previous run's file, whose records may be rewritten. `before` is the log's end without that file.
     Carried {
         before: Tail,
     },
-    /// `tail` is the end of the proven writes. `before` is set if the previous run's file is rewritten.
+    /// Reading the last, possibly unsynced write. `tail` is the end of the synced writes. If the previous run's records
+    /// are rewritten, `before` is the log's end without them.
     Unproven {
         before: Option<Tail>,
         tail: Tail,
@@ -131,8 +132,8 @@ struct End {
 }
 
 impl Recovery {
-    /// `must_exist`: this data directory is known to have had a WAL, so finding none is damage. `base`: without one
-    /// the log is read from its very beginning.
+    /// If `must_exist` is set, this data directory is known to have had a WAL, so a missing WAL is damage. Without a
+    /// `base`, the log is read from its beginning.
     pub fn new(config: WalConfig, must_exist: bool, base: Option<Base>) -> Self {
         let rules = Rules { key: config.key, must_exist, base, decide, belongs: LogHeader::belongs };
         let rules = if planted!(StaleRecordAccepted) { Rules { belongs: at_its_offset, ..rules } } else { rules };
@@ -250,8 +251,8 @@ impl Recovery {
         end.kept_back
     }
 
-    /// Starts the writing half, after [`Progress::Done`]. Files before `needed_from` are recycled. Without it, old
-    /// files stay until [`super::wal::Wal::release_before`].
+    /// Starts opening the WAL for writing; call after [`Progress::Done`]. Files before `needed_from` are recycled. If
+    /// that is `None`, old files stay until [`super::wal::Wal::release_before`].
     pub fn open(self, needed_from: Option<FileSequence>) -> Opening {
         let Phase::Done(end) = self.phase else { panic!("recovery has not read everything") };
         Opening::new(self.config, self.rules, self.files, needed_from, end)
@@ -368,8 +369,8 @@ fn damage_is_torn(proof: Proof, header: Header, directory: Checksum, payload: Ch
     }
 }
 
-/// Whether a record may be rewritten. Rewriting changes write numbers, so no checkpoint may refer to them. A lost
-/// payload cannot be rewritten.
+/// Whether a record may be copied to the new WAL file. A checkpoint record may not, because copying changes the write
+/// numbers that it refers to. Neither may a record with a damaged payload.
 fn can_be_carried(record: &RecoveredRecord) -> bool {
     match record.record {
         WalRecord::CheckpointDone { .. } => false,

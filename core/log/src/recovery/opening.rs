@@ -22,11 +22,11 @@ pub struct Recovered {
     pub wal: Wal,
     /// The last surviving write. If a peer saw a higher one from this node, the disk has lost data.
     pub last: WriteNumber,
-    /// For the second pass, see [`super::Replay`].
+    /// The file ranges that [`super::Replay`] reads in the second pass over the WAL.
     pub replay: ReplayPlan,
 }
 
-/// Call [`Opening::poll`] after [`Opening::handle`].
+/// Opens the WAL for writing after recovery. Call [`Opening::poll`] after each [`Opening::handle`].
 #[derive(Debug)]
 pub struct Opening {
     config: WalConfig,
@@ -62,7 +62,7 @@ enum Phase {
     Between,
 }
 
-/// All files but the one for the first write.
+/// All WAL files except the one that receives this run's first write.
 #[derive(Debug)]
 struct Files {
     needed: BTreeMap<FileSequence, u64>,
@@ -109,7 +109,7 @@ impl Opening {
         Self { config, rules, phase: Phase::Discard { files, end } }
     }
 
-    /// Advances, and finally appends the rewritten records with their new locations.
+    /// Advances the opening. Once the WAL is open, outputs the rewritten records with their new locations.
     pub fn poll(
         &mut self,
         now: Now,

@@ -1,8 +1,8 @@
 //! Reads and verifies complete WAL writes in order.
 //!
-//! Invariant: a record is returned only if the header chain and its directory are intact or can be restored from the
-//! next write. An entry with a damaged payload is returned marked and empty; any other damage is an error. Before the
-//! base, only the chain is verified. [`super::survey`] finds the end of the log.
+//! Invariant: a record is returned only if the header chain and its write's record directory are intact or can be
+//! restored from the next write. An entry with a damaged payload is returned marked and empty; any other damage is an
+//! error. Before the base, only the chain is verified. [`super::survey`] finds the end of the log.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -40,7 +40,7 @@ pub(super) struct Reader {
     rules: Rules,
     window: Window,
     stretches: VecDeque<WriteRange>,
-    /// `None` until the first header is read, when starting from a checkpoint.
+    /// The last write read. When starting from a checkpoint, `None` until the first header is read.
     tail: Option<Tail>,
     /// The file's size according to the last header.
     file_bytes: Option<u64>,
@@ -64,7 +64,7 @@ enum Step {
         header: Header,
         crc: u32,
     },
-    /// Looks for the next write, which has a copy of the damaged directory.
+    /// Looks for the next write, which has a copy of the damaged record directory.
     FindCopy {
         header: Header,
         crc: u32,
@@ -87,7 +87,7 @@ enum Step {
 /// Where the next write is looked for.
 #[derive(Clone, Copy, Debug)]
 enum Behind {
-    /// Even an unproven write will do, because the copy has its own checksum.
+    /// In the same file. That write need not be known to be synced: its record directory copy has its own checksum.
     InThisFile,
     InTheNext,
 }
@@ -197,7 +197,7 @@ impl Reader {
             directory: Bytes::new(),
             directory_extent: header.previous_directory,
         });
-        // A run's first write skips the numbers of the writes that it rewrites.
+        // Write numbers may jump at the first write after a restart, which replaces the writes whose records it copies.
         let counts_on = header.number.0 == tail.number.0 + 1 || (header.opens && header.number > tail.number);
         let follows = counts_on
             && header.synced.0 + 1 == header.number.0
@@ -223,7 +223,7 @@ impl Reader {
     fn search(&mut self, stretch: WriteRange) -> Result<Flow, Exit> {
         let Step::Search { offset, damage } = &mut self.step else { panic!("called in this step only") };
         loop {
-            // An unproven write is usable here, because the rebuilt header is verified by CRC.
+            // The next write need not be known to be synced, because the header rebuilt from it is verified by CRC.
             let (file, at) = if *offset <= stretch.end {
                 (stretch.file, *offset)
             } else {
@@ -266,7 +266,7 @@ impl Reader {
             return Ok(Flow::Wait);
         };
         let own = header.directory.length as usize;
-        // The copy of the previous directory was not needed: that directory was read before.
+        // Verify only this write's record directory. Its copy of the previous write's directory is not needed here.
         match bytes.get(..own).filter(|bytes| header.directory.matches(bytes)) {
             Some(directory) => self.has_directory(header, crc, directory),
             None => self.step = Step::FindCopy { header, crc, behind: Behind::InThisFile },
@@ -275,13 +275,13 @@ impl Reader {
     }
 
     fn has_directory(&mut self, header: Header, crc: u32, bytes: &[u8]) {
-        // Copy the directory, so it does not keep the read buffer alive.
+        // Copy the record directory, so it does not keep the read buffer alive.
         let directory_bytes = Bytes::copy_from_slice(bytes);
         let directory = Directory::new(directory_bytes.clone(), &header);
         self.step = Step::Payloads { header, crc, directory_bytes, directory, item: None };
     }
 
-    /// Finds the copy of a damaged directory in the next write, in this file or the next.
+    /// Finds the copy of a damaged record directory in the next write, in this file or the next.
     fn find_copy(&mut self, stretch: WriteRange, header: Header, crc: u32, behind: Behind) -> Result<Flow, Exit> {
         let place = match behind {
             Behind::InThisFile => Some((stretch.file, header.end())),
@@ -389,7 +389,7 @@ impl Reader {
     }
 }
 
-/// The error for a directory with a valid checksum that this build cannot decode.
+/// The error for a record directory with a valid checksum that this build cannot decode.
 pub(super) fn unusable(file: FileSequence, header: &Header, error: DirectoryError) -> Exit {
     match error {
         DirectoryError::UnknownKind(_) | DirectoryError::UnknownEntryKind(_) => {

@@ -1,7 +1,7 @@
 //! Rebuilds a damaged WAL header from the neighbouring writes.
 //!
-//! The next write holds its predecessor's end, header CRC and directory. The previous write supplies the other fields.
-//! Invariant: a header is returned only if it has that CRC.
+//! The next write holds its predecessor's end, header CRC and record directory. The previous write supplies the other
+//! fields. Invariant: a header is returned only if it has that CRC.
 
 use bytes::Bytes;
 use kauri_base::ids::{FileSequence, WriteNumber};
@@ -18,8 +18,8 @@ pub(super) struct Tail {
     pub(super) directory_extent: Extent,
 }
 
-/// Rebuilds the header after `tail`, which must not be the first of its file. `directory` is the copy in `next`, and
-/// `file_bytes` comes from the file's other headers.
+/// Rebuilds the header of the write after `tail`; that write must not be the first of its file. `directory` is the copy
+/// of its record directory in the write `next`. `file_bytes` comes from the file's other headers.
 pub(super) fn rebuild(
     tail: &Tail,
     (file, offset, file_bytes): (FileSequence, u64, u64),

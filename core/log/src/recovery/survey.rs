@@ -25,7 +25,7 @@ use super::{
 };
 use crate::wal::format::{Directory, HEADER_BYTES, Header, HeaderError, Item};
 
-/// Recovery rewrites the previous run's records to free their file, unless they exceed the file size divided by this.
+/// Recovery copies the previous run's records to free their file if they fill at most 1/N of a WAL file.
 const WAL_CARRIED_FILE_PART: u64 = 8;
 
 #[derive(Debug, Default)]
@@ -39,9 +39,9 @@ pub(super) struct Findings {
     /// Files that may be overwritten at once.
     pub(super) free: Vec<FileSequence>,
     /// Files outside the log that may hold the only durable copy of rewritten records. Kept until this run's first
-    /// write is proven.
+    /// write is known to be synced.
     pub(super) held: Vec<FileSequence>,
-    /// The last proven range is small and is all that its run wrote, so it may be rewritten.
+    /// The last range of `proven` is small and is all that one process run wrote, so it may be copied to a new file.
     pub(super) may_be_carried: bool,
     /// Files with unreadable sectors.
     pub(super) unreadable: BTreeSet<FileSequence>,
@@ -55,12 +55,12 @@ pub(super) struct Survey {
     files: BTreeMap<FileSequence, u64>,
     /// The oldest file examined so far.
     looked_at: FileSequence,
-    /// The predecessor's end according to a torn first write. All earlier bytes were synced.
+    /// The end of the previous file, as recorded in a newer file's torn first write. All earlier bytes were synced.
     proven_end: (FileSequence, u64),
     findings: Findings,
     /// The newest file that holds a usable write.
     newest: Option<(FileSequence, Walked)>,
-    /// The first write of the newest leftover file that has a second write.
+    /// Among the files outside the log that have at least two writes, the first header of the newest.
     proven_leftover: Option<Header>,
     window: Window,
     step: Step,
@@ -82,7 +82,7 @@ enum Step {
         offset: u64,
         walked: Walked,
     },
-    /// Check directory and payloads of the last write.
+    /// Check the record directory and payloads of the last write.
     Check {
         walked: Walked,
         check: Check,
@@ -119,7 +119,7 @@ struct Walked {
     has_before: bool,
     /// The file starts with a run's first write.
     opens: bool,
-    /// Total size of directories and payloads.
+    /// Total size of the writes' record directories and payloads.
     bytes: u64,
 }
 
@@ -320,7 +320,7 @@ impl Survey {
         }
         let is_proven = proven_file == last.file && last.end() <= proven_end;
         let proof = if is_proven { Proof::Proven } else { Proof::Last };
-        // The end without this write: in this file, or in the one before if this write is the first of its file.
+        // Where the log ends without the last write: in the previous file if that write is the first of its file.
         let end_before =
             if walked.has_before { (last.file, last.offset) } else { (last.previous.file, last.previous.end) };
         let decision = (self.rules.decide)(proof, HeaderState::Valid, directory, payload);
@@ -336,8 +336,8 @@ impl Survey {
             }
             Decision::DiscardTorn if walked.has_before => Step::Chain { next: end_before },
             Decision::DiscardTorn => {
-                // The file's first write is torn. It may have been a copy of a complete write after the end that it
-                // records, so examine the previous file.
+                // The file's first write is torn. It may have been a copy of a complete write that is still in the
+                // previous file, past the end recorded in the torn write's header. So examine the previous file.
                 self.proven_end = self.proven_end.max(end_before);
                 self.findings.free.push(last.file);
                 self.newest = None;
@@ -431,8 +431,8 @@ impl Survey {
             self.step = Step::Done;
             return Ok(Flow::Continue);
         };
-        // A run's second write proves that its first write, with the rewritten records, is durable. A lone first write
-        // may be unsynced and holds only copies. So keep only the newest such file, and the originals.
+        // A file with only its run's first write holds only copies, possibly unsynced, so it is freed unless it is the
+        // newest. A second write proves the copies durable; until then the originals must be kept.
         if is_proven || file == newest {
             self.leftover(file, is_proven);
             return Ok(Flow::Continue);
@@ -454,7 +454,8 @@ impl Survey {
             Found::Nothing => self.leftover(file, true),
             Found::Unreadable => self.leftover(file, false),
             Found::Header(..) => {
-                // This durable first write replaced any older one with the same predecessor.
+                // The second write proves `first` durable, so an older file that continues the log at the same point is
+                // obsolete.
                 if let Some(older) = self.proven_leftover.replace(first)
                     && older.previous == first.previous
                 {
@@ -494,7 +495,7 @@ impl Survey {
                 }
                 Ok(Found::Header(Header { file, ..header }, crc))
             }
-            // A used file's first block is always a header, so a foreign key there cannot be payload.
+            // Offset 0 never holds payload that merely looks like a header, so the file really has another WAL's key.
             Err(HeaderError::Foreign) if offset == 0 => {
                 Err(Exit::Refused(format!("{} was written for another data directory", FileName::Wal(file).path())))
             }
@@ -514,7 +515,8 @@ enum Found {
 }
 
 impl Check {
-    /// Returns the results for directories and payloads, and the first failure's offset. `None` while reading.
+    /// Returns the checksum results of the write's record directories and payloads, and the offset of the first
+    /// failure. `None` while a read is pending.
     fn advance(
         &mut self,
         header: &Header,

@@ -14,7 +14,7 @@ use crate::{window, window::Fetched};
 /// Unreadable WAL sectors after which recovery considers the device broken. Each failed read may take seconds.
 const WAL_UNREADABLE_SECTORS_MAX: usize = 2048;
 
-/// See [`window::Window`].
+/// A [`window::Window`] over WAL files that tracks which of them have unreadable sectors.
 #[derive(Debug)]
 pub(super) struct Window {
     window: window::Window,

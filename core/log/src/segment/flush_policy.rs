@@ -18,7 +18,7 @@ const FULL_BYTES: u64 = 2 << 20;
 /// Small tails are flushed after this time, if the sync rate allows.
 const DIRTY_MAX: Duration = Duration::from_secs(30);
 const SYNC_INTERVAL: Duration = Duration::from_nanos(1_000_000_000 / SEGMENT_SYNCS_PER_SECOND as u64);
-/// The longest that forced syncs can delay later ones.
+/// The longest that syncs which bypassed the rate limit can delay later, rate-limited syncs.
 const SYNC_DEBT_MAX: Duration = Duration::from_secs(2);
 
 /// A partition's unflushed bytes.
@@ -42,8 +42,8 @@ pub struct Writes {
     pub urgent: bool,
 }
 
-/// Chooses partitions to flush. All tails together use `memory` of `budget` bytes. `held` forces a flush of all, to
-/// free the network frames that they keep alive.
+/// Chooses partitions to flush. Unflushed batches use `memory` of `budget` bytes. If `held` is set, all partitions are
+/// flushed, to free the network frames that their batches keep alive.
 pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: bool, now: Monotonic) -> Writes {
     let is_full = |candidate: &&Unwritten| candidate.bytes >= FULL_BYTES;
     let mut full: Vec<&Unwritten> = unwritten.iter().filter(is_full).collect();
@@ -78,8 +78,8 @@ pub fn writes_due(unwritten: &[Unwritten], memory: usize, budget: usize, held: b
     Writes { groups, at_once, urgent }
 }
 
-/// The fewest of `candidates` (groups with their unwritten bytes) that hold `bytes` together, largest first: all of
-/// them if they hold less. Small tails stay in memory instead of costing a sync each.
+/// Picks `candidates` (groups with their unflushed bytes), largest first, until they total `bytes` or none is left.
+/// Small tails thus stay in memory instead of costing a sync each.
 pub fn fewest_to_write(candidates: impl IntoIterator<Item = (GroupId, u64)>, bytes: u64) -> Vec<GroupId> {
     let mut candidates: Vec<_> = candidates.into_iter().filter(|(_, unwritten)| *unwritten > 0).collect();
     candidates.sort_by_key(|&(group, unwritten)| (Reverse(unwritten), group));

@@ -59,7 +59,7 @@ pub struct PartitionLog {
     /// Set while the state machine is behind the log.
     behind: Option<ApplyCursor>,
     missing_segments: usize,
-    /// The partial last block of the appended bytes, while replay is still behind the files.
+    /// The partial last block of the bytes replayed so far, until WAL replay passes the end of the segment files.
     replayed_edge: Bytes,
     /// With this many unsynced segments, segments roll only by size.
     unsynced_segments_max: usize,
@@ -73,7 +73,8 @@ impl PartitionLog {
         Self::with_segments(settings, &LogImage::empty(settings.start), Vec::new(), VecDeque::new())
     }
 
-    /// Adopts the files that recovery found. `gone` files wait for a new trim record: the old one may be unsynced.
+    /// Adopts the files that recovery found. `gone` lists files of trimmed segments. They are removed only after a new
+    /// trim record is durable, because the previous one may be unsynced.
     pub(super) fn adopt_files(&mut self, compacted: Compacted, gone: Vec<FileName>, missing: usize) {
         self.trimming.add(gone);
         (self.compacted, self.missing_segments) = (compacted, missing);
@@ -117,13 +118,13 @@ impl PartitionLog {
         let mut on_disk = image.overlap as usize;
         for (header, bytes) in image.tail_batches() {
             self.append_from(at, applied_batch(header, &bytes), std::mem::take(&mut on_disk))?;
-            // Segment boundaries may differ after a restart, so locate the state machine again.
+            // Segment boundaries may differ after a restart, so recompute the applied position.
             if image.applied.is_some_and(|applied| applied.next_offset == self.next_offset()) {
                 self.behind = Some(ApplyCursor::at_end(&self.segments, self.next_offset()));
             }
         }
         match last {
-            // The only input from outside the image is the closing entry of a checksum file.
+            // Blame the checksum file: its closing entry is the only input that did not come from the checkpoint.
             Some(file) if self.segments.content() != image.content => {
                 Err(Damage::whole(file, DamageKind::ChecksumContradiction))
             }
@@ -174,18 +175,19 @@ impl PartitionLog {
         self.unsynced_segments().saturating_sub(SEGMENTS_UNSYNCED_OWN)
     }
 
-    /// Limits rolling by age to `count` [`PartitionLog::extra_unsynced_segments`]. The default is 0.
+    /// Stops rolling by age once [`PartitionLog::extra_unsynced_segments`] reaches `count`. The default is 0.
     pub fn allow_extra_unsynced_segments(&mut self, count: usize) {
         self.unsynced_segments_max = SEGMENTS_UNSYNCED_OWN + count;
     }
 
-    /// Segments beyond the [`SEGMENTS_SMALL_OWN`] that every log may have, and one for each [`SEGMENT_SMALL_BYTES`].
+    /// The number of segments over the log's allowance: [`SEGMENTS_SMALL_OWN`], plus one per [`SEGMENT_SMALL_BYTES`]
+    /// stored.
     pub fn extra_small_segments(&self) -> usize {
         let paid = usize::try_from((self.bytes() - self.begins().1) / SEGMENT_SMALL_BYTES).unwrap_or(usize::MAX);
         self.segments.len().saturating_sub(SEGMENTS_SMALL_OWN).saturating_sub(paid)
     }
 
-    /// Limits rolling by age to `count` [`PartitionLog::extra_small_segments`]. The default is no limit.
+    /// Stops rolling by age once [`PartitionLog::extra_small_segments`] reaches `count`. The default is no limit.
     pub fn allow_extra_small_segments(&mut self, count: usize) {
         self.small_segments_max = count;
     }
@@ -289,7 +291,7 @@ impl PartitionLog {
         assert_eq!(batch.base_offset, self.next_offset(), "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
         let last_offset = Offset(batch.base_offset.0 + i64::from(batch.records) - 1);
-        // Producers choose timestamps. A file for each batch would take the syncs and inodes that all partitions need.
+        // Limit rolling by age: a producer's timestamps could force one file per batch, exhausting syncs and inodes.
         let may_age = self.unsynced_segments() < self.unsynced_segments_max
             && self.extra_small_segments() < self.small_segments_max;
         let timestamp = may_age.then_some(batch.max_timestamp);
@@ -342,7 +344,8 @@ impl PartitionLog {
         self.log_start = self.log_start.max(offset);
     }
 
-    /// Continues pending disk work, and starts a flush of about `budget` bytes if none is in flight. Returns its size.
+    /// Continues pending disk work, and starts a flush of about `budget` bytes if none is in flight. Returns the bytes
+    /// in that flush.
     pub fn poll(&mut self, budget: usize, effects: &mut Effects, ids: &mut OperationIds) -> u64 {
         assert!(self.log_start <= self.next_offset(), "the log starts at or before its end");
         assert!(self.writeback.synced() >= self.segments.begin().position, "removed segments are not written");
@@ -411,14 +414,14 @@ impl PartitionLog {
         Reader { segments: &mut self.segments, tail: &mut self.tail }
     }
 
-    /// Reads the first batch in `from..upper` whose maximum timestamp is at least `timestamp`. If its records
-    /// contradict its header, search again after it.
+    /// Reads the first batch in `from..upper` whose maximum timestamp is at least `timestamp`. If the batch's header
+    /// overstates its records' timestamps, the caller must search again after that batch.
     pub fn find_timestamp(&mut self, from: Offset, upper: Offset, timestamp: i64) -> ReadResult {
         self.search(from.max(self.log_start), Goal::Timestamp { timestamp, upper: upper.min(self.next_offset()) })
     }
 
     /// The largest timestamp, and the base offset of the first batch that has it. If the log starts within a segment,
-    /// that record may be deleted: then it is only an upper bound.
+    /// that batch may already be deleted, and the timestamp is then only an upper bound.
     pub fn max_timestamp(&self) -> Option<(i64, Offset)> {
         let read_from = self.log_start.max(self.compacted.until());
         let kept = self.segments.iter().filter(|segment| segment.next_offset > read_from);
@@ -447,7 +450,7 @@ impl PartitionLog {
         self.reader().resume(&plan, scanned)
     }
 
-    /// Returns a plan that was not executed, or whose result is not needed.
+    /// Releases the file pinned by a read plan that was not executed, or whose result is not needed.
     pub fn cancel_read(&mut self, plan: ReadPlan) {
         match plan.file {
             FileName::Compacted { .. } => self.compacted.unpin(plan.file),
@@ -468,7 +471,7 @@ impl PartitionLog {
         Removal::after(settings.group, writeback, mending, trimming, compacted, reads)
     }
 
-    /// The next offset to apply. Below [`PartitionLog::next_offset`] if batches were appended ahead.
+    /// The next offset to apply. Below [`PartitionLog::next_offset`] if batches were appended by a state transfer.
     pub fn applied_offset(&self) -> Offset {
         self.behind.map_or(self.next_offset(), |behind| behind.next_offset())
     }
@@ -486,11 +489,11 @@ impl PartitionLog {
             return true;
         }
         let place = AppliedImage { next_offset, position, rest_crc: None };
-        // The log lacks the batches after a snapshot that precedes its first segment.
+        // If the snapshot ends before the first segment starts, the batches in between are missing.
         let ApplyCursor::Within(within) = ApplyCursor::restored(place, self.segments.begin(), &self.segments) else {
             return false;
         };
-        // Comparing needs the checksums of all later segments in memory.
+        // Apply will compare its batches with all later segments, so their checksums must be in memory.
         let is_known = self.segments.get(within.segment..).is_some_and(|rest| rest.iter().all(|segment| segment.known));
         if next_offset > self.next_offset() || position >= self.bytes() || !is_known {
             return false;
@@ -515,8 +518,8 @@ impl PartitionLog {
         (self.segments.begin().offset, self.segments.begin().position.0)
     }
 
-    /// Drops leading segments that are obsolete and not in use. Returns [`PartitionLog::begins`] if the WAL must record
-    /// it before their files are removed. Call [`PartitionLog::begin_recorded`] when that record is durable.
+    /// Drops leading segments that are obsolete and not in use. Returns the new start ([`PartitionLog::begins`]) if a
+    /// WAL trim record must precede the files' removal. Call [`PartitionLog::begin_recorded`] once it is durable.
     pub fn trim(&mut self) -> Option<(Offset, u64)> {
         self.drop_obsolete();
         self.trimming.wants_record().then(|| self.begins())
@@ -574,7 +577,7 @@ impl PartitionLog {
     }
 
     /// Drops all segments and restarts the log at a later offset and position, because peers have deleted the batches
-    /// between. Applied batches below that offset are skipped. Requires [`PartitionLog::is_at_rest`].
+    /// up to there. Applied batches below that offset are skipped. Requires [`PartitionLog::is_at_rest`].
     pub fn begin_at(&mut self, offset: Offset, position: u64) {
         assert!(self.is_at_rest(), "the caller asked");
         assert!(offset > self.next_offset() && position > self.bytes(), "a log begins anew behind its end");
@@ -600,8 +603,8 @@ impl PartitionLog {
         self.trimming.add_useless(unnamed);
     }
 
-    /// The log start offset that retention allows, never below the current one. Segments without timestamps expire
-    /// below `untimed_until`, possibly in part, because they never roll by age.
+    /// The log start offset that retention allows, never below the current one. Records in segments without timestamps
+    /// expire below `untimed_until`, even mid-segment, because such segments never roll by age.
     pub fn start_to_keep(&self, retention: Retention, untimed_until: Offset) -> Offset {
         retention.start_to_keep(&self.segments, &self.compacted, self.log_start, untimed_until)
     }
@@ -625,8 +628,8 @@ impl PartitionLog {
         })
     }
 
-    /// Reduces `want` to the bytes after the deleted records at its start. Returns false if no batch boundary is known
-    /// that has only deleted records before it. `peer_begin` is [`PartitionLog::served_from`] of another replica.
+    /// Shrinks the damaged range `want` to skip deleted records at its start. Returns false if it finds no batch
+    /// boundary preceded only by deleted records. `peer_begin` is another replica's [`PartitionLog::served_from`].
     pub fn skip_deleted(&self, want: &mut DamagedRange, peer_begin: Option<(Offset, u64)>) -> bool {
         want.skip_deleted(&self.segments, self.needed_from(), peer_begin)
     }
@@ -673,7 +676,7 @@ impl PartitionLog {
         }
     }
 
-    /// Returns a plan that was not executed.
+    /// Releases the file pinned by a plan that was not executed.
     pub fn cancel_serve(&mut self, plan: ServePlan) {
         self.segments.unpin(plan.file());
     }
@@ -714,8 +717,8 @@ impl PartitionLog {
         still_damaged(&self.segments, read)
     }
 
-    /// Verifies a fetched copy and writes it. If the checksum is lost, two copies must agree, unless `only` says that
-    /// the sender, which verified its copy, is the only other replica.
+    /// Verifies a fetched copy of the damaged range and writes it. If the local checksum is lost, two copies must
+    /// agree, unless `only` is set: the sender is the only other replica, and has verified its copy.
     pub fn mend(&mut self, want: &DamagedRange, bytes: &Bytes, only: bool) -> RepairOutcome {
         want.mend(&mut self.segments, &mut self.mending, bytes, only)
     }
@@ -737,8 +740,8 @@ impl PartitionLog {
         plan_rescue(&mut self.segments, want)
     }
 
-    /// Keeps the batches that are intact in some copy, and takes their bytes from `budget`. Returns the offsets that
-    /// remain unreadable, or `None` if the segment changed during the read.
+    /// Keeps in memory the damaged range's batches that are intact in some copy, and deducts their size from `budget`.
+    /// Returns the offsets that remain unreadable, or `None` if the segment changed during the read.
     pub fn rescue(
         &mut self,
         want: &DamagedRange,
@@ -856,7 +859,7 @@ impl PartitionLog {
         self.compacted.begin_pass(&self.settings, self.log_start, target, settings);
     }
 
-    /// Call after each step of a pass, and after each disk operation while it waits.
+    /// Returns the compaction pass's next step. Call after each step, and after each disk operation that it waits for.
     pub fn advance_pass(&mut self) -> PassStep {
         match self.compacted.next_step(self.log_start) {
             Break(step) => step,
@@ -880,7 +883,8 @@ impl PartitionLog {
         if from < until
             && let Some(result) = self.compacted.look_in_part(from, 0, goal)
         {
-            // Segments are no substitute for a damaged file: they hold aborted batches, and readers expect none here.
+            // If the compacted file is damaged, do not fall back to segments: they still hold aborted batches, which
+            // readers do not expect in the compacted range.
             return result;
         }
         let from = from.max(until);

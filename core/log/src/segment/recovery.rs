@@ -1,9 +1,9 @@
 //! Restores a partition's segments at startup, and truncates the bytes that no checksum covers.
 //!
-//! Checksums come from the image and from the checksum files, which may be newer. Truncation loses nothing, because the
-//! image and WAL replay reproduce every batch. Damage within the image's range is marked for online repair; later
-//! damaged data is rewritten. Files that contradict the image are an error. Startup reads no batches and usually one
-//! checksum file per partition. [`decide`] holds the whole policy.
+//! Checksums come from the log's image in the checkpoint and from the checksum files, which may be newer. Truncation
+//! loses nothing, because the image and WAL replay reproduce every batch. Damage within the image's range is marked for
+//! online repair; later damaged data is rewritten. Files that contradict the image are an error. Startup reads no
+//! batches and usually one checksum file per partition. [`decide`] holds the whole policy.
 
 use std::collections::VecDeque;
 
@@ -76,9 +76,9 @@ impl Found {
 /// The segments that recovery keeps.
 #[derive(Debug, Default)]
 struct Kept {
-    /// The segments in the image.
+    /// The segments that the checkpoint lists.
     restored: Vec<Segment>,
-    /// The segments after the image.
+    /// The segments created after the checkpoint.
     proven: VecDeque<ProvenSegment>,
     /// Leftover files of trimmed segments.
     gone: Vec<FileName>,
@@ -246,7 +246,7 @@ impl LogRecovery {
         }
     }
 
-    /// Selects the next checksum file to read, or decides if none is left.
+    /// Selects the next checksum file to read. After the last one, calls [`decide`].
     fn next_read(&mut self, number: usize) -> Result<(), Damage> {
         let settled = &self.image.segments[..self.image.settled()];
         let next = self.found.iter().skip(number).position(|found| {
@@ -322,7 +322,7 @@ fn decide(settings: &LogSettings, image: &LogImage, found: VecDeque<Found>) -> R
         start = segment.end();
         decision.kept.restored.push(segment);
     }
-    // After a kill, the newest entries and the truncation may be unsynced. No new entry may become durable before them.
+    // A killed process may have left checksum entries or a truncation unsynced. Sync them before adding entries.
     decision.sync.extend(newest.filter(|newest| !decision.sync.contains(newest)));
     Ok(decision)
 }
@@ -357,7 +357,7 @@ impl Decision {
         segment
     }
 
-    /// Restores any other segment of the image. Also returns whether it is closed.
+    /// Restores a checkpointed segment that `keep_settled` does not handle. Also returns whether it is closed.
     fn keep_named(
         &mut self,
         settings: &LogSettings,
@@ -375,7 +375,8 @@ impl Decision {
         let (mut proof, lost) = found.side.fill(recorded, named.closed.then_some(rest));
         if let Some(closing) = proof.closing.as_mut().filter(|_| named.closed && last && lost.contains(&(recorded - 1)))
         {
-            // The content CRC continues from this value, so it cannot wait for a rebuild.
+            // Derive the lost CRC from the checkpoint now, because the log's running CRC needs it before repair can
+            // run.
             closing.crc = image.rest_crc();
         }
         if proof.segment_bytes() > found.log_bytes.unwrap_or(0) {

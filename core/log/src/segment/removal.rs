@@ -147,7 +147,7 @@ impl Removal {
         }
     }
 
-    /// Returns a completed or cancelled read of the removed log.
+    /// Reports that a read of the removed log completed or was cancelled.
     pub fn read_ended(&mut self, plan: ReadPlan) {
         self.ended(plan.file);
     }

@@ -1,5 +1,5 @@
-//! Retention by Kafka's rules: deletes whole segments from the front, by time and by size. Compacted data expires by
-//! chunk, because each pass rewrites its file, and the newest record does not show the age of the others.
+//! Retention by Kafka's rules: deletes whole segments from the front, by time and by size. The compacted file expires
+//! chunk by chunk: each pass adds newer records to it, so as a whole it might never expire.
 
 use kauri_base::ids::Offset;
 
@@ -11,7 +11,7 @@ use super::{
 /// A topic's retention limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// A segment whose records are all older is deleted. Milliseconds since 1970.
+    /// A segment is deleted if all its records are older than this time, in milliseconds since 1970.
     pub before: Option<i64>,
     /// A segment is deleted if the later ones hold at least this many bytes.
     pub bytes: Option<u64>,

@@ -96,7 +96,7 @@ fn flip(machine: &Machine, file: FileName, byte: usize, bit: u8, recovery: Recov
     }
 }
 
-/// Visits every seventh byte at the start of each block, and a few others. Returns how many bits each visit represents.
+/// Calls `check` on a sample of WAL bits, mostly near block starts. Returns the sampling stride, for scaling counts.
 pub(super) fn for_some_bits(machine: &Machine, step: usize, mut check: impl FnMut(FileName, usize, u8)) -> usize {
     let mut bits = Vec::new();
     let mut random = machine.random.clone();
@@ -197,7 +197,7 @@ fn truncation_is_damage_unless_the_bytes_were_unused() {
     let machine = settled(2);
     let (mut reported, mut harmless) = (0, 0);
     for file in machine.wal_files() {
-        // Without even its first block a file looks as if the crash had interrupted its creation.
+        // Keep the first block: an empty file looks as if a crash had interrupted its creation.
         for length in (0..machine.disk.content(file).len() as u64).step_by(WAL_BLOCK_BYTES).skip(1) {
             let mut cut = machine.clone();
             cut.disk.run(DiskAction::Truncate { file, length }).unwrap();

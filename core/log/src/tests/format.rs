@@ -45,7 +45,7 @@ fn the_wal_matches_golden_bytes() {
     let mut process = machine.start_and_check().unwrap();
     machine.append(&mut process, records());
     machine.settle(&mut process).unwrap();
-    // The opening write, the write with the records, the mark.
+    // Three blocks: the first write after startup, the write with the records, and the empty sync mark.
     let file = machine.disk.content(FileName::Wal(FileSequence(1)));
     let (blocks, rest) = file.split_at(3 * 4096);
     assert!(rest.iter().all(|byte| *byte == 0));

@@ -43,7 +43,7 @@ pub(super) struct Machine {
 /// Why a run ended early.
 #[derive(Debug)]
 pub(super) enum End {
-    /// The operations were used up.
+    /// The process crashed because `operations_left` reached zero.
     Crashed,
     Exit(Exit),
 }
@@ -198,7 +198,8 @@ impl Machine {
                 Progress::Waiting => {}
             }
             for operation in effects.disk.drain(..) {
-                // Reads are not counted: a crash between them is a crash before the next write.
+                // Reads are not crash points: a crash between reads has the same effect as a crash before the next
+                // write.
                 let result = self.disk.run(operation.action);
                 assert!(replay.handle(operation.id, &result)?);
             }
@@ -269,7 +270,7 @@ impl Machine {
         process.checkpoint = Some((number, base));
     }
 
-    /// Two checkpoints are kept, and the log from the older one on.
+    /// Commits the pending checkpoint once durable. Keeps two checkpoints, and releases WAL files that neither needs.
     pub(super) fn finish_checkpoint(&mut self, process: &mut Process) {
         let Some((_, base)) = process.checkpoint.take_if(|(number, _)| *number <= process.wal.durable()) else {
             return;

@@ -54,7 +54,8 @@ fn both_fatal_and_recoverable_damage_is_found() {
         let findings = findings(&damaged);
         match damaged.start() {
             Ok((_, records)) => {
-                // Recovery marks damaged entry payloads, and rebuilds directories and headers from neighbouring writes.
+                // Recovery marks damaged entry payloads, and rebuilds record directories and headers from neighbouring
+                // writes.
                 let is_reported = |finding: &Finding| match finding.entry {
                     Some((group, index)) => records.iter().any(|found| {
                         let is_it = |entry: &EntryRecord| (entry.group, entry.index) == (group, index);

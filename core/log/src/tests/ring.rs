@@ -291,7 +291,7 @@ fn recovery_begins_at_its_base() {
 #[test]
 fn only_files_from_the_base_on_are_required() {
     let (mut machine, mut process) = ring(63);
-    // Fill several files after the newest base.
+    // Fill several WAL files after the newest checkpoint.
     for index in 1..30 {
         machine.append(&mut process, vec![entry(index, 9000)]);
         machine.settle(&mut process).unwrap();
@@ -302,7 +302,8 @@ fn only_files_from_the_base_on_are_required() {
     for file in machine.wal_files() {
         let FileName::Wal(sequence) = file else { panic!("a WAL file") };
         if sequence == last {
-            // Losing the last file is undetectable locally. Peers remember the last durable write.
+            // A node cannot detect the loss of its last WAL file. Only its peers can: they remember its last durable
+            // write.
             continue;
         }
         let mut machine = machine.clone();

@@ -1,6 +1,6 @@
 //! How full the WAL is, relative to its budget for live data.
 
-/// In thousandths. Above 1000, live data is using the reserve.
+/// WAL usage in thousandths of its budget for live data. Above 1000, live data is using the reserved files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Fill(pub u32);
 

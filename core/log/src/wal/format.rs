@@ -32,7 +32,7 @@ pub struct WalKey(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) key: WalKey,
-    /// The first write after startup. It may hold rewritten records of files that the log now skips.
+    /// Whether this is the first write after startup, which may hold records copied from files that recovery dropped.
     pub(crate) opens: bool,
     pub(crate) file: FileSequence,
     /// Where the write starts in its file.
@@ -160,12 +160,12 @@ impl Header {
         self.file == file && self.offset == offset
     }
 
-    /// Offset in the file of the directory.
+    /// The file offset of this write's record directory.
     pub(crate) fn directory_start(&self) -> u64 {
         self.offset.saturating_add(HEADER_BYTES as u64)
     }
 
-    /// Length of the directory and the previous one together.
+    /// The total length of this write's record directory and its copy of the previous write's record directory.
     pub(crate) fn directories_length(&self) -> u64 {
         u64::from(self.directory.length) + u64::from(self.previous_directory.length)
     }
@@ -202,7 +202,7 @@ fn length32(length: usize) -> u32 {
     u32::try_from(length).expect("a write holds less than 4 GiB")
 }
 
-/// One item of a directory: a record without its payload.
+/// One item of a WAL write's record directory: a record without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Item {
     Entry(EntryItem),
@@ -238,7 +238,7 @@ pub(crate) struct Blob {
     pub(crate) crc: u32,
 }
 
-/// Why a directory with a valid checksum cannot be decoded.
+/// Why a record directory with a valid checksum cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DirectoryError {
     #[error("record kind {0} is unknown to this build")]
@@ -269,7 +269,7 @@ pub fn entry_crc(group: GroupId, index: LogIndex, term: Term, context: &[u8], da
     crc32c::crc32c_append(crc, data)
 }
 
-/// Like [`entry_crc`], of context and data in one piece.
+/// Like [`entry_crc`], for an entry whose context and data are concatenated in one slice.
 pub(crate) fn entry_payload_crc(
     group: GroupId,
     index: LogIndex,
@@ -291,7 +291,7 @@ fn entry_identity(group: GroupId, index: LogIndex, term: Term, context_length: u
 }
 
 impl Item {
-    /// The item of a record whose payload comes at `place`. Hashes the payload.
+    /// Builds the directory item of a record whose payload starts at byte `place` of the write's payloads.
     pub(crate) fn of(record: &WalRecord, place: u32) -> Self {
         let blob = |bytes: &Bytes| Blob { place, length: length32(bytes.len()), crc: crc32c::crc32c(bytes) };
         match *record {
@@ -428,7 +428,7 @@ impl Item {
         }
     }
 
-    /// The location of an entry's or fill's payload, given the file offset of the write's payloads.
+    /// The payload location of an `Entry` or `Fill` record, given the file offset of the write's payloads.
     pub(crate) fn location(&self, file: FileSequence, payload_start: u64) -> Option<EntryLocation> {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => Some(EntryLocation {
@@ -449,7 +449,7 @@ impl Item {
         }
     }
 
-    /// The record of an entry or fill whose payload cannot be read; `None` for others.
+    /// The `Entry` or `Fill` record with an empty payload, for when the payload is damaged. `None` for other kinds.
     pub(crate) fn without_payload(self) -> Option<WalRecord> {
         let empty = |entry: EntryItem| EntryRecord {
             group: entry.group,
@@ -568,7 +568,7 @@ impl Blob {
     }
 }
 
-/// The items of a directory whose checksum was checked, as an iterator that holds the bytes and parses one at a time.
+/// An iterator that parses a WAL write's record directory, whose checksum has been verified.
 #[derive(Debug)]
 pub(crate) struct Directory {
     bytes: Bytes,
@@ -583,7 +583,7 @@ impl Directory {
         Self { bytes, items_left: header.items, place: 0, payload_length: header.payload_length }
     }
 
-    /// Returns a directory's number of items and their total payload length.
+    /// Returns the number of items in a record directory, and their total payload length.
     pub(crate) fn measure(bytes: &[u8]) -> Result<(u32, u64), DirectoryError> {
         let mut fields = Fields(bytes);
         let (mut items, mut payload_length) = (0, 0);

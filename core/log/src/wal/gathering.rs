@@ -1,6 +1,6 @@
 //! Collects records into one WAL write and lays it out.
 //!
-//! Invariant: payloads are never copied, and follow each other in directory order without gaps.
+//! Invariant: payloads are never copied, and follow each other in record order without gaps.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -12,7 +12,7 @@ use kauri_base::{
 use super::format::{Extent, HEADER_BYTES, Header, Item, PreviousWrite, WalKey, block_end};
 use crate::record::{WalEvent, WalRecord};
 
-/// The size of an entry's item in a write's directory.
+/// The size of an entry's item in a write's record directory.
 pub const ENTRY_ITEM_BYTES: usize = 42;
 
 static ZEROS: [u8; WAL_BLOCK_BYTES] = [0; WAL_BLOCK_BYTES];
@@ -107,12 +107,12 @@ impl PendingWrite {
         self.items.is_empty()
     }
 
-    /// Directory and payload bytes.
+    /// The size of the record directory and the payloads.
     pub(super) fn bytes(&self) -> usize {
         self.directory.len() + self.payload_length
     }
 
-    /// The padded size of the write, including the copy of the previous directory.
+    /// The padded size of the write, including the copy of the previous write's record directory.
     pub(super) fn length_on_disk(&self, previous_directory: &Bytes) -> u64 {
         block_end((HEADER_BYTES + previous_directory.len() + self.bytes()) as u64)
     }

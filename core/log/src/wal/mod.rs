@@ -107,7 +107,7 @@ struct OpenFile {
 /// The file after the current one.
 #[derive(Debug)]
 enum Spare {
-    /// A file of the pool if there is one, else a new one.
+    /// Not prepared yet. A released file will be recycled if there is one; otherwise a new file is created.
     Wanted {
         file: FileSequence,
     },
@@ -177,7 +177,7 @@ impl Wal {
     }
 
     /// All records go into one write: recovery keeps all or none of them. Returns the number of that write, which may
-    /// be shared with other appends. Without records: the number of the last write so far.
+    /// be shared with other appends. If `records` is empty, returns the number of the latest write.
     pub fn append(&mut self, records: impl IntoIterator<Item = WalRecord>) -> WriteNumber {
         let records: Vec<WalRecord> = records.into_iter().collect();
         if records.is_empty() {
@@ -230,7 +230,8 @@ impl Wal {
         self.pool.shrink(self.disk_bytes().saturating_sub(self.config.budget_bytes));
         self.pool.poll(effects, ids);
         let (wanted, may_create) = match self.spare {
-            // Held files are released only by the next write, so that write must not wait for them.
+            // Prefer waiting for a held file to creating one, unless the next write needs a file: only that write frees
+            // it.
             Spare::Wanted { file } => (Some(file), !self.pool.is_waiting() || self.is_file_over()),
             Spare::Waiting { until, file } => (Some(file), until <= now.monotonic),
             Spare::Creating(_) => (None, false),
@@ -257,7 +258,7 @@ impl Wal {
         }
     }
 
-    /// Whether the next write overflows the current file. A write larger than a file starts one and extends it.
+    /// Whether the next write overflows the current file. An oversized write starts a new file and extends it.
     fn is_file_over(&self) -> bool {
         let OpenFile { offset, size, .. } = self.current;
         let length = self.queue.front().map_or(0, |next| next.length_on_disk(&self.previous_directory));
@@ -377,7 +378,7 @@ impl Wal {
         let write = match &self.in_flight {
             Some(InFlight { state: WriteState::Retry { at }, .. }) => Some(*at),
             Some(InFlight { state: WriteState::Issued { .. }, .. }) => None,
-            // A mark that waits for the next file needs no timer: it starts when the file is ready.
+            // A queued sync mark needs no timer: it is waiting for the next file, and starts when that is ready.
             None if self.queue.is_empty() => self.mark_at,
             None => None,
         };
@@ -399,7 +400,7 @@ impl Wal {
         &self.times
     }
 
-    /// Directory and payload bytes that are not durable yet.
+    /// The size of the appended records that are not durable yet.
     pub fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -438,7 +439,8 @@ impl Wal {
         self.pool.avoid(file);
     }
 
-    /// Live and queued bytes as a share of the budget, less the files reserved for restarts and preallocation.
+    /// Live and queued bytes as a share of capacity: the budget minus the files reserved for restarts and
+    /// preallocation.
     pub fn fill(&self) -> Fill {
         Fill::new(self.used_bytes(), self.capacity_bytes())
     }
@@ -448,8 +450,8 @@ impl Wal {
         self.capacity_bytes().saturating_sub(self.used_bytes())
     }
 
-    /// Whether a follower accepts `more` bytes of produced entries. Followers stop later than leaders: accepted entries
-    /// must commit, or later entries that free space could not. An eighth of a file stays reserved for those.
+    /// Whether a follower accepts `more` bytes of produced entries. Its limit is above a leader's: until the leader's
+    /// entries commit, later entries that free space cannot. An eighth of a file is reserved for the latter.
     pub fn takes_appends(&self, more: u64) -> bool {
         let excess = (self.used_bytes() + more).saturating_sub(self.capacity_bytes());
         let rest = self.current.size.saturating_sub(self.current.offset + self.queued_bytes as u64 + more);
@@ -470,14 +472,14 @@ impl Wal {
         self.older.values().sum::<u64>() + self.current.bytes() + self.config.file_bytes + self.pool.bytes()
     }
 
-    /// There is no room for a file after the spare one: produce must stop.
+    /// Whether the disk has no room for another WAL file, so produce requests must stop.
     pub fn is_full(&self) -> bool {
         self.full
     }
 }
 
 impl OpenFile {
-    /// A write that is larger than a file extends it.
+    /// The file's current size, which exceeds its preallocated size after an oversized write.
     fn bytes(&self) -> u64 {
         self.size.max(self.offset)
     }

@@ -1,4 +1,4 @@
-//! The payload of a coordinator's Raft entry: all commands of one turn, each with its request's token.
+//! The payload of a coordinator's Raft entry: all commands of one event loop turn, each with its request's token.
 
 use bytes::Bytes;
 use kauri_base::codec::{Codec, Encode};
@@ -36,7 +36,7 @@ impl Batch {
 /// The commands of a committed entry. Panics if it is malformed, which quarantines the replica.
 pub fn commands<C: Codec>(entry: &Entry) -> Vec<(WaiterToken, C)> {
     assert_eq!(entry.header.kind, ENTRY_KIND, "entries of coordinators are of one kind");
-    // A new leader appends an empty command only to make its history hash distinct.
+    // A new leader may append an entry without commands, so that its log differs from any log lost in a restore.
     if entry.data.is_empty() {
         return Vec::new();
     }

@@ -59,7 +59,7 @@ pub trait Coordinator:
 pub trait Leader<C: Coordinator>: Debug + Send + 'static {
     fn new(context: &LeaderContext<'_>) -> Self;
 
-    /// Takes an intent of [`StateMachine::on_leader`] or of an applied command.
+    /// Handles an intent: work for the leader, emitted by [`StateMachine::on_leader`] or by an applied command.
     fn handle(&mut self, now: Monotonic, intent: C::Intent);
 
     /// The commands that are due.
@@ -72,7 +72,7 @@ pub trait Leader<C: Coordinator>: Debug + Send + 'static {
 #[derive(Clone, Copy, Debug)]
 pub struct LeaderContext<'a> {
     pub now: Now,
-    /// The time that a majority of the nodes agrees on. Nothing may expire without it.
+    /// The time that a majority of the nodes agrees on. While it is `None`, nothing may expire by age.
     pub agreed_wall: Option<Wall>,
     pub config: &'a NodeConfig,
     pub image: &'a MetadataImage,

@@ -33,7 +33,7 @@ pub struct Runtime {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     Client(Waiter),
-    /// A node, perhaps this one, with its number for the call.
+    /// A node, possibly this one, and the id that it gave the call.
     Node(NodeId, u64),
     Nobody,
 }

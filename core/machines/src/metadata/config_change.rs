@@ -29,7 +29,7 @@ pub enum ConfigOperation {
 }
 
 impl ConfigChange {
-    /// The new value of a configuration whose value in force is `current`, not yet validated. `None`: the default.
+    /// Applies this change to the value `current`, without validating the result. `None` means the default.
     pub(super) fn value_after(&self, kind: ConfigKind, current: &str) -> Result<Option<String>, Refusal> {
         let mut list: Vec<&str> = words_of(current).collect();
         match &self.operation {
@@ -57,7 +57,7 @@ impl ConfigChange {
     }
 }
 
-/// Every operation has a value. That of a deletion is empty.
+/// Every operation is encoded with a value, which is empty for `Delete`.
 impl Codec for ConfigChange {
     const BYTES_MIN: usize = 5;
 

@@ -55,7 +55,7 @@ impl GroupCreation {
         self.members.iter().find(|member| member.replica == replica)
     }
 
-    /// The lowest id of its first replicas. If a metadata rollback reuses a group id, the later group's is higher.
+    /// The lowest initial replica id. If a metadata rollback reuses a group id, the newer group's origin is higher.
     pub fn origin(&self) -> ReplicaId {
         self.members.iter().map(|member| member.replica).min().unwrap_or_default()
     }

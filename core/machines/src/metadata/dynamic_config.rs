@@ -89,7 +89,7 @@ pub fn find(name: &str) -> Option<&'static DynamicKey> {
 }
 
 impl DynamicKey {
-    /// The topic configuration whose default this is.
+    /// The topic configuration for which this broker configuration sets the default.
     pub fn of_topics(&self) -> Option<&'static ConfigKey> {
         match self.target {
             Target::Topics(name) => topic_config::find(name),

@@ -76,13 +76,13 @@ pub struct Formation {
     own: NodeId,
     directory: DirectoryId,
     configuration: u64,
-    /// Configured nodes, and whether they vote.
+    /// The configured nodes, and whether each is a voter of the metadata group.
     nodes: BTreeMap<NodeId, bool>,
-    /// The voter with the lowest id; `None` on a node that joins.
+    /// The node that forms the cluster: the voter with the lowest id. `None` if this node is configured to join.
     minter: Option<NodeId>,
     /// Nodes that belong to a cluster and have sent a hello.
     contacts: BTreeSet<NodeId>,
-    /// On the minter, until it restarts: the nodes that have not confirmed the record yet.
+    /// On the node that created the formation record: the nodes that have not confirmed it yet. Not persisted.
     unconfirmed: BTreeSet<NodeId>,
     state: State,
     mint: Stream,
@@ -92,13 +92,13 @@ pub struct Formation {
 #[derive(Debug)]
 enum State {
     Empty {
-        /// On the minter: the directories of the nodes that responded in this round.
+        /// On the node that forms the cluster: the data directories of the nodes that responded in this round.
         answers: BTreeMap<NodeId, DirectoryId>,
         ask_at: Monotonic,
         /// The first round of requests has begun.
         has_asked: bool,
         warn_at: Monotonic,
-        /// The minter's directory, once this node has responded to it.
+        /// The data directory of the node that forms the cluster, once this node has responded `Empty` to it.
         promised: Option<DirectoryId>,
     },
     /// Waits for the record to be durable.
@@ -201,7 +201,7 @@ impl Formation {
         })
     }
 
-    /// The record, once it is durable on this node.
+    /// The formation record, once it is durable on this node.
     pub fn record(&self) -> Option<&FormationRecord> {
         match &self.state {
             State::Formed(record) => Some(record),
@@ -246,7 +246,7 @@ impl Formation {
         }
     }
 
-    /// Handles a peer's message. Returns true once, on the node that minted the record, when all nodes hold it.
+    /// Handles a peer's message. Returns true once, on the formation record's creator, when all nodes have the record.
     pub fn message(&mut self, from: NodeId, bytes: &[u8]) -> Result<bool, CodecError> {
         let message = Message::from_versioned(bytes, "a message about formation", VERSION)?;
         let minter = self.minter;
@@ -288,9 +288,9 @@ impl Formation {
 
     /// Handles a formation record that a member of that cluster sent to this empty node.
     fn join(&mut self, record: FormationRecord, (from, by): (NodeId, DirectoryId), promised: Option<DirectoryId>) {
-        // A record from a wiped directory of the minter must not override the promise to its new directory, unless the
-        // new one cannot form a cluster any more. That is so if it sent the record itself. It is also so if this node
-        // was wiped too and another node holds the record, because that node will not respond `Empty`.
+        // Ignore a record from before the minter was wiped if this node has responded `Empty` to the minter since.
+        // Accept it only if the minter can no longer form a second cluster: either the minter itself sent the record,
+        // or this node was wiped too and the sender, which holds the record, will never respond `Empty`.
         let minted_by = self.minter.and_then(|minter| record.member(minter)).map(|member| member.directory);
         let was_wiped = !record.names(self.own, self.directory);
         let is_released = if Some(from) == self.minter { promised == Some(by) } else { was_wiped };
@@ -350,7 +350,7 @@ impl Formation {
     }
 
     pub fn poll(&mut self, now: Now) -> Vec<Step> {
-        // Every empty node sends `Ask`, in case it missed the record. Empty nodes respond only to the minter.
+        // Every empty node sends `Ask`, in case it missed the formation record. Only the minter gets `Empty` back.
         let mints = self.minter == Some(self.own);
         if let State::Empty { answers, ask_at, has_asked, warn_at, .. } = &mut self.state
             && *ask_at <= now.monotonic
@@ -367,7 +367,7 @@ impl Formation {
             for node in self.nodes.keys().chain(contacts).filter(|node| **node != self.own) {
                 self.steps.push(Step::Send { to: *node, bytes: ask.clone() });
             }
-            // A single node needs no promises, but must not form a cluster once a member of one has contacted it.
+            // A single node needs no confirmations, but forms no cluster once an existing cluster has contacted it.
             if mints && (self.nodes.len() > 1 || self.contacts.is_empty()) {
                 self.mint_if_complete();
             }

@@ -24,7 +24,7 @@ struct World {
     network: VecDeque<(NodeId, NodeId, Bytes)>,
     now: Now,
     wiped: u8,
-    /// Every (cluster, directory) that was ever durable together.
+    /// Every (cluster id, data directory) pair that any node has ever persisted.
     ledger: BTreeSet<(ClusterId, DirectoryId)>,
 }
 
@@ -270,7 +270,7 @@ fn a_wiped_node_joins_the_existing_cluster() {
     assert!(world.nodes[&NodeId(1)].formation.came_later(), "it still is after a restart");
 }
 
-/// The record reached one node only; another one has promised itself to the wiped minter's new directory.
+/// Node 1 is wiped after its formation record reached only node 2. Node 3 then responds `Empty` to the new node 1.
 #[test]
 fn a_wiped_minter_releases_promises_when_it_learns_of_the_cluster() {
     let mut world = World::new(&[(1, true), (2, true), (3, true)]);
@@ -315,7 +315,8 @@ proptest! {
                 9 => { world.network.pop_front(); }
                 10 => world.crash(id),
                 _ => {
-                    // A wiped node has new links, so its old messages are lost. Old messages to it may still arrive.
+                    // A wiped node reconnects, so messages that it sent earlier are lost. Old messages to it may still
+                    // arrive.
                     if place % 8 == 0 {
                         world.network.retain(|(from, _, _)| from.0 != id);
                         world.wipe(id);

@@ -2,8 +2,8 @@
 //!
 //! A clone only increments a few reference counts. [`MetadataImage::changes_since`] skips parts that two images share.
 //!
-//! Invariant: every group id below the counter belongs to exactly one live topic or is in `deleted`. So a group is
-//! known to be deleted only if an image proves it; an image that merely does not list a group proves nothing.
+//! Invariant: every allocated group id belongs to exactly one live topic or is in `deleted`. So a group is known to be
+//! deleted only if an image proves it; an image that merely does not list a group proves nothing.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,7 +24,7 @@ use super::{
     topic_config::TopicConfigs,
 };
 
-/// Bytes of topic metadata (names, configurations and partitions) that authenticated users share.
+/// The byte budget for topic metadata (names, configurations and partitions), shared by all authenticated users.
 const TOPICS_BYTES_MAX: usize = 24 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,13 +53,13 @@ pub(super) struct Topics {
     pub(super) by_name: BTreeMap<TopicName, TopicId>,
     /// Collision key (see [`TopicName::collision_key`]) to the topic that has it.
     pub(super) by_collision_key: BTreeMap<Arc<str>, TopicId>,
-    /// The first group of each [`Run`].
+    /// Maps the first group id of each [`Run`] to its topic and partition.
     pub(super) runs: BTreeMap<GroupId, (TopicId, PartitionIndex)>,
     pub(super) partition_count: usize,
-    /// The sums of the fields of all [`Footprint`]s, by owner.
+    /// The total [`Footprint`] of each owner's topics, here and in the next two fields.
     bytes: Shares,
     text_bytes: Shares,
-    /// Counts only topics that have an owner.
+    /// The number of partitions of each owner. Topics without an owner are not counted.
     partitions: Shares,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Topics {
 /// and stalled with 70,000.
 const SHARED_PARTITIONS_PER_NODE: usize = 16_000;
 
-/// A topic's usage of the metadata limits.
+/// How much of the metadata size limits one topic uses.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Footprint {
     /// The approximate encoded size. Moves do not change it.
@@ -96,7 +96,7 @@ impl Footprint {
 pub(super) struct Run {
     pub(super) first: GroupId,
     pub(super) last: GroupId,
-    /// The partition of the first group.
+    /// The index of the run's first partition.
     pub(super) index: PartitionIndex,
 }
 
@@ -133,7 +133,7 @@ impl MetadataImage {
         self.upgraded_at
     }
 
-    /// The finalized `transaction.version`, which every node serves. It only grows, and is 0 until all have registered.
+    /// The finalized `transaction.version`. It only grows, and is 0 until all nodes have registered.
     pub fn transaction_version(&self) -> u8 {
         self.transaction_version
     }
@@ -177,7 +177,7 @@ impl MetadataImage {
         self.assignment
     }
 
-    /// The data directories of removed nodes. They never come back; their node ids may, with an empty directory.
+    /// The data directories of removed nodes, which can never rejoin. A node id can, with an empty directory.
     pub fn removed_directories(&self) -> &BTreeMap<DirectoryId, NodeId> {
         &self.removed
     }
@@ -197,7 +197,7 @@ impl MetadataImage {
         image
     }
 
-    /// The nodes that do not leave.
+    /// The nodes that are not being removed from the cluster.
     pub fn staying_nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes().filter(|node| node.intent != NodeIntent::Leaving)
     }
@@ -287,7 +287,7 @@ impl MetadataImage {
     }
 
     /// Checks the limits for a resized topic, and returns its new owner. A user who enlarges a topic becomes its owner,
-    /// and so cannot use up the creator's share.
+    /// so the growth is not charged to the creator's share of the limits.
     pub(super) fn check_change(
         &self,
         topic: &Topic,
@@ -301,7 +301,7 @@ impl MetadataImage {
         Ok(owner)
     }
 
-    /// Whether a topic of this owner may change its size.
+    /// Checks that the metadata limits allow a topic of `owner` to go from size `before` to `after`.
     pub(super) fn check_room(&self, owner: Option<UserId>, before: Footprint, after: Footprint) -> Result<(), Refusal> {
         let text = after.text_bytes.saturating_sub(before.text_bytes);
         if text > 0 && !self.topics.text_bytes.has_room(owner, text, CONFIG_TEXT_BYTES_MAX) {
@@ -355,7 +355,7 @@ impl Topics {
 }
 
 impl Topic {
-    /// Splits the partitions into runs, ordered by index.
+    /// Splits the partitions, in index order, into runs with consecutive group ids.
     pub(super) fn runs(&self) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for (partition, index) in self.partitions.iter().zip(0..) {

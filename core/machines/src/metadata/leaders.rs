@@ -34,7 +34,7 @@ pub struct Leader {
     pub leads: bool,
     /// Nodes whose replicas keep up, the leader's own included; sorted.
     pub in_sync: Vec<NodeId>,
-    /// The replicas that vote, or may vote after a change that is under way.
+    /// The replicas that are voters, or may be after the membership change in progress.
     pub voters: Vec<ReplicaId>,
 }
 
@@ -65,7 +65,7 @@ impl Leaders {
         Self { own, known: BTreeMap::new(), unsent: BTreeSet::new(), generation: 0 }
     }
 
-    /// The latest record of a group. It outlives the leadership, so clients never see the leader epoch decrease.
+    /// A group's latest announcement. Kept after the leader steps down, so that the leader epoch never decreases.
     pub fn record(&self, group: GroupId) -> Option<&Leader> {
         self.known.get(&group)
     }
@@ -148,7 +148,7 @@ impl Leaders {
         self.messages(records.filter(|(_, leader)| leader.node == self.own))
     }
 
-    /// Everything this node leads, for a node that just connected.
+    /// Messages that announce all groups that this node leads, for a peer that just connected.
     pub fn digest(&self) -> Vec<Bytes> {
         let own = self.known.iter().filter(|(_, leader)| leader.node == self.own && leader.leads);
         self.messages(own.map(|(group, leader)| (*group, leader)))

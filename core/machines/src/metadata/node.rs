@@ -42,9 +42,10 @@ record! {
     pub enum NodeIntent {
         Active = 0,
         Cordoned = 1,
-        /// The node hands its leaderships over, and is not replaced while it is down. Ends with its next start.
+        /// The node transfers its leaderships, and is not replaced while down. Its next start ends the maintenance.
         Maintenance = 2,
-        /// Its replicas and its vote move to other nodes. Then the controller removes it.
+        /// The node's replicas and its role as metadata voter move to other nodes. Then the controller removes the
+        /// node.
         Leaving = 3,
     }
 }
@@ -60,7 +61,7 @@ pub struct Registration {
     pub peer_address: String,
     /// See [`NodeConfig::capacity`].
     pub capacity: Option<NonZeroU32>,
-    /// `None`: not known.
+    /// The size of the node's disk, if known.
     pub disk_bytes: Option<NonZeroU64>,
     /// The feature levels that its build supports.
     pub levels: RangeInclusive<FeatureLevel>,

@@ -1,9 +1,9 @@
 //! Which groups would have no majority if some nodes stopped.
 //!
-//! A pure function of the image and of what leaders announce. Only a group's own replicas know its voters during a
-//! move, so every replica that may be a voter counts as one. Invariant: a group outside of the outage keeps a majority
-//! of its present voters, and of those that its move or a node removal leads to. Does not check the two halves of a
-//! joint configuration one by one, and does not prevent a stop.
+//! A pure function of the image and of the leaders' announcements. Only a group's own replicas know its voters during a
+//! move, so every replica that may be a voter counts as one. Invariant: a group that is not reported keeps a majority
+//! of its current voters, and of its voters after a pending move or node removal. Does not check the two halves of a
+//! joint configuration separately, and does not prevent a node from stopping.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,19 @@ use super::{MetadataImage, Node};
 pub struct Facts<'a> {
     /// The nodes of the voters that a group's leader reports as in sync. Empty without a leader.
     pub in_sync: &'a dyn Fn(GroupId) -> Vec<NodeId>,
-    /// The local view, which notices a failure seconds before the image does.
+    /// Whether this node is connected to a node. Shows a failure seconds before the metadata image does.
     pub is_connected: &'a dyn Fn(NodeId) -> bool,
-    /// The applied voters of the metadata group. The image has only their target.
+    /// The metadata group's voters in its applied Raft membership. The image has only the target voters.
     pub metadata_voters: Vec<NodeId>,
 }
 
-/// The groups that a stop would leave without a majority. Nodes in maintenance count as stopped.
+/// The groups that would lose their majority if some nodes stopped. Nodes in maintenance count as stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outage {
     pub groups: BTreeSet<GroupId>,
     /// Other nodes of these groups that are down, behind or in maintenance.
     pub missing: BTreeSet<NodeId>,
-    /// A group has too few other replicas, whatever their state.
+    /// Some group would lack a majority even if all of its replicas on other nodes were healthy.
     pub has_too_few_replicas: bool,
 }
 
@@ -43,14 +43,14 @@ struct Group {
 struct Stop<'a> {
     facts: &'a Facts<'a>,
     stopping: BTreeSet<NodeId>,
-    /// The nodes that are up, do not stop, and are not in maintenance.
+    /// The nodes that are up, are not about to be stopped, and are not in maintenance.
     available: BTreeSet<NodeId>,
-    /// The nodes that do not leave the cluster.
+    /// The nodes that are not being removed from the cluster.
     staying: Vec<NodeId>,
 }
 
 impl Outage {
-    /// Ignores nodes of `stopping` that are down already, or are not members.
+    /// Computes the outage from stopping the nodes in `stopping`. Ignores nodes that are already down or not members.
     pub fn of(image: &MetadataImage, facts: &Facts<'_>, stopping: &BTreeSet<NodeId>) -> Self {
         let may_run = |node: &&Node| node.is_live() || (facts.is_connected)(node.id);
         let is_available = |node: &&Node| {
@@ -92,7 +92,7 @@ impl Stop<'_> {
         let (available, away): (Vec<NodeId>, Vec<NodeId>) =
             group.members.iter().partition(|node| self.available.contains(node));
         let (present, behind): (Vec<NodeId>, Vec<NodeId>) = available.iter().partition(|node| in_sync.contains(node));
-        // If all voters are accounted for, an out-of-sync replica must be a learner or already removed.
+        // The group has at most `largest` voters. Out-of-sync replicas beyond that are learners or already removed.
         let largest = group.settled.max(group.target.len());
         let voters_behind = behind.len().min(largest.saturating_sub(in_sync.len()));
         let absent = away.len() + voters_behind;

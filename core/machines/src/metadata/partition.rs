@@ -19,16 +19,16 @@ pub struct Partition {
     pub replicas: Vec<Replica>,
     /// The version number of the target assignment.
     pub assignment: AssignmentNumber,
-    /// The number of the last target that a move has reached.
+    /// The version number of the last target assignment that a move has completed.
     pub settled: AssignmentNumber,
     /// The group's initial replicas. Empty until the target first differs from them.
     pub created: Vec<Replica>,
     pub moving: Option<Box<Move>>,
-    /// An operator chose its nodes. The balancer moves it only off nodes that leave or are dead.
+    /// An operator chose the partition's nodes, so the balancer moves it only off leaving or dead nodes.
     pub is_pinned: bool,
     /// When the balancer last moved the partition to relieve a disk.
     pub moved_for_disk: Option<Wall>,
-    /// When the balancer last moved the partition for traffic, and the node that this relieved.
+    /// When the balancer last moved the partition to reduce a node's traffic, and which node that was.
     pub moved_for_traffic: Option<(Wall, NodeId)>,
     /// The replication factor before a node removal lowered it. An operator's reassignment clears it.
     pub factor_before_removal: Option<u8>,
@@ -65,7 +65,7 @@ record! {
         Operator = 2,
         /// The partition returns to the nodes that it had before a move.
         Cancellation = 3,
-        /// The topic follows the default replication factor.
+        /// The topic uses the default replication factor, which grows with the cluster.
         Factor = 4,
         Racks = 5,
         Disk = 6,
@@ -81,7 +81,7 @@ record! {
 }
 
 impl MoveCause {
-    /// Whether the move does not wait for moves with other causes.
+    /// Whether such a move starts without waiting for moves with other causes.
     pub fn is_urgent(self) -> bool {
         self <= Self::Removal
     }
@@ -123,7 +123,7 @@ impl Partition {
         !self.created.is_empty()
     }
 
-    /// The nodes of the target.
+    /// The nodes of the target assignment.
     pub fn nodes(&self) -> Vec<NodeId> {
         self.replicas.iter().map(|replica| replica.node).collect()
     }
@@ -143,7 +143,7 @@ impl Partition {
         self.replicas.iter().chain(self.leaving())
     }
 
-    /// Whether the target names the node.
+    /// Whether the target assignment includes the node.
     pub fn is_on(&self, node: NodeId) -> bool {
         self.replicas.iter().any(|replica| replica.node == node)
     }
@@ -154,7 +154,7 @@ impl Partition {
         self.all_replicas().find(here).map(|replica| replica.id)
     }
 
-    /// Whether the image proves that the group is done with this replica for good. False if it predates the replica.
+    /// Whether the group will never need this replica again. False if the metadata image is older than the replica.
     pub fn has_retired(&self, replica: Replica) -> bool {
         if planted!(DeletedBeforeSettled) && self.leaving().contains(&replica) {
             return true;
@@ -165,7 +165,7 @@ impl Partition {
         }
     }
 
-    /// Sets the target. The caller gives it a number.
+    /// Sets the target assignment. The caller must update the assignment number.
     pub(super) fn assign(&mut self, replicas: Vec<Replica>) {
         let is_reorder =
             replicas.len() == self.replicas.len() && replicas.iter().all(|new| self.replicas.contains(new));
@@ -179,7 +179,7 @@ impl Partition {
         }
     }
 
-    /// Replaces the target's replica on the same node.
+    /// In the target assignment, replaces the replica on the node of `new` with `new`.
     pub(super) fn replace(&mut self, new: Replica) {
         self.assign(self.replicas.iter().map(|old| if old.node == new.node { new } else { *old }).collect());
     }

@@ -32,7 +32,7 @@ impl Demand {
         Self(Kind::Numbers { partitions, replication_factor }, Chosen::Factor)
     }
 
-    /// The client named no replication factor, and this is the default.
+    /// A request without a replication factor from the client; `replication_factor` is the default.
     pub fn default_factor(partitions: i32, replication_factor: i16) -> Self {
         Self(Kind::Numbers { partitions, replication_factor }, Chosen::Nothing)
     }
@@ -247,8 +247,8 @@ impl Plan {
             let best = free.min_by_key(|&place| {
                 let shared = chosen.iter().filter(|other| self.racks[**other] == self.racks[place]).count();
                 let load = self.replicas[place];
-                // The first replica prefers nodes with few leaders, and the others nodes with many. That leaves room
-                // for the next topic on the nodes with few leaders.
+                // Put the preferred leader on a node that leads few partitions, and the followers on nodes that lead
+                // many. The nodes that lead few then keep room for the next topic's leaders.
                 let leads = self.leaders[place].total;
                 let by_leaders = if chosen.is_empty() { leads } else { usize::MAX - leads };
                 (shared, load.topic, load.total, by_leaders, self.tie(number, place))
@@ -273,7 +273,7 @@ impl Plan {
             let Some(path) = self.uneven_replicas() else { return };
             for Move { partition, from, to } in path {
                 if !self.may_move(&self.partitions[partition], from, to) {
-                    // An earlier step moved another replica of the same partition: the next search sees that.
+                    // An earlier step moved another replica of this partition, so the path is stale. Search again.
                     break;
                 }
                 let rank = self.partitions[partition].iter().position(|place| *place == from);
@@ -376,7 +376,7 @@ impl Plan {
         None
     }
 
-    /// A generous bound on the rounds of evening, so that it ends for any rack layout.
+    /// A generous limit on the balancing rounds, so that placement terminates for any rack layout.
     fn rounds(&self) -> usize {
         4 * self.nodes.len() + 16
     }

@@ -169,7 +169,7 @@ impl Refusal {
             | Self::NodeRemoved(_)
             | Self::NodeIdTaken(_)
             | Self::CannotJoin(_) => ErrorCode::DuplicateBrokerRegistration,
-            // Retriable: the other process may soon be marked as down.
+            // Retriable: the other process that uses this node id may soon be marked as down.
             Self::DirectoryInUse { .. } => ErrorCode::BrokerNotAvailable,
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
             Self::InvalidEndpoint => ErrorCode::InvalidRegistration,

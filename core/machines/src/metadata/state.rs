@@ -45,7 +45,7 @@ pub struct MetadataState {
 /// The decisions of `kauri recover` for data directories that were restored from disk snapshots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restore {
-    /// The groups that continue from one copy, and the replicas that each has excluded.
+    /// For each group that is restored from a single replica, the other replicas that were excluded.
     pub excluded: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
 }
 
@@ -55,13 +55,13 @@ pub enum MetadataIntent {
     FormCluster,
 }
 
-/// A margin for elections that the node which deletes a topic has not seen yet.
+/// New topics start this many terms above a deleted topic's last known term, to allow for unseen elections.
 const TERMS_SKIPPED: u64 = 16;
-/// Leader epochs have 31 bits.
+/// Leaves room for later terms, which must fit into a leader epoch of 31 bits.
 const FIRST_TERM_MAX: u64 = 1 << 30;
 /// Far more ids than a lost log can have allocated, and a tiny part of the id space.
 const IDS_SKIPPED: u64 = 1 << 32;
-/// More ids than a cluster allocates on average. The 43 bits of a producer id last for 69 years at this rate.
+/// Above any cluster's average rate of id allocation. The 43 bits of a producer id last 69 years at this rate.
 const IDS_SKIPPED_PER_SECOND: i64 = 4000;
 /// A clock that is far ahead must not use up the ids.
 const SECONDS_SKIPPED_MAX: i64 = 365 * 24 * 3600;
@@ -90,7 +90,7 @@ impl MetadataState {
         &self.image
     }
 
-    /// Skips all ids that lost log entries after this state may have allocated.
+    /// Advances the id counters past all ids that later, lost log entries may have allocated.
     pub fn skip_ids(&mut self) {
         self.next_replica = self.next_replica.saturating_add(IDS_SKIPPED);
         self.next_producer_id = self.next_producer_id.saturating_add(IDS_SKIPPED.cast_signed());
@@ -154,8 +154,8 @@ impl MetadataState {
         Ok(())
     }
 
-    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890). A new
-    /// cluster also gets the highest feature level of its founders, when the last of them has registered.
+    /// Raises `transaction.version` to what all nodes serve. Clients check nothing but this feature (KIP-890). Once all
+    /// initial nodes of a new cluster have registered, also sets the highest feature level that they support.
     pub(super) fn finalize_features(&mut self) {
         let served = |node: &Node| node.registration.as_ref().map_or(0, |known| known.transaction_version);
         let by_all = self.image.nodes().map(served).min().unwrap_or(0);
@@ -221,14 +221,14 @@ impl MetadataState {
         let removed = Arc::make_mut(&mut self.image.topics).remove(topic);
         let deleted = Arc::make_mut(&mut self.image.deleted);
         removed.runs().into_iter().for_each(|run| deleted.insert(run.first, run.last));
-        // A node that has just started or is cut off may know no leader of the topic.
+        // The proposer may know no term of the topic if it just started or is cut off, so include the initial terms.
         let last_term = removed.partitions.iter().map(|partition| partition.first_term).fold(last_term, Term::max);
         let next = last_term.0.saturating_add(TERMS_SKIPPED).min(FIRST_TERM_MAX);
         self.first_term = self.first_term.max(Term(next));
         true
     }
 
-    /// New partitions with replicas on these nodes, which are members; the preferred leaders first.
+    /// Creates one partition for each list of nodes. The nodes must be members, with the preferred leader first.
     pub(super) fn new_partitions(&mut self, nodes: &[Vec<NodeId>], are_pinned: bool) -> Vec<Partition> {
         let new_partition = |nodes: &Vec<NodeId>| {
             let group = GroupId(self.next_group);
@@ -259,7 +259,7 @@ impl MetadataState {
             if !known || nodes.len() != replicas {
                 return Err(changed(Refusal::InvalidReplicaAssignment));
             }
-            // Placement avoids such a node too, so that only a race or an explicit assignment ends here.
+            // Placement already avoids these nodes, so only a race or an explicit assignment fails here.
             if let Some(node) = nodes.iter().find(|node| is_closed(self.image.nodes[node].intent)) {
                 return Err(changed(Refusal::NodeNotActive(*node)));
             }
@@ -302,7 +302,7 @@ impl StateMachine for MetadataState {
         let command = MetadataCommand::decode(entry.header.kind, &entry.data)
             .expect("committed commands were encoded by a leader of a level that this replica understands");
         let version = ImageVersion(entry.index.0);
-        // One of these commands is the first that a node sends after its start.
+        // A node's first command after it starts is one of these, so ids are skipped before a restored node gets any.
         if matches!(
             command,
             MetadataCommand::RegisterNode(_)

@@ -146,7 +146,7 @@ pub struct TopicDefaults(pub(super) Arc<BTreeMap<&'static str, String>>);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicConfigs {
     explicit: BTreeMap<&'static str, String>,
-    /// Not encoded: the metadata image holds them once.
+    /// The cluster's defaults. Not encoded with each topic, because the metadata image stores them once.
     defaults: TopicDefaults,
 }
 
@@ -180,7 +180,7 @@ impl TopicConfigs {
         Self { explicit: BTreeMap::new(), defaults: self.defaults.clone() }
     }
 
-    /// A copy with the cluster's defaults as overrides, for records that are read without an image.
+    /// A copy with the cluster's defaults turned into overrides, so that it is complete without a metadata image.
     pub(super) fn flattened(&self) -> Self {
         let values = self.defaults.0.iter().chain(&self.explicit).map(|(name, value)| (*name, value.clone()));
         Self { explicit: values.collect(), defaults: TopicDefaults::default() }

@@ -1,20 +1,20 @@
 //! Which nodes vote in the metadata group.
 //!
-//! A pure function of the image. Invariant: the number of voters falls only when too few nodes stay, and the leaving
-//! nodes are empty or dead. Does not change the group's membership: its leader follows the image.
+//! A pure function of the image. Invariant: the number of voters falls only when too few nodes remain, and the leaving
+//! nodes have no replicas or are dead. The group's leader, not this module, changes the Raft membership.
 
 use kauri_base::ids::NodeId;
 
 use super::{MetadataImage, Node, NodeIntent};
 
-/// The voters that the group should have, in the order of their ids. `is_dead`: the node has been down for long.
+/// The target voters of the metadata group, sorted by id. `is_dead` tells whether a node has long been down.
 ///
 /// A cluster that has changed its size gets one voter for up to two nodes, three for up to six, and five beyond. Until
 /// then it keeps the configured number.
 pub fn choose_voters(image: &MetadataImage, is_dead: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let staying = image.staying_nodes().count();
     let current = image.nodes().filter(|node| node.voter).count();
-    // A removal can take hours or be undone, and the group must survive a failure meanwhile.
+    // Leaving nodes with replicas still count: a removal can take hours, and the group must stay fault tolerant.
     let leaving = image.nodes().filter(|node| node.intent == NodeIntent::Leaving);
     let draining = leaving.filter(|node| !is_dead(node.id) && image.replicas_on(node.id) > 0).count();
     let mut left: Vec<&Node> =

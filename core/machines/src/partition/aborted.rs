@@ -1,8 +1,8 @@
 //! The aborted transactions of a partition, which read_committed consumers skip (KIP-98).
 //!
-//! The state lists the newest ones. When the list is long enough, the next abort marker stores it in the log, after the
-//! value that Kafka defines. The state then keeps two offsets of that *page*. Pages are replicated, repaired and
-//! deleted with the log, so there is no index file.
+//! The replicated state lists the newest ones. When the list is long enough, it is appended to the value of the next
+//! abort marker in the log, as a *page* of the index. The state then keeps only the page's offset range. Pages are
+//! replicated, repaired and deleted with the log, so there is no index file.
 //!
 //! Invariant: each abort marker from `known_from` on is in the list or one page. No page lists a marker after itself.
 
@@ -18,10 +18,10 @@ use kauri_protocol::records::{BatchBuilder, BatchKind, BatchView, Compression, P
 
 use crate::participant::Marker;
 
-/// Pages of aborted transactions per partition, for 100 million in all. At this limit the partition opens no
-/// transaction until records are deleted.
+/// The most index pages per partition, enough for 100 million aborted transactions. At this limit the partition refuses
+/// new transactions until records are deleted.
 const ABORTED_PAGES_MAX: usize = 200_000;
-/// Kafka's value of a marker: a version and the coordinator's epoch.
+/// The size of a transaction marker's value in Kafka's format: a version and the coordinator's epoch.
 const MARKER_VALUE_BYTES: usize = 6;
 
 record! {
@@ -35,9 +35,9 @@ record! {
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Page {
-        /// The smallest first offset in the page.
+        /// The lowest start offset of the aborted transactions in this index page.
         first: Offset,
-        /// The offset of the marker that stores the page, which is also the page's last entry.
+        /// The offset of the abort marker that stores this index page. Its transaction is the page's last entry.
         marker: Offset,
     }
 
@@ -56,7 +56,7 @@ impl Aborted {
         self.marker >= offsets.start && self.first < offsets.end
     }
 
-    /// The page in the marker at `offset`. `None` if `batch` is not that marker.
+    /// Reads the aborted transactions stored in the abort marker at `offset`. `None` if `batch` is not that marker.
     pub fn read_page(batch: Bytes, offset: Offset) -> Option<Vec<Self>> {
         let batch = BatchView::new(batch).ok()?;
         if batch.header().base_offset != offset.0 || !batch.header().attributes.is_control() {
@@ -68,8 +68,8 @@ impl Aborted {
 }
 
 impl AbortedIndex {
-    /// The listed transactions that overlap the offsets, and the offsets of the pages that may hold more.
-    /// `None` if the index no longer goes back that far.
+    /// The aborted transactions in memory that overlap `offsets`, and the offsets of the index pages in the log that
+    /// may hold more. `None` if the index no longer goes back that far.
     pub fn find(&self, offsets: &Range<Offset>) -> Option<(Vec<Aborted>, Vec<Offset>)> {
         if offsets.start < self.known_from {
             return None;
@@ -86,7 +86,7 @@ impl AbortedIndex {
         self.pages.len() >= ABORTED_PAGES_MAX
     }
 
-    /// Returns the page that the transaction's marker has to hold; usually it is empty.
+    /// Adds an aborted transaction. If that fills an index page, returns the page's entries to store in its marker.
     pub(super) fn insert(&mut self, aborted: Aborted, page_rows: u16) -> Vec<Aborted> {
         self.newest.push(aborted);
         if self.newest.len() < page_rows.into() {

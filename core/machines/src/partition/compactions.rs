@@ -27,7 +27,7 @@ impl Compactions {
         self.newest
     }
 
-    /// How far a leader had compacted its log when it decided on the newest compaction.
+    /// The end offset of the last completed compaction. One counts as complete when the leader proposes the next.
     pub fn completed(&self) -> Offset {
         self.decided.back().map_or(self.newest.tombstones, |(until, _)| *until)
     }

@@ -41,8 +41,8 @@ impl LeaderEpochs {
         self.0.drain(..begun.saturating_sub(1));
     }
 
-    /// The largest epoch with records up to `epoch`, or else `epoch` itself, and its end offset (KIP-320). `next` is
-    /// the log end offset.
+    /// The latest epoch at or below `epoch` that has records (`epoch` itself if none does), and its end offset
+    /// (KIP-320). `next` is the log end offset.
     pub fn end_of(&self, epoch: LeaderEpoch, next: Offset) -> (LeaderEpoch, Offset) {
         let behind = self.0.partition_point(|&(known, _)| known <= epoch);
         let found = self.0[..behind].last().map_or(epoch, |&(known, _)| known);

@@ -19,7 +19,7 @@ use kauri_base::{
 };
 use kauri_protocol::{error::ErrorCode, records::Producer};
 
-/// How often a batch is refused because earlier ones may still arrive. Clients back off for 100, 200 and 400 ms.
+/// How often a batch after a sequence gap is refused before the gap is final. Clients wait 100, 200 and 400 ms.
 const SEQUENCE_GAP_REFUSALS: u8 = 3;
 /// Batches kept per producer: enough for the current leader and three before it.
 const REMEMBERED_BATCHES_MAX: usize = 4 * PRODUCER_BATCHES;
@@ -42,7 +42,7 @@ record! {
         sequence: i32,
         /// How often the first batch after the gap was refused.
         refusals: u8,
-        /// The number of later batches since the last attempt of the first batch after the gap.
+        /// How many later batches have arrived since the client last sent the batch that starts at `sequence`.
         behind: u8,
         last: Wall,
     }
@@ -163,8 +163,8 @@ impl Producers {
         }
         gap.last = stamp;
         if gap.sequence != sequence {
-            // More batches than can be in flight: the client has given up the first one, so the gap stays. Its later
-            // batches may each expire before they were repeated often enough. This error makes it begin a new epoch.
+            // More later batches arrived than can be in flight, so the client has abandoned the first batch after the
+            // gap. The later ones may also expire before enough retries, so make the client begin a new epoch.
             if usize::from(gap.behind) >= PRODUCER_BATCHES {
                 return OUT_OF_ORDER;
             }
@@ -178,7 +178,7 @@ impl Producers {
         gap.refusals += 1;
         sometimes!(SequenceGapRefused);
         if self.gaps.len() > PRODUCERS_MAX {
-            // An evicted producer only needs a few more retries.
+            // Evicting a gap is harmless: its producer only needs a few more retries.
             self.gaps.pop_first();
         }
         TOO_EARLY
@@ -224,7 +224,7 @@ impl Producers {
         });
     }
 
-    /// Evicts the oldest producer beyond [`PRODUCERS_MAX`]. `is_spared` must hold for fewer producers than that.
+    /// Evicts the oldest producer if there are over [`PRODUCERS_MAX`]. `is_spared` must exempt fewer than that many.
     pub fn forget_surplus(&mut self, is_spared: impl Fn(ProducerId) -> bool) {
         if self.by_id.len() > PRODUCERS_MAX {
             let oldest = *self.by_age.iter().find(|(_, id)| !is_spared(*id)).expect("few are spared");
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn batches_after_a_gap_are_refused_until_it_is_filled() {
         let mut producers = Producers::default();
-        // 0 to 3 were refused elsewhere; the client has these in flight.
+        // Another node refused sequences 0 to 3; the client still has 4 to 7 in flight.
         for sequence in [4, 5, 6, 7] {
             assert_eq!(producers.judge_one(0, sequence), TOO_EARLY);
         }

@@ -3,8 +3,8 @@
 //! The replicated state does not see such a batch. If the producer's later batches kept reaching the log, the state
 //! would treat the sequence gap as final (see [`super::producers`]). So the leader refuses those as well.
 //!
-//! Invariant: one refusal holds back no more batches than a producer can have in flight after it, so a producer that
-//! gave the batch up is not blocked.
+//! Invariant: after one refusal, the leader refuses at most as many later batches as a producer can have in flight. So
+//! a producer that has abandoned the refused batch is not blocked.
 
 use std::collections::BTreeMap;
 

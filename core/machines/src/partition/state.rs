@@ -21,15 +21,15 @@ use crate::{
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
 };
 
-/// A partition remembers a marker at least this long, whatever `producer.id.expiration.ms` says.
+/// A transaction marker is remembered at least this long, regardless of `producer.id.expiration.ms`.
 const MARKER_MEMORY: Duration = Duration::from_secs(900);
 
 record! {
-    /// The commands of a partition. Kinds and bytes are on every replica's disk.
+    /// The commands of a partition. Their tags and encodings are part of the on-disk format.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum PartitionCommand {
-        /// One record batch, as the producer sent it. If its header names a wrong largest timestamp, the entry carries
-        /// the right one as its correction.
+        /// One record batch, as the producer sent it. If the maximum timestamp in the batch header is wrong, the Raft
+        /// entry also carries the correct one.
         Append(Bytes) = APPEND,
         /// Sets the topic settings that affect apply.
         Configure { version: ImageVersion, config: ApplyConfig } = 2,
@@ -39,7 +39,7 @@ record! {
         AdvanceLogStart { to: Offset } = 4,
         /// Advances the compaction point.
         Compact(Compaction) = 5,
-        /// Writes a marker if the transaction is open here. The [`AbortedIndex`] fills a page at `page_rows`.
+        /// Writes a marker if the transaction is open here. `page_rows` is the page size of the [`AbortedIndex`].
         EndTransaction { marker: Marker, page_rows: u16 } = 6,
     }
 
@@ -288,11 +288,12 @@ impl PartitionState {
             let interrupts = open.is_some() && verdict == Verdict::Accept;
             return if interrupts { Verdict::Reject(ErrorCode::InvalidTxnState) } else { verdict };
         };
-        // After a restore, the open transaction may be a lost one with the same epoch and sequence numbers.
+        // Compare transaction numbers: after a restore, a stale open transaction may have the same epoch and sequences.
         let first = open.filter(|open| open.tag.number == tag.number).map(|open| open.written);
         match verdict {
             Verdict::Reject(ErrorCode::InvalidProducerEpoch) => verdict,
-            // The stored batch is of an earlier, possibly aborted transaction. Kafka acknowledges and loses this one.
+            // The match is from an earlier, possibly aborted transaction. Kafka would acknowledge and lose the new
+            // batch.
             Verdict::Duplicate { base_offset, .. }
                 if !self.transactions.has_ended(producer.id, tag.number)
                     && first.is_none_or(|first| base_offset < first) =>
@@ -355,7 +356,7 @@ fn is_spared(transactions: &Transactions<Offset>, producer: ProducerId) -> bool 
     transactions.get(producer).is_some() && !planted!(OpenProducerExpires)
 }
 
-/// Markers expire with idle producers, but not while a batch that was admitted before them may be in flight.
+/// The expiry cutoff for markers: that of idle producers, but old enough that no earlier batch is still in flight.
 fn markers_before(idle_before: Wall, now: Wall) -> Wall {
     idle_before.min(Wall(now.0.saturating_sub(MARKER_MEMORY.as_millis() as i64)))
 }
@@ -398,9 +399,10 @@ impl StateMachine for PartitionState {
             PartitionCommand::Compact(next) => {
                 if next.until <= self.compactable_end() {
                     self.compactions.decide(next, entry.header.stamp);
-                    // Compaction may remove all of a batch's records that have a timestamp.
+                    // Record the write time for retention: compaction may leave a batch with only records that have no
+                    // timestamp.
                     self.write_times.mark(self.next_offset, entry.header.stamp);
-                    // Not up to `until`: a replica needs the index until it has compacted its own log.
+                    // Do not trim up to `until`: each replica needs those aborted transactions to compact its own log.
                     self.aborted.forget_before(self.compactions.newest().tombstones);
                 }
             }

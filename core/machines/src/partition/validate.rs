@@ -31,7 +31,7 @@ pub struct Rules {
     pub timestamp_after_max_ms: i64,
     /// The topic is compacted.
     pub needs_keys: bool,
-    /// How many records a refusal may name. It names the first one in any case.
+    /// The most invalid records that an error response lists. The first one is always listed.
     pub record_errors_max: usize,
 }
 
@@ -39,7 +39,7 @@ pub struct Rules {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Valid {
     pub batch: Bytes,
-    /// The largest timestamp of its records, if the header names another.
+    /// The largest timestamp of the batch's records, if it differs from the one in the header.
     pub max_timestamp: Option<i64>,
 }
 

@@ -1,13 +1,13 @@
 //! When records without a timestamp were written, so that they can expire.
 //!
 //! Kafka takes the modification time of the segment file. That differs between replicas and changes with every move, so
-//! the partition's state keeps a few timestamps of its entries instead.
+//! the partition's state keeps a few (offset, time) *marks* instead.
 //!
 //! Invariant: all records below a mark's offset were written by its time. Dropping a mark only makes them look younger.
 
 use kauri_base::{ids::Offset, time::Wall};
 
-/// A record looks younger than it is by at most about a fifteenth of the time that the log spans.
+/// With this many marks, a record's age is underestimated by at most about 1/15 of the log's time span.
 const MARKS_MAX: usize = 32;
 
 record! {

@@ -93,7 +93,7 @@ where
         let wire = Bytes::from(wire);
 
         let ours: M = decode(&wire, version);
-        // Canonical: without unknown tags, and without tagged fields that have their default.
+        // Re-encoding gives canonical bytes: no unknown tags, and no tagged fields with their default value.
         let canonical = encode(&ours, version);
         assert_eq!(decode::<M>(&canonical, version), ours, "{case}");
 
@@ -101,7 +101,7 @@ where
         let theirs = O::decode(&mut rest, version).unwrap_or_else(|error| panic!("{case}: {error}\n{ours:?}"));
         assert!(rest.is_empty(), "{case}: {} bytes are left", rest.len());
         assert_eq!(encode_oracle(&theirs, version), canonical, "{case}");
-        // A tag that we number differently would be preserved as an unknown one.
+        // If we gave a field the wrong tag number, the oracle would keep it as an unknown tagged field.
         let unknown = format!("{theirs:?}").matches("unknown_tagged_fields: {").count();
         let none = format!("{theirs:?}").matches("unknown_tagged_fields: {}").count();
         assert_eq!(unknown, none, "{case}: {theirs:?}");
@@ -305,7 +305,7 @@ fn our_defaults_can_be_sent_in_every_version() {
                     assert_eq!(decode::<$message>(&encode(&$message::default(), version), version), $message::default())
                 };
             }
-            // Version 0 of Metadata has no null, which is our default: all topics.
+            // Our default topic list is null (all topics), which version 0 of Metadata cannot encode.
             if (api.key, version) != (ApiKey::Metadata, 0) {
                 each_request!(api.key, check);
             }
@@ -360,7 +360,7 @@ fn error_codes_agree() {
         };
         let ours = ErrorCode::from(code);
         assert_eq!(format!("{ours:?}"), format!("{theirs:?}").split('(').next().unwrap(), "{code}");
-        // Kafka made it retriable after the oracle's list was written: clients wait for the previous transaction.
+        // Kafka made CONCURRENT_TRANSACTIONS retriable after the oracle's list was written.
         if ours != ErrorCode::ConcurrentTransactions {
             assert_eq!(ours.is_retriable(), theirs.is_retriable(), "{ours}");
         }
@@ -390,7 +390,7 @@ mod records {
                     (!random.once_in(4)).then(|| Bytes::from(random.bytes(count)))
                 };
                 let (key, value) = (optional(&mut random), optional(&mut random));
-                // The oracle drops duplicate header keys, so these differ.
+                // Use distinct header keys, because the oracle drops duplicates.
                 let names: Vec<String> = (0..random.below(3)).map(|number| format!("header-{number}")).collect();
                 let values: Vec<Option<Bytes>> = names.iter().map(|_| optional(&mut random)).collect();
                 let headers: Vec<_> =

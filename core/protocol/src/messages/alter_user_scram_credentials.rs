@@ -27,7 +27,7 @@ structure! {
         mechanism: i8 [0..],
         iterations: i32 [0..],
         salt: Bytes [0..],
-        /// Enough to log in with: never log it.
+        /// This value is sufficient to authenticate, so never write it to a log.
         salted_password: Bytes [0..],
     }
 }

@@ -12,7 +12,7 @@ message! {
     pub struct ApiVersionsRequest {
         client_software_name: Str [3.., ignorable],
         client_software_version: Str [3.., ignorable],
-        /// The cluster and the node that the client means to reach, both or none (KIP-1242).
+        /// The cluster that the client expects to reach. Set together with `node_id`, or not at all (KIP-1242).
         cluster_id: Option<Str> [5.., ignorable],
         node_id: i32 [5.., ignorable] = -1,
     }

@@ -19,9 +19,9 @@ message! {
         /// Whether the metadata group would lose its majority.
         includes_metadata: bool [0..],
         topics: Vec<UnavailableTopic> [0..],
-        /// Other nodes of these groups that are down, behind or in maintenance.
+        /// The other nodes of the affected groups that are down, lagging or in maintenance.
         missing_node_ids: Vec<i32> [0..],
-        /// A group has too few other replicas, whatever their state.
+        /// Some group would lack a majority even if all of its replicas on other nodes were healthy.
         has_too_few_replicas: bool [0..],
     }
 }

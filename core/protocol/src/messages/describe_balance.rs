@@ -51,7 +51,7 @@ structure! {
         /// Includes replicas that are being added or removed.
         replicas: i32 [0..],
         leaders: i32 [0..],
-        /// The partitions that have no other replica to lead them.
+        /// The number of this node's partitions that have no other replica to take over as leader.
         sole_replicas: i32 [0..],
         bytes: i64 [0..],
         /// The size of the node's file system; -1 if unknown.
@@ -59,7 +59,7 @@ structure! {
         usable_bytes: i64 [0..] = -1,
         /// The node that replaces this one, or -1.
         successor_id: i32 [0.., tag 0] = -1,
-        /// Record bytes per second, in and out, with the preferred leaders in place; -1 if not measured yet.
+        /// Record bytes per second, in and out, if every partition had its preferred leader; -1 if not measured yet.
         traffic: i64 [0.., tag 1] = -1,
         /// The node is in maintenance while its intent is `cordoned` or `leaving`.
         is_also_in_maintenance: bool [0.., tag 2],

@@ -7,7 +7,7 @@ message! {
     DescribeClientQuotas request -> DescribeClientQuotasResponse
     pub struct DescribeClientQuotasRequest {
         components: Vec<QuotaComponent> [0..],
-        /// Excludes entities with a type that no component names.
+        /// Excludes entities that have an entity type which the filter's components do not mention.
         strict: bool [0..],
     }
 }
@@ -43,7 +43,7 @@ structure! {
 structure! {
     pub struct QuotaEntity {
         entity_type: Str [0..],
-        /// `None` is the default of its type.
+        /// `None` means the default entity of this type, such as the default user.
         entity_name: Option<Str> [0..],
     }
 }

@@ -45,7 +45,7 @@ structure! {
         name: Str [0..],
         value: Option<Str> [0..],
         read_only: bool [0..],
-        /// 1 is set for the topic, 4 set in the broker's file, 5 the default.
+        /// The value's source: 1 is the topic, 4 the broker's file, 5 the default.
         config_source: i8 [1.., ignorable] = -1,
         is_sensitive: bool [0..],
         synonyms: Vec<DescribeConfigsSynonym> [1.., ignorable],

@@ -3,7 +3,7 @@
 use crate::error::ErrorCode;
 use crate::wire::Str;
 
-/// The topic name of the metadata group, which has partition 0, as in DescribeQuorum.
+/// The topic name under which the metadata group is reported, as partition 0. DescribeQuorum uses the same.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
 
 message! {
@@ -56,13 +56,13 @@ structure! {
         is_leader: bool [0..],
         /// The replica is inactive, because it cannot apply an entry.
         is_held: bool [0..],
-        /// The replica needs an entry that no member has intact.
+        /// The replica needs a log entry of which no member has an intact copy.
         has_lost_entry: bool [0..],
-        /// The group has no leader, because no majority of the running voters shares a history.
+        /// The group has no leader, because the running voters' logs have diverged and no majority of them agrees.
         has_conflict: bool [0..],
         /// The nodes that should have a voter. Empty during a move.
         required_node_ids: Vec<i32> [0..],
-        /// The voters as of the applied entries. Empty until a new replica has been filled.
+        /// The voters in the applied membership. Empty until a new replica has received its initial state.
         voters: Vec<VoterReport> [0..],
         /// During a joint change, the group needs a majority of these too.
         outgoing_voters: Vec<VoterReport> [0..],
@@ -75,7 +75,7 @@ structure! {
         node_id: i32 [0..],
         /// The responding node can reach this voter.
         is_up: bool [0..],
-        /// Only a leader knows this.
+        /// Whether the voter is in sync. Known only if the responding replica is the leader.
         is_in_sync: bool [0..],
         /// The voter's node has a different data directory now.
         is_lost: bool [0..],

@@ -1,4 +1,4 @@
-//! DescribeTopicPartitions (75): topics in pages (KIP-966).
+//! DescribeTopicPartitions (75): describes topics and their partitions, with pagination (KIP-966).
 
 use crate::error::ErrorCode;
 use crate::wire::{Str, Uuid};

@@ -74,7 +74,7 @@ message! {
         /// 0 if there is no session.
         session_id: i32 [7..],
         responses: Vec<FetchableTopicResponse> [0..],
-        /// The addresses of the leaders that errors name (KIP-951).
+        /// The addresses of the current leaders that the partition errors refer to (KIP-951).
         node_endpoints: Vec<NodeEndpoint> [16.., tag 0, ignorable],
     }
 }

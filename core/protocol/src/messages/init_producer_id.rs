@@ -9,7 +9,7 @@ message! {
         /// `None` for a producer that is idempotent only.
         transactional_id: Option<Str> [0..],
         transaction_timeout_ms: i32 [0..],
-        /// The identity to continue with a higher epoch, or -1.
+        /// The existing producer id whose epoch should be bumped, or -1.
         producer_id: i64 [3..] = -1,
         producer_epoch: i16 [3..] = -1,
     }

@@ -150,7 +150,7 @@ macro_rules! declare_message_enums {
         })*
 
         $(impl TryFrom<$enum> for $message {
-            /// The message's actual API.
+            /// On a mismatch, the API that the message actually belongs to.
             type Error = ApiKey;
 
             #[inline]

@@ -10,7 +10,7 @@ message! {
         group_id: Str [0..],
         producer_id: i64 [0..],
         producer_epoch: i16 [0..],
-        /// -1 if only the transactional id fences the client.
+        /// -1 if the client is fenced only by its transactional id, and not by the group's generation.
         generation_id: i32 [3..] = -1,
         member_id: Str [3..],
         group_instance_id: Option<Str> [3..],

@@ -87,8 +87,8 @@ impl BatchView {
         [Bytes::copy_from_slice(&header), self.body()].into_iter().collect()
     }
 
-    /// The header for the same records from another producer identity, as after a bump of the epoch. Needs a valid
-    /// checksum, as [`BatchView::patch_header`] does.
+    /// A copy of the header with other producer fields, as needed after an epoch bump. The batch's checksum must be
+    /// valid, as for [`BatchView::patch_header`].
     #[must_use]
     pub fn restamp_producer(&self, producer: Producer) -> [u8; HEADER_BYTES] {
         let mut header = BatchHeader { producer, ..self.header };
@@ -126,7 +126,7 @@ impl Batches {
         Self { bytes, failed: false }
     }
 
-    /// Bytes that no returned batch covers.
+    /// The number of bytes after the last returned batch.
     #[must_use]
     pub fn remaining(&self) -> usize {
         self.bytes.len()

@@ -1,7 +1,7 @@
 //! The four compression codecs of record batches, with a limit on the decompressed size.
 //!
-//! Snappy data are in the framing of snappy-java, which Kafka's clients write, or bare, which some others do. LZ4 is
-//! the standard frame with independent blocks, the only kind Kafka's Java client reads. The libraries are behind the
+//! Snappy data have snappy-java's framing (from Kafka's clients) or no framing (from some other clients). LZ4 is the
+//! standard frame with independent blocks, the only kind Kafka's Java client reads. The libraries are behind the
 //! feature `compression`; zstd needs `libzstd` or `ruzstd` as well.
 
 use std::{fmt, io::BufRead};
@@ -132,16 +132,16 @@ mod libraries {
     const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
     const XERIAL_MAGIC_BYTES: usize = 8;
     const SNAPPY_BLOCK_BYTES: usize = 32 * 1024;
-    /// Snappy unpacks a block as a whole, and without a framing all records are one block.
+    /// Snappy decompresses a whole block at once, and in unframed data one block holds all records of the batch.
     const SNAPPY_BLOCK_BYTES_MAX: usize = 64 << 20;
     /// The maximum compression ratio of valid data: snappy encodes a 64-byte copy in three bytes.
     const SNAPPY_RATIO_MAX: usize = 22;
     /// The buffer size for streaming decompression, unless the format has its own blocks.
     const PIECE_BYTES: usize = 16 * 1024;
-    /// Compressed data follow; no name, no time, no hint about the level, unknown operating system (RFC 1952).
+    /// A minimal gzip header: deflate, no file name, time or level hint, unknown operating system (RFC 1952).
     const GZIP_HEADER: [u8; 10] = [0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-    // Reused, because creating a context costs more than a small batch. Resets keep the output deterministic.
+    // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
         static PACK_GZIP: RefCell<Option<Compress>> = const { RefCell::new(None) };
     }
@@ -190,7 +190,7 @@ mod libraries {
         Ok(output)
     }
 
-    /// The blocks of snappy data, as they are or in the framing of snappy-java.
+    /// Iterates over the blocks of snappy data, either unframed or in snappy-java's framing.
     struct SnappyBlocks<'a> {
         rest: &'a [u8],
         framed: bool,

@@ -13,7 +13,7 @@ pub(super) const LENGTH_OVERHEAD: usize = 12;
 /// Where the checksum's coverage begins.
 pub(super) const CHECKSUM_START: usize = 21;
 const MAGIC: i8 = 2;
-/// Length, attributes, timestamp delta, offset delta, key length, value length and header count of an empty record.
+/// One byte each for length, attributes, timestamp delta, offset delta, key length, value length, header count.
 const RECORD_BYTES_MIN: usize = 7;
 
 const COMPRESSION_MASK: i16 = 0x07;

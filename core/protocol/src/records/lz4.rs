@@ -1,8 +1,8 @@
 //! Reads the LZ4 frame of a record batch, block by block (LZ4 Frame Format 1.6).
 //!
 //! Accepts only what all Kafka clients read: one complete frame of independent blocks, without a dictionary. Invariant:
-//! time and memory follow the size of the data. The library's frame decoder clears a buffer of the declared block size
-//! for every frame, which is 4 MiB for a batch of a few bytes.
+//! time and memory are proportional to the data. The library's frame decoder is not used because it zeroes a buffer of
+//! the declared block size, up to 4 MiB, even for a tiny batch.
 
 use std::{
     hash::Hasher as _,

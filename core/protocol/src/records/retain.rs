@@ -1,6 +1,6 @@
 //! Visits the keys of a batch and removes records from it, for compaction.
 //!
-//! Invariant: retained records keep their bytes, offsets and timestamps, and the batch its first and last offset.
+//! Invariant: retained records keep their bytes, offsets and timestamps. The batch keeps its offset range.
 
 use std::ops::Range;
 

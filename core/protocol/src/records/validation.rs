@@ -6,7 +6,7 @@ use std::io::BufRead;
 
 use super::{BatchError, BatchHeader, BatchView, Compression, HEADER_BYTES, compression::BodyVisitor, varint};
 
-/// The largest block of LZ4, which is decompressed before its first byte is read.
+/// How far a decompressor can run ahead of the reader: the size of the largest LZ4 block.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 20;
 
 /// The summary of one validated record.
@@ -160,11 +160,11 @@ impl<B: BufRead> Fields<B> {
     fn varint_i32(&mut self) -> Result<i32, BatchError> {
         let before = self.left;
         let value = self.varint()?;
-        // Java's consumer throws on a sixth byte, even if the value fits.
+        // Java's consumer throws on a varint longer than five bytes, even if the value fits into 32 bits.
         i32::try_from(value).ok().filter(|_| before - self.left <= 5).ok_or(BatchError::InvalidVarint)
     }
 
-    /// Returns whether there is a value.
+    /// Skips a nullable byte string. Returns false if it is null.
     fn skip_nullable(&mut self) -> Result<bool, BatchError> {
         match self.varint_i32()? {
             -1 => Ok(false),

@@ -1,4 +1,4 @@
-//! zstd, by the library that the build has: the reference library in C, one in Rust, or none.
+//! zstd compression. Cargo features select the C reference library, a Rust library, or no support.
 //!
 //! Invariant: each library reads the other's output, and both refuse a frame that asks for a large window.
 
@@ -10,7 +10,7 @@ pub(super) use self::reference::{pack, unpack};
 pub(super) use self::rust::{pack, unpack};
 use super::{BatchError, Compression};
 
-/// zstd allocates the window that a frame asks for. No level of a usual client asks for more than 2²³ bytes.
+/// Limits the window that a frame can make zstd allocate. Common clients need at most 2²³ bytes at any level.
 #[cfg(any(feature = "libzstd", feature = "ruzstd"))]
 const WINDOW_LOG_MAX: u32 = 23;
 
@@ -25,7 +25,7 @@ mod reference {
     /// A context that grew beyond this, by a large batch or because a frame asked for a large window, is not kept.
     const KEPT_BYTES_MAX: usize = 1 << 20;
 
-    // Reused, because creating a context costs more than a small batch. Resets keep the output deterministic.
+    // Reused, since creating a context costs more than compressing a small batch. Resets keep output deterministic.
     thread_local! {
         static PACK: RefCell<Option<CCtx<'static>>> = const { RefCell::new(None) };
         static UNPACK: RefCell<Option<DCtx<'static>>> = const { RefCell::new(None) };
@@ -50,8 +50,8 @@ mod reference {
         })
     }
 
-    /// Compresses in one call, because zstd then knows the length: for a stream it clears tables of a megabyte and
-    /// more, however small the batch is.
+    /// Compresses in one call, so that zstd knows the input length. In streaming mode it would clear a megabyte or more
+    /// of tables, however small the batch is.
     pub(in crate::records) fn pack(body: &[u8], output: &mut Vec<u8>) -> Result<(), BatchError> {
         let mut packed = Vec::with_capacity(compress_bound(body.len()));
         PACK.with_borrow_mut(|kept| {

@@ -84,7 +84,7 @@ impl Keys {
     }
 }
 
-/// A salt or nonce as Kafka's Java tools make them: 130 of these bits in base 36.
+/// Formats 130 bits of `random` in base 36, as Kafka's Java tools do for a salt or nonce.
 ///
 /// # Panics
 ///
@@ -120,7 +120,7 @@ impl<'a> ClientFirst<'a> {
     pub fn parse(message: &'a [u8]) -> Option<Self> {
         let message = str::from_utf8(message).ok()?;
         let (acts_as, bare) = message.strip_prefix("n,")?.split_once(',')?;
-        // Nonces hold `=` and `;`, so only commas separate.
+        // Split only at commas, because a nonce may contain `=` and `;`.
         let mut fields = bare.split(',');
         let (name, nonce) = (fields.next()?.strip_prefix("n=")?, fields.next()?.strip_prefix("r=")?);
         let is_escaped = name.split('=').skip(1).all(|rest| rest.starts_with("2C") || rest.starts_with("3D"));
@@ -151,7 +151,7 @@ pub struct Challenge {
 }
 
 impl Challenge {
-    /// The server's last message, if the client's last one proves that it knows the password of these keys.
+    /// Verifies the proof in the client's final message against `keys`. If it is valid, returns the server's reply.
     #[must_use]
     pub fn verify(&self, message: &[u8], keys: &Keys) -> Option<String> {
         let (unproven, proof) = str::from_utf8(message).ok()?.rsplit_once(",p=")?;
@@ -160,7 +160,7 @@ impl Challenge {
         let proof = BASE64.decode(proof).ok().filter(|proof| proof.len() == self.hash.bytes())?;
         let sign = |key: &Secret| self.hash.hmac(key.expose(), &[self.transcript.as_bytes(), unproven.as_bytes()]);
         let is_proven = self.hash.digest(xor(&proof, &sign(&keys.stored)).expose()) == keys.stored;
-        // librdkafka before 2.6.1 repeats its own nonce in front.
+        // librdkafka before 2.6.1 prepends its own nonce to the combined nonce, so compare only the suffix.
         let is_this_exchange = binding == self.binding && nonce.ends_with(&self.nonce);
         (is_proven && is_this_exchange).then(|| format!("v={}", BASE64.encode(sign(&keys.server).expose())))
     }

@@ -25,7 +25,7 @@ pub struct Reader {
 impl Reader {
     /// Memory that arrays may take for each byte of the frame.
     pub const BUDGET_PER_BYTE: usize = 16;
-    /// Memory that arrays may take in addition, so that short messages of short strings always decode.
+    /// A fixed addition to each frame's memory budget, so that short messages of short strings always decode.
     pub const BUDGET_BASE_BYTES: usize = 16 * 1024;
 
     #[must_use]
@@ -194,7 +194,7 @@ impl Reader {
     #[inline]
     pub fn pay_for(&mut self, count: usize, size_min: usize, memory: usize) -> Result<(), DecodeError> {
         let remaining = self.remaining();
-        // An element of no bytes at all would make any count plausible.
+        // Assume at least one byte per element; otherwise any count of zero-sized elements would pass this check.
         if count.checked_mul(size_min.max(1)).is_none_or(|bytes| bytes > remaining) {
             return Err(DecodeError::CountExceedsBytes { count, remaining });
         }

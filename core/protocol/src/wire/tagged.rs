@@ -3,7 +3,7 @@
 use super::{Context, DecodeError, EncodeError, Reader, Wire, Writer};
 use crate::schema::Presence;
 
-/// Decodes one field and names it if it is null where its version does not allow that.
+/// Decodes one field. If the field is null and this version forbids that, the error includes the field's name.
 #[inline]
 pub(crate) fn decode_field<T: Wire>(
     reader: &mut Reader,

@@ -1,8 +1,7 @@
 //! Gathers an encoded message as a list of slices.
 //!
-//! Small fields go into one growing buffer; byte strings of [`SEGMENT_BYTES_MIN`] and more are remembered with their
-//! place and become segments of their own, and so do records of any length, so that a fetched batch reaches the socket
-//! without a copy. All small pieces share one allocation.
+//! Small fields are copied into one growing buffer. Record batches, and byte strings of at least [`SEGMENT_BYTES_MIN`],
+//! stay separate slices (*segments*), so that a fetched batch reaches the socket without a copy.
 
 use bytes::Bytes;
 
@@ -16,7 +15,7 @@ pub const SEGMENT_BYTES_MIN: usize = 4096;
 #[derive(Debug, Default)]
 pub struct Writer {
     small: Vec<u8>,
-    /// Segments that are not copied, each with the length `small` had when it was written.
+    /// The slices that are not copied, each with the position in `small` at which it belongs.
     large: Vec<(usize, Bytes)>,
     large_bytes: usize,
     errors: Vec<ErrorCode>,

@@ -18,7 +18,7 @@ use crate::{
 
 /// Memory that decoding a frame of `length` bytes may take.
 fn allowance(length: usize) -> usize {
-    // Beside the budget there is only the reference count of the frame.
+    // Beyond the reader's budget, decoding allocates only the frame's reference count.
     16 * length + Reader::BUDGET_BASE_BYTES + 256
 }
 
@@ -92,7 +92,7 @@ fn four_bytes_cannot_ask_for_two_billion_topics() {
 
 #[test]
 fn a_well_formed_frame_of_tiny_elements_is_over_budget() {
-    // A mebibyte of empty topics takes two bytes each on the wire and fifty in memory.
+    // A 1 MiB frame of empty topics, each of which takes two bytes on the wire and fifty in memory.
     let mut frame = Writer::new();
     frame.put_unsigned_varint(500_001);
     frame.put_slice(&[1, 0].repeat(500_000));
@@ -106,7 +106,7 @@ fn a_well_formed_frame_of_tiny_elements_is_over_budget() {
 
 #[test]
 fn zeros_after_any_count_stay_within_the_allowance() {
-    // Zeros decode as the smallest elements: empty strings, arrays and structures. Try each early count position.
+    // Zeros decode as the smallest elements. Try an array count at each of the first 24 byte positions.
     const ZEROS: usize = 4096;
     every_message(|api, direction, version| {
         for position in 0..24 {

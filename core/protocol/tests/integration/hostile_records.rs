@@ -144,7 +144,7 @@ fn decompression_stops_at_the_limit() {
 fn damaged_compressed_data_are_an_error() {
     for compression in Compression::ALL.into_iter().skip(1) {
         let valid = batch(compression, &["some value", "and another value"]);
-        // Cut more than the end mark, because some libraries accept a missing one.
+        // Truncate more than the stream's end marker, because some libraries accept a stream without one.
         let damaged = forged(&valid, |bytes| bytes.truncate(bytes.len() - 10));
         let error = BatchView::new(damaged).unwrap().records(LIMIT).err();
         assert_eq!(error, Some(BatchError::DamagedCompression { compression }));
@@ -217,7 +217,7 @@ fn validation_detects_damaged_compression() {
     }
 }
 
-/// Bare snappy is unpacked as one block, so that has a limit of its own.
+/// Unframed snappy is decompressed as a single block, so the block size has its own limit.
 #[test]
 fn a_large_block_of_snappy_is_refused_before_memory_is_taken_for_it() {
     let bomb = forged(&batch(Compression::None, &["a"]), |bytes| {

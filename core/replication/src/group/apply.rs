@@ -16,7 +16,7 @@ pub enum Committed {
     Entries(Vec<Entry>),
     /// The next entry is being read from disk; see [`super::GroupOutput::fetches`].
     Reading,
-    /// No further entry is committed and locally durable, or the delivered entries must be applied first.
+    /// Nothing to apply yet: the next entry is not committed and durable, or waits for earlier ones to be applied.
     None,
 }
 
@@ -33,7 +33,7 @@ impl Group {
     pub fn next_committed(&mut self, bytes: usize) -> Result<Committed, ApplyError> {
         let end = self.commit_index().min(self.persisted_index());
         let end = if planted!(AppliedBeforeCommit) { self.persisted_index() } else { end };
-        // An entry that was overwritten and appended again counts as durable before its second write gives it a hash.
+        // Stop at the last hashed entry: a truncated and re-appended entry can count as durable before it is rehashed.
         let end = end.min(self.log().hashes().last());
         let mut entries = Vec::new();
         let mut size = 0;
@@ -98,7 +98,7 @@ impl Group {
         self.note_applied();
     }
 
-    /// The entry at `index` needs no apply; it counts as applied when everything before it is.
+    /// Skips an entry that holds no command. It counts as applied once all earlier entries are.
     fn pass(&mut self, index: LogIndex) {
         let is_next = self.applied == self.delivered;
         self.delivered = index;

@@ -25,7 +25,7 @@ pub enum MembershipStep {
     /// A voter becomes a learner.
     Demote(ReplicaId),
     Remove(ReplicaId),
-    /// Changes no member, and records the assignment.
+    /// Leaves the members unchanged, and only records the new assignment number.
     Confirm,
 }
 
@@ -174,8 +174,8 @@ impl Group {
     /// Whether a majority of the voters has durably recorded that this membership is committed. Until then an election
     /// after a restart may need the votes of replicas that were removed. False on a replica that does not lead.
     ///
-    /// A commit index is written only along with entries. So the proof is a committed entry that this leader appended
-    /// after it had applied the membership.
+    /// Replicas persist their commit index only together with entries. So this waits for the commit of an entry that
+    /// the leader appended after it had applied the membership.
     pub fn is_membership_known(&self) -> bool {
         self.is_leader()
             && !self.is_changing()
@@ -205,7 +205,7 @@ impl Group {
             return;
         }
         if !self.membership.voters.contains(&self.replica) && self.handed_over_in != Some(self.term()) {
-            // A successor declines until it has applied the joint configuration, so it must have seen its commit.
+            // A voter declines leadership until it has applied the joint configuration, so pick one that saw it commit.
             let successor = self
                 .progress()
                 .into_iter()
@@ -250,7 +250,7 @@ impl Group {
         }
         self.membership = membership;
         self.membership_since = index;
-        // raft-rs lets a leader that is no longer a voter go on, and panics when it next counts itself.
+        // Step down if no longer a voter: raft-rs would keep leading, and panic when it next updates its own progress.
         if self.role() == Role::Leader && !self.node.raft.promotable() {
             self.raft(|node| node.raft.become_follower(node.raft.term, INVALID_ID));
         }

@@ -1,14 +1,16 @@
 //! Compares this replica's history with that of every replica that it talks to.
 //!
 //! Each message carries an *anchor*: an index of the sender's log, and the [running hash](super::history) there. A
-//! leader anchors a message at the entry that it builds on. Responses and votes use the sender's commit index.
+//! leader uses the entry that its message expects in the follower's log. Responses and votes use the sender's commit
+//! index.
 //!
-//! A state transfer stores batches of entries that the receiver's log lacks. Until the receiver has committed their
-//! [`BatchOrigin`], it anchors there instead. It cannot compare that entry itself, so each leader has to confirm it.
+//! A state transfer stores record batches from entries that the receiver's log lacks. Their [`BatchOrigin`] is the
+//! sender's applied entry. The receiver uses that entry as its anchor until its own commit index reaches it. The
+//! receiver cannot check an entry that it lacks, so each new leader has to confirm that it has the entry.
 //!
-//! Invariants: a follower appends only to the leader's own history. A candidate counts a vote, and a leader a response,
-//! only if its log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back,
-//! and dropping a message is always safe. Does not replace a replica: it reports those that differ from the majority.
+//! Invariants: a follower appends only if its history matches the leader's. A vote or response counts only if the
+//! receiver's log holds everything that the sender has committed. Raft guarantees both unless disks were rolled back,
+//! and dropping a message is always safe. Only reports replicas that differ from the majority.
 
 use std::collections::BTreeSet;
 
@@ -30,18 +32,18 @@ const FETCHED: &[u8] = b"fetched";
 
 #[derive(Debug, Default)]
 pub(super) struct Divergence {
-    /// Where the log ended when this replica started. Only these entries can be from before a rollback.
+    /// The last log index when this replica started. Only entries up to it can predate a disk rollback.
     last_at_start: LogIndex,
     commit_at_start: LogIndex,
     is_confirmed: bool,
     /// A term whose leader has a conflicting entry, and the index of that entry.
     disputed: Option<(Term, LogIndex)>,
-    /// The term in which this replica, as leader, found members with another history, and those members.
+    /// The members whose logs diverged from this leader's, and the term in which that was found.
     differing: (Term, BTreeSet<ReplicaId>),
     /// A conflicting history was seen since the group last had an established leader.
     has_conflict: bool,
     fetched: Option<BatchOrigin>,
-    /// The term whose leader has the entry of `fetched`. It is not persisted, because terms can repeat after a restore.
+    /// The term whose leader confirmed having the entry `fetched`. Not persisted: terms can repeat after a restore.
     fetched_confirmed_in: Option<Term>,
 }
 
@@ -49,11 +51,11 @@ pub(super) struct Divergence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Comparison {
     Same,
-    /// This log has another entry there that Raft would keep: it is committed, or it has the same term.
+    /// The local log differs at that index, and Raft would keep the entry: it is committed, or has the same term.
     Conflict,
-    /// This log ends before, or has an entry there that a leader may overwrite.
+    /// The local log ends before that index, or has an entry there that a leader may overwrite.
     Missing,
-    /// The entry here has the same term and no checksum yet, or is older than all milestones.
+    /// No local hash to compare: the entry has the same term but is not hashed yet, or was compacted too long ago.
     Unknown,
 }
 
@@ -64,16 +66,16 @@ impl Divergence {
 }
 
 impl Group {
-    /// Whether a leader has confirmed this replica's history since the start. A follower serves reads only after that.
+    /// Whether this replica's log hash has matched a leader's since startup. Until then a follower serves no reads.
     pub fn is_history_confirmed(&self) -> bool {
         self.divergence.is_confirmed
     }
 
     /// Whether this leader, which has applied its empty first entry, must apply a command before it serves.
     ///
-    /// The first leader after a cluster restart may reuse a term of a lost history, with an equal empty entry.
-    /// Followers defend only entries that they know to be committed. A command carries a timestamp, so no other history
-    /// has it.
+    /// After a disk rollback, the first leader may reuse a lost term, and its empty entry would equal the lost one.
+    /// Followers only protect entries that they know are committed. A command carries a timestamp, so committing one
+    /// distinguishes the two histories.
     pub fn needs_distinct_entry(&self) -> bool {
         !self.divergence.is_confirmed
             && self.divergence.commit_at_start > LogIndex::TRUNCATED_AT_CREATION
@@ -81,18 +83,18 @@ impl Group {
             && !self.log().hashes().has_command_in_term(self.applied)
     }
 
-    /// Whether this replica has met another history, and knows no leader that a majority follows.
+    /// Whether this replica has seen a log that diverges from its own, and knows no leader that a majority follows.
     pub fn has_unresolved_conflict(&self) -> bool {
         self.divergence.has_conflict && !self.has_established_leader()
     }
 
-    /// Whether this leader has found that the member has another history.
+    /// Whether this leader has found that the member's log diverges from its own.
     pub fn differs(&self, member: ReplicaId) -> bool {
         let (term, members) = &self.divergence.differing;
         members.contains(&member) && *term == self.term()
     }
 
-    /// The members whose history differs from the one that this leader shares with a majority of running voters.
+    /// The members whose logs diverge from this leader's. Empty unless a majority of voters is up and matches it.
     pub fn outvoted(&self, is_up: impl Fn(ReplicaId) -> bool) -> Vec<ReplicaId> {
         let (term, members) = &self.divergence.differing;
         if members.is_empty() || *term != self.term() || !self.is_leader() || !self.commit_is_current_term() {
@@ -107,17 +109,17 @@ impl Group {
         members.iter().copied().filter(|member| has_majority && self.membership.contains(*member)).collect()
     }
 
-    /// The origin of the batches that this replica sends in a state transfer.
+    /// The position and hash of the applied entry, which identify the history of batches sent in a state transfer.
     pub fn batch_origin(&self) -> BatchOrigin {
         self.origin_at(self.applied)
     }
 
-    /// The origin of the batches that a state transfer has stored ahead of the applied state.
+    /// The sender's log position for the batches stored by a state transfer, while it is beyond the applied index.
     pub fn fetched_origin(&self) -> Option<BatchOrigin> {
         self.divergence.fetched.filter(|origin| origin.index > self.applied)
     }
 
-    /// Called before fetched batches are stored. Returns a record for the WAL, unless an earlier one covers them.
+    /// Call before storing a state transfer's batches. Returns a WAL record of `origin`, unless already covered.
     #[must_use]
     pub fn note_fetched(&mut self, origin: BatchOrigin) -> Option<WalRecord> {
         (origin.index > self.fetched_origin().map_or(self.applied, |known| known.index)).then(|| {
@@ -132,12 +134,12 @@ impl Group {
         self.unconfirmed_origin(self.term()).is_none()
     }
 
-    /// Keeps the leader's confirmation when a snapshot is installed, so that the first appends are not dropped.
+    /// Carries the leader's confirmation of fetched batches across a snapshot install, or appends would be dropped.
     pub fn inherit_confirmation(&mut self, replaced: &Self) {
         self.divergence.fetched_confirmed_in = replaced.divergence.fetched_confirmed_in;
     }
 
-    /// Gives each outgoing message its anchor.
+    /// Attaches an anchor, a log index and the running hash there, to each outgoing message.
     pub(super) fn anchor_messages(&mut self) {
         let mut outbox = std::mem::take(&mut self.outbox);
         let at = |index: LogIndex| self.origin_at(index.min(self.last_hashed()).max(self.log().truncated_index()));
@@ -157,7 +159,7 @@ impl Group {
         self.outbox = outbox;
     }
 
-    /// Compares the history of a validated message, before raft-rs gets the message.
+    /// Checks the sender's log hash in a validated message against the local log, before raft-rs gets the message.
     pub(super) fn check_history(&mut self, message: &mut Message) -> Result<(), Refused> {
         let Some(anchor) = message.anchor else { return Ok(()) };
         let result = match is_from_leader(message) {
@@ -178,7 +180,7 @@ impl Group {
         }
         if self.divergence.disputed.is_some_and(|(term, _)| term.0 == message.term) {
             self.divergence.is_confirmed = false;
-            // The anchor of the response shows the conflict to the leader.
+            // Trigger a heartbeat response, whose log hash shows the conflict to the leader.
             self.step_checked(heartbeat(message.from, message.to, message.term, b""))?;
             return Err(Refused::OtherHistory);
         }
@@ -194,7 +196,7 @@ impl Group {
             self.step_checked(heartbeat(message.from, message.to, message.term, FETCHED))?;
             return Err(Refused::NotComparable);
         }
-        // A leader has no hash of entries that it has not begun to write. It sends the message again.
+        // The leader has not yet hashed the entry that this message expects here. Drop the message; the leader retries.
         if index < built_on(message).min(self.divergence.last_at_start) {
             return Err(Refused::NotComparable);
         }
@@ -216,7 +218,8 @@ impl Group {
     fn check_member(&mut self, message: &Message, anchor: &Anchor) -> Result<(), Refused> {
         let (sender, term) = (ReplicaId(message.from), self.term());
         let (is_vote, is_fetched) = (is_vote(message) && !self.is_leader(), message.context == FETCHED);
-        // Replicas that lag may vote for each other. That shows a conflict only if they are a quorum.
+        // Lagging replicas may vote for each other, so a missing entry shows a conflict only once the votes are a
+        // quorum.
         let has_voted = |voter: ReplicaId| voter == sender || self.node.raft.prs().votes().get(&voter.0) == Some(&true);
         let elects = is_vote && self.is_quorum(has_voted);
         let is_missing =
@@ -227,7 +230,7 @@ impl Group {
         let is_response = self.is_leader() && message.term == term.0;
         let differs = match self.compare(anchor) {
             Comparison::Conflict => true,
-            // A leader has everything that was committed up to its term.
+            // A leader has every entry committed up to its term, so a missing one means that the logs have diverged.
             Comparison::Missing if self.is_leader() && anchor.sender_term <= term.0 => true,
             Comparison::Missing if is_response || is_vote && is_fetched && !elects => {
                 return Err(Refused::NotComparable);
@@ -289,7 +292,7 @@ impl Group {
         }
     }
 
-    /// Once the entry is committed here, the anchor at the commit index covers it.
+    /// The origin of a state transfer's batches, while above the commit index. Later the commit's hash covers it.
     fn uncommitted_origin(&self) -> Option<BatchOrigin> {
         self.divergence.fetched.filter(|origin| origin.index > self.commit_index())
     }

@@ -19,7 +19,7 @@ impl ElectionTimeout {
         Self { stream, seen: None, ticks: ELECTION_TICKS }
     }
 
-    /// The timeout that holds for this term, role and leader: between one and two election timeouts.
+    /// The randomized timeout for this term, role and leader: between one and two times the base election timeout.
     pub(super) fn ticks(&mut self, term: u64, role: StateRole, leader: u64) -> usize {
         if self.seen != Some((term, role, leader)) {
             self.seen = Some((term, role, leader));

@@ -1,12 +1,12 @@
 //! Faulty entries: their payload is damaged on this disk, but their index, term and CRC are known.
 //!
-//! Such an entry may have counted for a commit, so the replica votes with the true end of its log. But a commit needs
-//! intact copies: acknowledgements from the first faulty entry on wait until it is repaired or truncated. The replica
-//! neither campaigns nor leads, because a leader counts itself and must send its entries. A faulty entry is never
-//! applied or sent.
+//! Such an entry may have counted towards a commit, so the replica votes with the true end of its log. But new commits
+//! need intact copies, so it acknowledges nothing from the first faulty entry on until that is repaired or truncated.
+//! The replica neither campaigns nor leads, because a leader counts its own log towards the quorum and must send its
+//! entries. A faulty entry is never applied or sent.
 //!
-//! Invariant: a payload takes the place of a lost one only if the log still holds the entry with this index, term and
-//! CRC, and counts once it is durable. Does not fetch payloads: its caller asks other members.
+//! Invariant: a repair is accepted only if the log still holds an entry with that index, term and CRC, and takes effect
+//! once it is durable. Does not fetch payloads: the caller requests them from other members.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ use raft::{
 
 use super::{Group, Payload, Role};
 
-/// An entry without its payload.
+/// Identifies a log entry whose payload is damaged on this disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FaultyEntry {
     pub index: LogIndex,
@@ -63,7 +63,7 @@ pub enum Damage {
 pub(super) struct Faulty {
     /// Payloads that came from other members, until they are durable here.
     repairs: BTreeMap<LogIndex, Repair>,
-    /// The furthest acknowledgement that was held back.
+    /// The highest append acknowledgement that is withheld because of a damaged entry.
     held: Option<Held>,
 }
 
@@ -150,7 +150,7 @@ impl Group {
         Some(WalRecord::Fill(EntryRecord { group: self.group, index, term, kind, context, data }))
     }
 
-    /// The record of a repair is in the WAL's write `write`, which may not be durable yet.
+    /// Notes that the repaired entry at `index` went into WAL write `write`, which may not be durable yet.
     pub fn wrote_repair(&mut self, index: LogIndex, write: WriteNumber) {
         let repair = self.faulty.repairs.get_mut(&index).expect("what was handed out is written");
         repair.write = Some(write);

@@ -1,6 +1,6 @@
 //! Support for follower reads: how stale a follower is, and prompt commit notifications.
 //!
-//! Invariant: nothing here affects Raft's safety. A follower serves only applied entries, however old its knowledge is.
+//! Invariant: nothing here affects Raft's safety. A follower serves only applied entries, however stale they are.
 
 use std::time::Duration;
 

@@ -40,7 +40,7 @@ pub struct Group {
     pub(super) membership: Membership,
     /// The index of the last membership change, or a later index.
     pub(super) membership_since: LogIndex,
-    /// Where the log ended when the members last changed here, or at the start.
+    /// The last log index when this replica last applied a membership change, or else when it started.
     pub(super) last_at_membership: LogIndex,
     pub(super) applied_memberships: Vec<MembershipApplied>,
     /// Replicas whose messages are accepted.
@@ -58,7 +58,7 @@ pub struct Group {
     pub(super) applied: LogIndex,
     /// The highest commit index in an append of a leader.
     pub(super) leader_commit: LogIndex,
-    /// The term in which this leader, about to leave the membership, tried to hand over.
+    /// The term in which this leader tried to transfer leadership because it is about to stop being a voter.
     pub(super) handed_over_in: Option<Term>,
     /// Role and term at the end of the last call.
     seen: (u64, StateRole),
@@ -69,7 +69,7 @@ impl Group {
     /// Starts a replica as a follower. A single voter becomes leader at its first tick or by [`Group::campaign`].
     pub fn new(start: GroupStart, timeouts: Stream, logger: &Logger) -> Result<Self, StartError> {
         start.check()?;
-        // raft-rs logs internals at level info. They pass only if tracing is enabled.
+        // raft-rs logs its internals at info level. Drop everything below warning unless trace logging is enabled.
         let traces = logger.is_trace_enabled();
         let quiet = logger.clone().filter(move |record| traces || record.level().is_at_least(Level::Warning));
         let logger = Logger::root(quiet.fuse(), o!("group" => start.group.0, "replica" => start.replica.0));
@@ -99,7 +99,7 @@ impl Group {
             // Followers learn the commit index with the next append or heartbeat, unless they serve consumers: see
             // `send_commits_at_once`. Metadata commits are sent at once, because every node reads its own replica.
             skip_bcast_commit: start.group != GroupId::METADATA,
-            // Merging would ignore the size limit of messages; proposals are batched before they come here.
+            // raft-rs's batching would exceed the message size limit. Proposals are already batched by the caller.
             batch_append: false,
             priority: 0,
             // raft-rs cannot enforce this limit, because it never sees committed payloads. See `unapplied_bytes`.
@@ -218,8 +218,8 @@ impl Group {
         }
     }
 
-    /// Whether the only voter must wait for its WAL before it campaigns. It would become leader within the call, and
-    /// raft-rs requires a durable log then. A leader keeps ticking, for its learners.
+    /// Whether the only voter must wait for pending WAL writes before it campaigns: it would win at once, and raft-rs
+    /// requires a new leader's log to be durable. False for a leader, which must keep sending heartbeats to learners.
     pub(super) fn waits_as_single_voter(&self) -> bool {
         self.is_single_voter() && !self.queue.is_empty() && self.role() != Role::Leader
     }
@@ -238,7 +238,7 @@ impl Group {
         Some(now)
     }
 
-    /// Whether [`Group::poll`] would hand out anything after a tick. Messages, proposals and reads always need a poll.
+    /// Whether a tick left work for [`Group::poll`]. After a message, proposal or read, poll without checking this.
     pub fn has_work(&self) -> bool {
         let unreported = RoleChange { term: self.term(), role: self.role(), leader: self.leader() } != self.reported;
         unreported
@@ -271,7 +271,7 @@ impl Group {
     /// A hard state record, if the commit index has advanced since the last one. Writing it is optional: it lets
     /// recovery apply entries without waiting for an election.
     pub fn commit_record(&mut self) -> Option<WalRecord> {
-        // The record must not overtake a queued vote, and its commit index must not exceed the written entries.
+        // Do not write ahead of a queued vote record, or record a commit index beyond the written entries.
         let commit = self.commit_index().min(self.log().last_log_index());
         if commit <= self.written.commit || self.queue.holds_unwritten() {
             return None;
@@ -354,7 +354,7 @@ impl Group {
         &self.removed
     }
 
-    /// Bounds and terms of the log as far as it was handed out for writing.
+    /// The Raft log, up to the last entry that was handed to the caller for writing.
     pub fn log(&self) -> &LogView {
         self.node.store()
     }

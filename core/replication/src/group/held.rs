@@ -18,7 +18,7 @@ pub enum Stored {
     /// An empty entry or a membership change.
     NoCommand,
     InMemory(Payload),
-    /// Reads for a bounded run of payloads, from this index on, that are not in memory.
+    /// The disk reads for a bounded number of consecutive uncached payloads, starting at the requested index.
     OnDisk(Vec<EntryRead>),
     /// The entry is compacted or damaged.
     Gone,
@@ -35,7 +35,7 @@ impl Group {
         self.outbox.clear();
     }
 
-    /// Finds the entry at `index`, at most the last index. Disk reads cover at most `bytes`, but at least one entry.
+    /// Locates the payload at `index`, which must not be past the log. Reads cover up to `bytes`, or one larger entry.
     pub fn stored(&self, index: LogIndex, bytes: u64) -> Stored {
         let log = self.log();
         if index <= log.truncated_index() {

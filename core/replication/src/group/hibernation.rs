@@ -1,8 +1,8 @@
 //! Lets an idle group stop its ticks and heartbeats.
 //!
-//! An idle leader marks its heartbeats. A follower with the same log then stops its election timer, and the leader
-//! stops when every reachable member has echoed the mark. The agreement holds for one term, leader and last index, and
-//! expires. A follower that wakes up alone asks for heartbeats before its election timeout ends.
+//! An idle leader flags its heartbeats. A follower with the same log then stops its election timer, and the leader
+//! stops ticking once every reachable member has echoed the flag. Hibernation ends after a timeout, or if term, leader
+//! or last index change. A follower that wakes up alone requests heartbeats before it campaigns.
 //!
 //! Invariant: hibernation only skips ticks, and Raft's safety does not depend on time. Reads still ask a majority.
 //! Does not detect failures: the caller watches nodes and calls [`Group::wake`].
@@ -22,16 +22,16 @@ use crate::peer::campaign::majority_up;
 
 /// A hibernating leader renews the hibernation with one round of heartbeats after this time.
 const LEADER_HIBERNATION: Duration = Duration::from_secs(20);
-/// Contexts of heartbeats and their responses. The context of a read has eight bytes.
+/// Context values that tag heartbeats and their responses. A read index context has eight bytes, so cannot clash.
 const HIBERNATE: &[u8] = b"h";
 const WAKE: &[u8] = b"w";
 
 #[derive(Debug, Default)]
 pub(super) struct Hibernation {
-    /// The other fields are valid only while this position is unchanged.
+    /// The term, leader and last index for which the other fields are valid.
     position: Option<Position>,
     idle_ticks: usize,
-    /// The replicas that agreed to hibernate: followers on a leader, the leader on a follower.
+    /// The replicas that agreed to hibernate. If this replica leads, its followers; otherwise the leader.
     agreed: Vec<ReplicaId>,
     until: Option<Monotonic>,
 }
@@ -68,7 +68,7 @@ impl Group {
         self.ask_for_heartbeats();
     }
 
-    /// Until when the group needs no tick, unless another method changes it. `None`: it is awake.
+    /// When hibernation expires. The group needs no tick before then, unless a call wakes it. `None` if awake.
     pub fn hibernates_until(&self) -> Option<Monotonic> {
         self.hibernation.until.filter(|_| self.hibernation.position == Some(self.position()) && self.is_idle())
     }
@@ -78,7 +78,7 @@ impl Group {
         self.hibernation = Hibernation { position: Some(self.position()), ..Hibernation::default() };
     }
 
-    /// Updates hibernation for a validated message. Returns `false` if it is not meant for raft-rs.
+    /// Updates hibernation for a validated message. Returns `false` if the message must not be passed to raft-rs.
     pub(super) fn step_hibernation(&mut self, message: &Message, message_type: MessageType) -> bool {
         self.wake_if_moved();
         let is_heartbeat = matches!(message_type, MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
@@ -90,7 +90,7 @@ impl Group {
                 self.hibernation.agreed.push(from);
             }
         } else if !is_heartbeat || message.context.is_empty() || message.context == WAKE {
-            // Read index heartbeats do not wake the group: lag monitors request the offsets of all partitions.
+            // Read index heartbeats are exempt, or lag monitors that poll every partition would keep all groups awake.
             self.hibernation.until = None;
             self.hibernation.agreed.clear();
         }
@@ -114,7 +114,7 @@ impl Group {
         let silence = self.node.raft.election_elapsed;
         if silence > HEARTBEAT_TICKS
             && silence.is_multiple_of(HEARTBEAT_TICKS)
-            // No message may leave in a term that is not durable.
+            // No message may be sent until the current term is durable.
             && self.queue.is_empty()
             && let Some(leader) = self.leader().filter(|leader| *leader != self.replica)
         {

@@ -18,7 +18,7 @@ use kauri_base::{
     ids::{LogIndex, Term},
 };
 
-/// The most milestones kept for compacted entries, enough for 64 leaderships. Every checkpoint holds them.
+/// The most hashes kept for compacted entries: two per term, for 64 terms. Every checkpoint stores them.
 const MILESTONES_MAX: usize = 128;
 
 /// The running hash at the first entry or the first command of a term.
@@ -107,12 +107,12 @@ impl Hashes {
         self.hashes.get(usize::try_from(index.0.checked_sub(self.first.0)?).ok()?).copied()
     }
 
-    /// The hash of the last milestone up to `index`, unless that is forgotten.
+    /// The hash of the last milestone at or before `index`, if that milestone is still kept.
     pub(super) fn milestone_at(&self, index: LogIndex) -> Option<u64> {
         self.milestones[..self.milestones_to(index)].last().map(|milestone| milestone.hash)
     }
 
-    /// Whether the term of the entry at `index` has a command up to there.
+    /// Whether the entry at `index`, or an earlier entry of the same term, is a command.
     pub(super) fn has_command_in_term(&self, index: LogIndex) -> bool {
         self.milestones[..self.milestones_to(index)].last().is_some_and(|milestone| milestone.is_command)
     }
@@ -157,7 +157,7 @@ impl Hashes {
     }
 }
 
-/// Each step is a bijection of `hash`, so equal entries never make two different histories equal again.
+/// Bijective in `hash`, so two different hashes stay different when the same entries are appended to both logs.
 fn next_hash(hash: u64, term: Term, crc: u32) -> u64 {
     (hash ^ (term.0 << 32) ^ u64::from(crc)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
 }

@@ -1,7 +1,7 @@
 //! Payloads that have to be read back from disk: for members that lag, and for apply.
 //!
-//! Invariant: at most one read runs per first index, and the number of reads is bounded. An append beyond the bounds is
-//! dropped, and raft-rs retries at the member's next response.
+//! Invariant: no two running reads start at the same index, and the number of reads is bounded. An append that would
+//! exceed the limits is dropped, and raft-rs retries it at the member's next response.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub(super) struct LogReads {
 
 #[derive(Debug)]
 struct PendingRead {
-    /// Terms of the entries that are read, to tell later whether they are still those of the log.
+    /// The terms of the entries being read, to detect entries that are overwritten before the read completes.
     terms: Vec<Term>,
     /// Appends that raft-rs sends once the payloads are read.
     deliveries: Vec<GetEntriesContext>,

@@ -44,7 +44,7 @@ pub struct LogView {
     requests: RefCell<Requests>,
 }
 
-/// 32 bytes for every entry that the log keeps.
+/// The in-memory index record of one log entry. It takes 32 bytes.
 #[derive(Clone, Copy, Debug)]
 struct Item {
     file: PackedFile,
@@ -218,7 +218,7 @@ impl LogView {
         self.faulty.iter().copied()
     }
 
-    /// Compacts the log past faulty entries up to `applied`. The state includes them, so they need no repair.
+    /// Compacts away damaged entries up to `applied`. The state machine has applied them, so they need no repair.
     pub(super) fn pass_faulty(&mut self, applied: LogIndex) {
         if let Some(last) = self.faulty.range(..=applied).next_back().copied() {
             self.compact(last);
@@ -248,7 +248,7 @@ impl LogView {
             && self.item(index).location() == Some(location)
     }
 
-    /// Whether a payload with this length and CRC is that of the entry at `index`, and is lost.
+    /// Whether the entry at `index` is damaged, and matches `term` and the lengths and CRC in `location`.
     fn misses(&self, index: LogIndex, term: Term, location: EntryLocation) -> bool {
         let key = |location: EntryLocation| (location.context_length, location.data_length, location.crc);
         self.is_faulty(index)
@@ -352,7 +352,7 @@ impl LogView {
             return;
         }
         let item = self.item_mut(index);
-        // An entry is named by index and term, so this is the same payload, even if it was overwritten in between.
+        // Index and term identify an entry, so the payload is the same even if it was truncated and appended again.
         assert_eq!(
             (item.context_length, item.data_length),
             (location.context_length, location.data_length),
@@ -380,13 +380,13 @@ impl LogView {
         &self.hashes
     }
 
-    /// The history up to the truncated index, or up to an entry that is on the disk.
+    /// The running hash and milestones up to `index`, which must be the truncated index or an entry on disk.
     pub fn history(&self, index: LogIndex) -> History {
         self.hashes.history(index)
     }
 
-    /// Whether this log has or had the same entries as `other` up to `index`. For logs that are completely on a disk.
-    /// Entries that are older than the milestones of one of them count as equal.
+    /// Whether this log and `other` have the same history up to `index`. Both logs must be completely on disk. Also
+    /// true if `index` is so old that one of the logs keeps no hash for it.
     pub fn shares_history(&self, other: &Self, index: LogIndex) -> bool {
         let (ours, theirs) = (&self.hashes, &other.hashes);
         let milestones = || ours.milestone_at(index).zip(theirs.milestone_at(index));
@@ -446,7 +446,7 @@ impl LogView {
         let mut files = BTreeSet::new();
         let mut last = PackedFile::NONE;
         for (item, index) in items.zip(self.truncated.0 + 1 + skipped..) {
-            // A faulty entry does not need its file.
+            // A damaged payload is never read, so its file need not be kept.
             if item.file != last && !self.is_faulty(LogIndex(index)) {
                 last = item.file;
                 files.extend(item.file.file());
@@ -519,7 +519,7 @@ impl LogView {
         }
     }
 
-    /// The locations of consecutive uncached payloads from `first` on. Only the first may exceed `bytes`.
+    /// The locations of consecutive uncached payloads from `first` on, up to `bytes` in total or one larger payload.
     pub(super) fn locations(&self, first: LogIndex, bytes: u64) -> Vec<EntryLocation> {
         let mut locations = Vec::new();
         let mut total = 0;
@@ -615,8 +615,8 @@ impl Storage for LogView {
         assert!(high <= self.last_log_index().0 + 1, "raft-rs knows where its log ends");
         let indexes = (low..high).map(LogIndex);
         if !context.can_async() {
-            // raft-rs needs only terms and kinds here, to count membership changes and to list committed entries, which
-            // apply reads separately. Payloads would have to be read synchronously.
+            // Omit the payloads, which would need a synchronous disk read. raft-rs only counts membership changes and
+            // lists committed entries here, and apply reads the payloads separately.
             return Ok(indexes.map(|index| self.raft_entry(index, Payload::default())).collect());
         }
         let limit = max_size.into().unwrap_or(u64::MAX);

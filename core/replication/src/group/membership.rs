@@ -17,7 +17,7 @@ pub struct Membership {
     pub voters_outgoing: BTreeSet<ReplicaId>,
     /// Outgoing voters that become learners when the joint change ends.
     pub learners_next: BTreeSet<ReplicaId>,
-    /// The replica assignment that the last change followed; zero before the first change.
+    /// The number of the replica assignment that the last membership change was made for; zero before any change.
     pub assignment: AssignmentNumber,
 }
 
@@ -56,7 +56,7 @@ impl Membership {
         self.voters.iter().chain(&self.learners).chain(&self.voters_outgoing).copied().collect()
     }
 
-    /// Version, assignment, then raft-rs's message with members in order: equal memberships have equal bytes.
+    /// Encodes version, assignment number and a sorted `ConfState`, so that equal memberships have equal bytes.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![Self::VERSION];
         bytes.extend(self.assignment.0.to_be_bytes());

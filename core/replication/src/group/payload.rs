@@ -15,8 +15,8 @@ impl Payload {
         self.context.len() + self.data.len()
     }
 
-    /// Copies a small payload into its own allocation. A slice keeps the whole frame alive that it came in, and a small
-    /// entry that stays in memory must not hold on to a megabyte. Large payloads stay shared.
+    /// Copies a small payload into its own allocation. Otherwise a small cached entry would keep its whole network
+    /// frame alive, which can be a megabyte. Large payloads stay shared.
     pub fn detached(self) -> Self {
         if self.bytes() >= limits::BATCH_SHARED_BYTES_MIN || self.bytes() == 0 {
             return self;

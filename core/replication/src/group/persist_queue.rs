@@ -1,7 +1,7 @@
 //! The queue of `Ready` steps that wait for the WAL.
 //!
-//! raft-rs returns its work in numbered steps. A step's votes and acknowledgements are sent only when its own and all
-//! earlier records are durable. A step without records also waits, because it may acknowledge earlier ones.
+//! raft-rs returns its work in numbered steps. A step's votes and acknowledgements are sent only when its WAL records
+//! and all earlier ones are durable. A step without records waits too: it may acknowledge earlier entries.
 //!
 //! Invariant: first in, first out; nothing overtakes.
 
@@ -62,7 +62,7 @@ impl PersistQueue {
         self.steps.push_back(Step { number, records, changes_vote, messages });
     }
 
-    /// The records of `number` went into `write`.
+    /// Notes that the records of `Ready` step `number` went into WAL write `write`.
     pub(super) fn wrote(&mut self, number: ReadyNumber, write: WriteNumber) {
         let step = self
             .steps
@@ -73,7 +73,7 @@ impl PersistQueue {
         step.records = Records::Written(write);
     }
 
-    /// The next step that is durable, given that every write up to `durable` is.
+    /// Pops the oldest step if its records are durable. `durable` is the last durable WAL write.
     pub(super) fn pop(&mut self, durable: WriteNumber) -> Option<Durable> {
         let front = self.steps.front()?;
         let is_durable = match front.records {

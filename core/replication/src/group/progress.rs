@@ -65,7 +65,7 @@ impl Group {
         self.node.raft.prs().get(replica.0).map(|progress| ReplicaProgress::new(replica.0, progress))
     }
 
-    /// Whether a member that matches up to `matched` lacks at most `entries` entries and `bytes` payload bytes.
+    /// Whether a member with match index `matched` lags by at most `entries` entries and `bytes` payload bytes.
     pub fn lacks_at_most(&self, matched: LogIndex, entries: u64, bytes: usize) -> bool {
         let (last, log) = (self.last_index(), self.log());
         if matched >= last {

@@ -63,14 +63,14 @@ impl Group {
             }
             bytes += size;
         }
-        // An idle group accepts any proposal, because a single one may exceed the budget.
+        // Skip the limit if all entries are applied, or a proposal larger than the whole budget could never succeed.
         if !is_idle && bytes > limits::GROUP_PROPOSED_BYTES_MAX {
             return Err(ProposeError::Busy);
         }
         Ok(())
     }
 
-    /// One step for all entries: raft-rs then neither copies nor sends them one by one.
+    /// Proposes all entries in one raft-rs message, so that they are not copied or sent one by one.
     pub(super) fn append_proposal(&mut self, entries: Vec<Entry>) -> Result<(Term, LogIndex), ProposeError> {
         if !self.is_leader() {
             // raft-rs would forward the proposal to the leader.
@@ -95,8 +95,8 @@ impl Group {
         self.reads.join(token)
     }
 
-    /// Starts a round of heartbeats for the reads that wait. A leader that has not committed in its term does not know
-    /// yet what is committed; its reads wait.
+    /// Starts a heartbeat round to confirm the waiting reads. Does nothing until the leader has committed an entry in
+    /// its own term, because its commit index may be stale before that.
     pub(super) fn start_read_round(&mut self) {
         if !self.is_leader() || !self.commit_is_current_term() {
             return;
@@ -118,8 +118,8 @@ impl Group {
         Ok(())
     }
 
-    /// Makes another voter campaign at once, even if it lacks entries of this leader. If it wins, the uncommitted ones
-    /// among them are lost. Does nothing unless this replica leads.
+    /// Makes another voter campaign at once, even if it lacks entries of this leader. If that voter wins, the
+    /// uncommitted entries that it lacks are lost. Does nothing unless this replica leads.
     pub fn yield_to(&mut self, to: ReplicaId) {
         if self.is_leader() {
             self.raft(|node| node.raft.send_timeout_now(to.0));

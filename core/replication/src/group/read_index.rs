@@ -55,7 +55,7 @@ impl ReadIndex {
         self.waiting > 0
     }
 
-    /// The context of a new round, if one is to be started.
+    /// Starts a heartbeat round if reads are waiting and none is running. Returns the number to send as its context.
     pub(super) fn start_round(&mut self) -> Option<u64> {
         if self.under_way.is_some() || self.joining.is_empty() {
             return None;

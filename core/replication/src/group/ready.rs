@@ -25,7 +25,7 @@ impl Group {
         self.hold_back();
         self.offer_hibernation();
         self.anchor_messages();
-        // raft-rs iterates over a hash map of members. A stable sort is deterministic and keeps each member's order.
+        // Sort for determinism: raft-rs emits in hash map order. The stable sort keeps each member's messages in order.
         self.outbox.sort_by_key(|message| message.to);
         out.messages.append(&mut self.outbox);
         self.log_reads.poll(out);
@@ -40,7 +40,7 @@ impl Group {
         }
     }
 
-    /// The records of `number` are in the WAL's write `write`, which may not be durable yet.
+    /// Notes that the records of `Ready` step `number` went into WAL write `write`, which may not be durable yet.
     pub fn wrote(&mut self, number: ReadyNumber, write: WriteNumber) {
         self.queue.wrote(number, write);
     }
@@ -64,14 +64,14 @@ impl Group {
         let (number, mut now, mut after_write, entries, read_states, hard_state) = self.raft(|node| {
             let mut ready = node.ready();
             assert!(ready.snapshot().is_empty(), "a snapshot rebuilds the group and never reaches raft-rs");
-            // At this point the hard state is the one this step stores, commit index included.
+            // The current hard state, including its commit index, is the one to persist for this `Ready`.
             let hard_state = node.raft.hard_state();
             let now = ready.take_messages();
             let after_write = ready.take_persisted_messages();
             let entries = ready.take_entries();
             let read_states = ready.take_read_states();
             let number = ReadyNumber(ready.number());
-            // Committed entries are stubs here; see apply.rs.
+            // The committed entries in a `Ready` have no payloads. apply.rs reads them from the log instead.
             node.mut_store().append(&entries);
             node.advance_append_async(ready);
             (number, now, after_write, entries, read_states, hard_state)
@@ -100,7 +100,7 @@ impl Group {
                 data: entry.data,
             }));
         }
-        // A new commit index alone causes no write. It is added to the next one.
+        // A new commit index alone causes no WAL write. It is persisted along with the next write.
         if changes_vote || (!records.is_empty() && hard_state.commit > self.written.commit) {
             self.written = hard_state;
             records.push(self.hard_state_record());
@@ -110,8 +110,8 @@ impl Group {
             self.outbox.append(&mut after_write);
         }
 
-        // A leader may send entries before they are durable, but nothing may be sent in a term that is not. With one
-        // voter, election and first messages fall into one step: after a crash, the term would be used twice.
+        // A leader may send unsynced entries, but nothing before its term is durable. A single voter is elected in the
+        // same `Ready` as its first messages, so after a crash it could otherwise lead the same term twice.
         if changes_vote || self.queue.holds_vote() {
             after_write.append(&mut now);
         }

@@ -31,7 +31,7 @@ pub struct SectionParts {
     pub quarantine: Option<Quarantine>,
 }
 
-/// An entry that a section held with its payload.
+/// An entry whose payload was stored in the checkpoint section itself.
 #[derive(Clone, Debug)]
 pub struct InlineEntry {
     pub index: LogIndex,
@@ -69,7 +69,7 @@ impl Group {
     pub fn section(&self, write: WriteNumber, parts: SectionParts) -> GroupSection {
         let log = self.log();
         let located = LogIndex(self.applied.0.saturating_sub(CHECKPOINT_LOCATED_ENTRIES_MAX));
-        // Applied entries normally have a location. The section starts after the last one that has none.
+        // Applied entries normally have a disk location. If some lack one, the section starts after the last of them.
         let truncated = (located.max(log.truncated_index()).0..self.applied.0)
             .map(|index| LogIndex(index + 1))
             .filter(|index| log.location(*index).is_none())
@@ -134,7 +134,7 @@ impl Group {
     pub fn file_of(&self, index: LogIndex) -> Option<EntryFile> {
         let log = self.log();
         let is_there = log.truncated_index() < index && index <= log.last_log_index();
-        // A faulty entry does not need its file.
+        // A damaged payload is never read, so its file need not be kept.
         (is_there && !log.is_faulty(index)).then(|| log.location(index)).flatten().map(|location| location.file)
     }
 
@@ -226,7 +226,7 @@ impl GroupStart {
         }
     }
 
-    /// Keeps the payload of an entry that is not applied, as it was kept before the restart.
+    /// Caches the payload of an unapplied entry, as it was cached before the restart.
     pub fn supply(&mut self, index: LogIndex, term: Term, payload: Payload) {
         self.log.supply(index, term, payload.detached());
     }

@@ -79,8 +79,8 @@ impl Group {
         self.raft(|node| node.report_snapshot(to.0, status));
     }
 
-    /// raft-rs responds to a snapshot that this log already covers, unless it would repair a faulty entry. Any other
-    /// snapshot becomes an offer, and counts as a heartbeat of its sender.
+    /// Passes a snapshot that this log already covers to raft-rs, unless the snapshot would replace a damaged entry.
+    /// Any other snapshot is offered to the caller, and counts as a heartbeat from its sender.
     pub(super) fn step_snapshot(&mut self, message: Message) -> Result<(), Refused> {
         let metadata = message.get_snapshot().get_metadata();
         let position = SnapshotPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
@@ -119,15 +119,15 @@ impl Group {
         (is_news || repairs) && position.term <= self.written.term && !self.has_unwritten_state() && !self.is_leader()
     }
 
-    /// The new group starts with the written term and vote, which a message may have changed before any `Ready`.
+    /// Whether records, term or vote are still unwritten. A group rebuilt from a snapshot now would lose them.
     fn has_unwritten_state(&self) -> bool {
         let written = (self.written.term, self.written.vote.map_or(raft::INVALID_ID, |vote| vote.0));
         self.queue.holds_unwritten() || (self.term(), self.node.raft.vote) != written
     }
 
-    /// The start of the group that replaces this one at the snapshot `position`. The caller pauses this group until the
-    /// switch record is durable. The old log is dropped, except for the part that [`GroupStart::keep_suffix`] keeps.
-    /// `removed`: the former members that the sender knows.
+    /// The initial state of the `Group` that replaces this one at the snapshot `position`. The caller pauses this group
+    /// until the switch record is durable. The old log is dropped, except for the part that [`GroupStart::keep_suffix`]
+    /// keeps. `removed`: the former members that the sender knows.
     pub fn switch(
         &self,
         position: SnapshotPosition,
@@ -175,7 +175,7 @@ impl Group {
         Some((position, start))
     }
 
-    /// Follows the leader of the replaced group, and acknowledges the commit index to it.
+    /// After a snapshot is installed, follows `leader` again and acknowledges the commit index to it.
     pub fn resume_under(&mut self, leader: ReplicaId) {
         if leader == self.replica || !self.known.contains(&leader) {
             return;

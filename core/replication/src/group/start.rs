@@ -35,7 +35,7 @@ pub struct GroupStart {
     pub introduced: BTreeSet<ReplicaId>,
     /// Replicas that were members once. Their ids are never used again.
     pub removed: BTreeSet<ReplicaId>,
-    /// The history of the batches that a state transfer stored last.
+    /// The sender's log position and hash for the batches that a state transfer stored last.
     pub fetched: Option<BatchOrigin>,
 }
 
@@ -97,8 +97,8 @@ impl GroupStart {
         }
     }
 
-    /// Keeps the entries after the snapshot if `log` holds its last entry: they may have been acknowledged (Raft,
-    /// section 7). Otherwise the old entries are in the snapshot or were never committed. `log` must be durable.
+    /// If the old `log`, which must be durable, holds the snapshot's last entry, keeps the later entries: they may have
+    /// been acknowledged (Raft, section 7). Otherwise its entries are in the snapshot or were never committed.
     pub fn keep_suffix(&mut self, log: &LogView, commit: LogIndex) {
         let (index, term) = (self.log.truncated_index(), self.log.log_term(self.log.truncated_index()));
         if let Some(log) = log.behind(index, term) {

@@ -109,8 +109,9 @@ impl Group {
     }
 
     /// Whether to drop an append because too many bytes are unapplied. An append that may truncate or be rejected
-    /// always passes: the leader must learn where the logs diverge. So does any append while nothing can be applied: a
-    /// new leader commits a large entry only through the next one, and it limits uncommitted bytes itself.
+    /// always passes: the leader must learn where the logs diverge. Appends also pass if all committed entries are
+    /// applied, because a new leader can commit a large old entry only by replicating an entry of its own term. The
+    /// leader limits uncommitted bytes itself.
     fn is_full_for(&self, message: &Message) -> bool {
         self.applied.0 < self.node.raft.raft_log.committed
             && self.would_only_lengthen(message)

@@ -18,7 +18,7 @@ use super::{Membership, ready::membership_change};
 const TERM_MAX: u64 = i32::MAX as u64;
 /// Far above any index, far below an overflow.
 const INDEX_MAX: u64 = 1 << 60;
-/// The context of a message (not of an entry) holds only a read round or a short tag.
+/// A message's context (unlike an entry's) holds only the number of a read index round, or a short tag.
 const CONTEXT_BYTES_MAX: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

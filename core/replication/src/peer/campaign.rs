@@ -7,8 +7,8 @@
 //! A campaign takes longer under load. Restarting it too early loses its votes and delays the others, so each attempt
 //! gets twice the time of the previous one.
 //!
-//! Invariant: a schedule decides only the timing. Raft decides whether a campaign wins, and keeps two of them safe. The
-//! owner drops the schedule once a leader is known.
+//! Invariant: a schedule decides only the timing. Raft decides whether a campaign wins, and stays safe if two overlap.
+//! The owner drops the schedule once a leader is known.
 
 use std::time::Duration;
 

@@ -33,9 +33,8 @@ impl ClockSample {
 }
 
 impl Peers {
-    /// The time by this node's clock, or by those of a majority if it differs from them by more than
-    /// [`CLOCK_ERROR_MAX`]. `None` if no majority agrees: nothing is dropped because
-    /// one clock says that it is old.
+    /// The local wall time, or the majority's time if the two differ by more than [`CLOCK_ERROR_MAX`]. `None` if no
+    /// majority of clocks agrees, so that a single wrong clock cannot make data expire.
     pub fn agreed_wall(&self, now: Now) -> Option<Wall> {
         let offset = self.median_clock_offset(now)?;
         let is_wrong = Duration::from_millis(offset.unsigned_abs()) > CLOCK_ERROR_MAX;
@@ -55,8 +54,9 @@ impl Peers {
         agreed(offsets, members().count() + 1)
     }
 
-    /// An estimate of the time while no majority agrees: the last agreed time plus the time since. Without one, the
-    /// latest of all clocks, because a late timestamp only keeps data longer, and an early one deletes it too soon.
+    /// Estimates the time while no majority of clocks agrees: the last agreed time plus the time since. If none was
+    /// ever agreed, the latest clock, because a late timestamp only keeps data longer; an early one deletes it too
+    /// soon.
     pub fn likely_wall(&self, now: Now) -> Wall {
         if let Some((then, wall)) = self.agreed {
             let since = i64::try_from(now.monotonic.since(then).as_millis()).unwrap_or(i64::MAX);
@@ -79,8 +79,8 @@ fn agreed(offsets: Vec<i64>, nodes: usize) -> Option<i64> {
     (offsets.iter().filter(agrees).count() * 2 > nodes).then_some(median)
 }
 
-/// The median of offsets, ours (0) included by the caller; between the two middle ones if their number is even, so
-/// that two clocks that disagree are both wrong. `None` without any.
+/// The median of clock offsets, to which the caller has added ours (0); `None` if empty. For an even count, the mean of
+/// the middle two, so that neither of two disagreeing clocks is trusted.
 fn median(mut offsets: Vec<i64>) -> Option<i64> {
     offsets.sort_unstable();
     let middle = offsets.len() / 2;

@@ -1,8 +1,8 @@
 //! Failure detection for each pair of nodes: it marks each peer up or down from received frames and lost connections.
 //!
-//! Both nodes of a pair send a frame at least each [`limits::PING_INTERVAL`]. A frame carries a number of its sender
-//! (its *ping*) and echoes the newest ping heard from the receiver. An echo proves both directions: our ping got
-//! there, and its echo came back. A pair is up only while such proofs are fresh.
+//! Both nodes of a pair send a frame at least each [`limits::PING_INTERVAL`]. A frame carries its sender's timestamp
+//! (the *ping*) and echoes the newest ping heard from the receiver. An echo proves both directions: our ping got there,
+//! and its echo came back. A pair is up only while such proofs are fresh.
 //!
 //! Invariants: a node acts on its own observation only (nothing one peer says about another enters here), and Raft's
 //! safety never depends on whether a peer counts as up. A wrong decision costs only an election.
@@ -17,9 +17,9 @@ use kauri_base::{
     time::{Monotonic, earliest},
 };
 
-/// A failure timeout that a false alarm doubled is halved each time the peer stays up for this long.
+/// False alarms double a peer's failure timeout. It is halved again each time the peer stays up for this long.
 const PEER_ALARM_DECAY: Duration = Duration::from_secs(30);
-/// A longer gap between two turns is a pause of this node, and does not count as silence of its peers.
+/// A longer gap between event loop turns means that this node was paused, and is not counted as peer silence.
 const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
@@ -93,9 +93,9 @@ struct Pair {
     echoed: Option<Ping>,
     /// The last time both directions were known to work. Before the first echo, the time when tracking began.
     proven: Monotonic,
-    /// A connection was lost and nothing proves yet that the pair survived it.
+    /// Set after a connection was lost, until an echo shows that the peer is still reachable.
     relink: Option<Relink>,
-    /// How often false alarms have doubled the timeout. It decays from `calm_since` on.
+    /// How often false alarms have doubled the timeout. The count decays over time, measured from `calm_since`.
     doublings: u32,
     calm_since: Monotonic,
 }
@@ -131,7 +131,7 @@ impl Detector {
         Self { boot, pairs: BTreeMap::new(), last_turn: None, verdicts: Vec::new() }
     }
 
-    /// Tracks exactly these peers from now on. Peers that are no longer named are forgotten without a verdict.
+    /// Tracks exactly these peers from now on. Any others are forgotten, without being reported as down.
     pub fn set_peers(&mut self, now: Monotonic, peers: impl IntoIterator<Item = NodeId>) {
         self.observe(now);
         let mut before = std::mem::take(&mut self.pairs);
@@ -152,7 +152,7 @@ impl Detector {
         Stamp { ping, echo }
     }
 
-    /// Records a peer's boot number. A higher one marks the peer down, and a lower one is ignored.
+    /// Records a peer's boot number. A higher one means a restart and marks the peer down; a lower one is ignored.
     pub fn handle_boot(&mut self, now: Monotonic, node: NodeId, boot: BootNumber) {
         self.observe(now);
         let Some(pair) = self.pairs.get_mut(&node) else { return };
@@ -223,7 +223,7 @@ impl Detector {
         self.verdicts.drain(..)
     }
 
-    /// Records that this node is running. Call it in every turn without another call. Returns whether a deadline moved.
+    /// Shows that this node is not paused; call it in turns with no other call. Returns whether a deadline moved.
     pub fn pass(&mut self, now: Monotonic) -> bool {
         let mut moved = self.observe(now);
         for pair in self.pairs.values_mut() {
@@ -299,13 +299,14 @@ impl Pair {
 
     /// Handles the echo of one of our pings. Returns true if the peer came up.
     fn prove(&mut self, now: Monotonic, echo: &Echo) -> bool {
-        // A ping that we never sent, or whose echo we know, proves nothing.
+        // Ignore the echo of a ping that we never sent, and an echo that is no newer than the last one.
         if self.sent.is_none_or(|sent| echo.ping > sent) || self.echoed.is_some_and(|echoed| echo.ping <= echoed) {
             return false;
         }
         self.echoed = Some(echo.ping);
-        // Use the frame's send time, because it may have waited in the buffers of a cut link. The hold time counts for
-        // at most one ping interval: a longer one means that later pings were lost.
+        // Use the frame's send time, not its arrival time: it may have been buffered during a network partition. Cap
+        // the peer's delay before echoing at one ping interval, because a longer delay means that later pings were
+        // lost.
         let pinged = Monotonic(echo.ping.0);
         self.proven = self.proven.max(pinged + echo.hold.min(limits::PING_INTERVAL)).min(now);
         if self.relink.is_some_and(|relink| pinged >= relink.lost) {

@@ -1,9 +1,9 @@
-//! Tells a node that wants to join that a member has its id.
+//! Tells a joining node that its node id already belongs to a member.
 //!
-//! While that member runs or is in `[[nodes]]`, others dial the id at its address. So the response goes back on the
-//! link that the joining node has dialled; no other frame takes that direction. Invariant: a node is refused only if
-//! both its data directory and its peer address differ from the member's. The metadata group refuses the duplicates
-//! that can be dialled.
+//! While that member runs or is listed in `[[nodes]]`, peers dial the member's address and cannot reach the joining
+//! node. So the refusal goes back on the link that the joining node dialled; all other links are one-way. Invariant: a
+//! node is refused only if both its data directory and its peer address differ from the member's. A duplicate that
+//! peers can dial is refused by the metadata group instead.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -32,7 +32,8 @@ pub(super) struct Refusal {
 }
 
 impl Peers {
-    /// Refuses a joining node with a member's id, and returns whether it did. At the member's address it is a new disk.
+    /// Refuses a joining node that uses a member's id, and returns whether it did. A node at the member's own address
+    /// is not refused: it is that member with a new disk.
     pub(super) fn refuse_duplicate(&mut self, now: Monotonic, link: LinkId, from: NodeId, hello: &Hello) -> bool {
         let member = if from == self.own.node {
             self.is_registered.then_some((self.own.directory, &self.own.address))
@@ -46,7 +47,7 @@ impl Peers {
             return false;
         }
         let address = address.clone();
-        // A close could overtake the response, so the receiver closes the link.
+        // Closing the link here could discard the refusal before it is sent, so let the joining node close it.
         self.incoming.insert(link, Incoming::Refused { deadline: now + limits::PEER_HELLO_TIMEOUT });
         let reason = Rejection::IdInUse { theirs: hello.address.clone(), known: address.clone() };
         self.events.push(PeerEvent::Rejected { link, from: Some(from), reason });

@@ -50,16 +50,16 @@ pub enum Lane {
 /// Acknowledges the frames that have arrived on one link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Received {
-    /// The link by the number that its dialler gave it (see [`super::section::Hello::link`]); 0 for none.
+    /// The id that the dialling node gave the link (see [`super::section::Hello::link`]); 0 for none.
     pub link: LinkId,
-    /// The highest number of a frame that arrived on it; 0 for none.
+    /// The highest frame number received on that link; 0 for none.
     pub frame: u64,
 }
 
 /// The header of every frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The format of the sections. The header is the same at every level, so an older build learns why it must exit.
+    /// The feature level of the sections' format. The header never changes, so an outdated build can still read this.
     pub level: FeatureLevel,
     pub lane: Lane,
     /// None until the sender's cluster is formed.
@@ -203,7 +203,7 @@ impl Frame {
             if flags & !(FLAG_CLUSTER | FLAG_ECHO) != 0 {
                 return Some(Err(FrameError::Flags(flags)));
             }
-            // A negative receiver stands for any node: see `guests`.
+            // Only the sender's id must not be negative. A negative receiver id means any node: see `guests`.
             if let node @ NodeId(..0) = from {
                 return Some(Err(FrameError::Node(node.0)));
             }

@@ -3,8 +3,8 @@
 //! Such a *guest* sends its address in its hello, and is dialled like a member. A joining node knows only addresses,
 //! its *seeds*. It dials them with a negative receiver id; the receiver admits it as a guest and closes that link.
 //!
-//! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest counts for no majority. Does
-//! not authenticate anybody: the driver's TLS does.
+//! Invariants: the number of guests is bounded, and one that is down is forgotten. A guest never counts towards a
+//! majority. Authentication is left to the driver's TLS.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,13 +27,13 @@ pub(super) enum PeerRole {
 }
 
 impl Peers {
-    /// Admits guests from now on, if this node belongs to a cluster, has seeds or knows no other member. `configured`
-    /// overrides other addresses.
+    /// From now on, accepts links from nodes outside the metadata, provided that this node belongs to a cluster, has
+    /// seeds or knows no other member. The addresses in `configured` override those in registrations and hellos.
     pub fn admit_guests(&mut self, configured: BTreeMap<NodeId, String>) {
         self.configured = Some(configured);
     }
 
-    /// Keeps introducing this node at these addresses until the next call.
+    /// Sets the seed addresses, which this node keeps dialling in order to join. Replaces the earlier seeds.
     pub fn set_seeds(&mut self, now: Now, addresses: &[String]) {
         self.remove_peers(now.monotonic, |_, peer| peer.standing == PeerRole::Seed);
         for (address, number) in addresses.iter().zip(1..) {
@@ -46,7 +46,7 @@ impl Peers {
         self.configured.as_ref()?.get(&node)
     }
 
-    /// Makes the sender of a hello a peer, if it is none yet.
+    /// Adds the sender of a hello as a guest, unless it is already a peer.
     pub(super) fn admit(&mut self, now: Monotonic, node: NodeId, hello: &Hello) -> Result<(), Rejection> {
         let guest = PeerRole::Guest { until: now + GUEST_TIMEOUT };
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -68,7 +68,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Adopts the address in a hello: a node that has moved can register only after this node has dialled it there.
+    /// Adopts the address in a hello: a node whose address changed cannot register until peers dial the new address.
     pub(super) fn learn_address(&mut self, now: Monotonic, node: NodeId, hello: &Hello) {
         if self.configured.as_ref().is_some_and(|configured| !configured.contains_key(&node))
             && is_address(&hello.address)

@@ -1,5 +1,5 @@
-//! Links: one connection that we dial per peer and lane, only to send; connections that peers dial, only to receive.
-//! [`super::duplicates`] has the one exception.
+//! One-way links. This node sends on the connections that it dials, one per peer and lane, and receives on those that
+//! peers dial. [`super::duplicates`] has the one exception.
 //!
 //! Owns when to dial, the frames under construction, and each link's progress. Invariants: nothing is queued without an
 //! established link, the first frame starts with a hello, and frame numbers count from 1 without gaps. Does not route
@@ -53,7 +53,7 @@ pub(super) struct Outgoing {
     /// The bytes in `full`. `unsent_bytes` counts those that the socket has not accepted yet.
     full_bytes: usize,
     unsent_bytes: usize,
-    /// Frames completed on the present link, the number of the newest one.
+    /// The count of frames completed on the current link, which is also the newest frame's number.
     frames: u64,
     last_sent: Monotonic,
     /// Since when unacknowledged frames have waited without progress.
@@ -230,7 +230,7 @@ impl Outgoing {
         }
     }
 
-    /// Only whole frames are acknowledged, so a large batch gets the time that it needs on a slow link.
+    /// When the link counts as stalled. Only whole frames are acknowledged, so a large batch gets extra time.
     fn stalled_at(&self) -> Option<Monotonic> {
         const SLOW_BYTES_PER_SECOND: usize = 4 << 20;
         let sending = Duration::from_secs((self.largest_bytes / SLOW_BYTES_PER_SECOND) as u64);
@@ -282,7 +282,7 @@ pub(super) enum Incoming {
     Fresh {
         deadline: Monotonic,
     },
-    /// Its introduction was refused. Further frames are ignored until the dialler closes it.
+    /// The joining node that dialled this link was refused. Its frames are ignored until it closes the link.
     Refused {
         deadline: Monotonic,
     },
@@ -295,7 +295,7 @@ pub(super) struct OpenLink {
     pub(super) node: NodeId,
     pub(super) lane: Lane,
     pub(super) boot: BootNumber,
-    /// The dialler's number of the link.
+    /// The id that the dialling node gave this link.
     pub(super) number: LinkId,
     /// The highest number of a frame received.
     pub(super) frame: u64,

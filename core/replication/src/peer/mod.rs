@@ -60,7 +60,7 @@ pub struct Identity {
     pub directory: DirectoryId,
     /// None until the cluster is formed.
     pub cluster: Option<ClusterId>,
-    /// Frames of a higher level are refused.
+    /// The highest feature level that this build supports. Frames of a higher level are refused.
     pub newest_level: FeatureLevel,
     /// See [`Hello::configuration`].
     pub configuration: u64,
@@ -77,9 +77,9 @@ pub enum PeerEvent {
     Up(NodeId),
     /// The peer is unreachable, or has restarted.
     Down(NodeId),
-    /// Messages to this node were lost with a link: replication to its replicas has to probe (`report_unreachable`).
+    /// A link to the peer was lost with its messages, so leaders must probe its replicas (`report_unreachable`).
     Unreachable(NodeId),
-    /// A peer opened its Raft lane. `boot` and `cluster` are the sender's; any of the rest may differ from before.
+    /// A peer opened its Raft lane. `boot` and `cluster` are the peer's; its hello may differ from an earlier one.
     Hello {
         from: NodeId,
         boot: BootNumber,
@@ -97,14 +97,14 @@ pub enum PeerEvent {
         kind: ControlKind,
         bytes: Bytes,
     },
-    /// A node of this cluster writes at a higher level than this one, so the cluster has finalized that level. This
+    /// A peer sent a frame at a higher feature level than this node uses, so the cluster has finalized that level. This
     /// event precedes the frame's other events.
     Level(FeatureLevel),
     /// A seed says that a member has this node's id, at this peer address.
     IdInUse {
         address: String,
     },
-    /// A link was closed because of a frame that it carried. [`Rejection::PositionLost`] is about this node's own disk.
+    /// A link was closed because of a received frame. With [`Rejection::PositionLost`], the local disk is at fault.
     Rejected {
         link: LinkId,
         from: Option<NodeId>,
@@ -181,11 +181,11 @@ struct Peer {
     clock: Option<ClockSample>,
     /// Since when connections to the peer's address have been refused.
     refuses_since: Option<Monotonic>,
-    /// The directory in the peer's last hello, and the highest durable WAL position that it has reported for it.
+    /// The data directory in the peer's last hello, and the highest durable WAL position reported for that directory.
     seen: Option<Seen>,
     /// The process id in the peer's last hello.
     process: Option<u64>,
-    /// The peer's process has echoed a ping, so it runs at the dialled address. A copy elsewhere never echoes one.
+    /// The peer's process has echoed a ping, so it runs at the dialled address and is not a clone running elsewhere.
     hears_us: bool,
     /// The peer's directory in the metadata. `replaced` holds its earlier ones.
     registered: Option<DirectoryId>,
@@ -304,7 +304,7 @@ impl Peers {
         others.map(|(node, _)| *node)
     }
 
-    /// The data directories of removed nodes. They are refused like those that were replaced.
+    /// Sets the data directories of removed nodes. Links from a node that runs on one of them are refused.
     pub fn set_removed(&mut self, directories: impl IntoIterator<Item = DirectoryId>) {
         self.removed = directories.into_iter().collect();
     }
@@ -334,7 +334,7 @@ impl Peers {
         self.own.cluster = Some(cluster);
     }
 
-    /// Frames are written at the highest level that was given here.
+    /// Raises the feature level of outgoing frames to at least `level`.
     pub fn raise_level(&mut self, level: FeatureLevel) {
         self.level = self.level.max(level);
     }
@@ -386,7 +386,7 @@ impl Peers {
         if is_calm { Urgency::CanWait } else { Urgency::Now }
     }
 
-    /// Sends the pings that are due soon with this tick, so that they need no wake-up of their own.
+    /// Sends pings that are almost due on this tick, so that they need no timer wake-up of their own.
     pub fn tick(&mut self, now: Now) {
         self.expire_guests(now.monotonic);
         for peer in self.peers.values_mut() {
@@ -407,7 +407,7 @@ impl Peers {
         self.rest = None;
         let append = message.msg_type == MessageType::MsgAppend as i32;
         let section = RaftSection::new(envelope, message).ok_or(NotSent::TooLarge)?;
-        // An append that overtakes an earlier one of its group is refused there and makes the leader probe.
+        // Stay behind the group's appends on the bulk lane: the follower would reject an append that overtakes them.
         let large = section.payload_bytes() > limits::RAFT_LANE_PAYLOAD_BYTES_MAX;
         let follows = append && peer.window.holds(Lane::Bulk, envelope.group);
         let lane = if large || follows { Lane::Bulk } else { Lane::Raft };
@@ -466,7 +466,7 @@ impl Peers {
                 Verdict::Up(node) => events.push(PeerEvent::Up(node)),
                 Verdict::Down(node) => {
                     events.push(PeerEvent::Down(node));
-                    // A connection from before a network partition may stay silent long after it heals.
+                    // Redial, because an old connection may stay silent long after a network partition has healed.
                     for lane in Lane::ALL {
                         if self.peers[&node].outgoing[lane.index()].established().is_some() {
                             self.renew_lane(now.monotonic, node, lane);
@@ -754,7 +754,7 @@ impl Peer {
         if outgoing.established().is_none() {
             return Err(NotSent::NoLink);
         }
-        // Small messages outside the windows are limited only by the lane's unsent bytes.
+        // Small messages that are exempt from flow control windows are limited only by the lane's unsent bytes.
         let windowed = group.is_some() || lane == Lane::Bulk;
         if (windowed && !self.window.admits(group))
             || (lane == Lane::Raft && outgoing.queued_bytes() >= limits::RAFT_LANE_UNSENT_BYTES_MAX)

@@ -1,8 +1,8 @@
 //! Incoming links: validates their senders and delivers their messages.
 //!
 //! Invariant: a link must begin with a valid hello, and every later frame must name the same sender. The first invalid
-//! frame closes the link. Messages count only from a process that has echoed a ping sent to its address, so a copy of a
-//! data directory that runs elsewhere has no effect.
+//! frame closes the link. Messages are accepted only from a process that has echoed a ping sent to its address, so a
+//! copy of a data directory that runs elsewhere has no effect.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub enum Rejection {
     UnknownNode(NodeId),
     #[error("it belongs to cluster {0}")]
     WrongCluster(ClusterId),
-    /// This node cannot be a member any more with this build.
+    /// The cluster's feature level is too new for this build, so this node can no longer be a member.
     #[error("it has feature level {0}, which this build does not know")]
     Level(FeatureLevel),
     #[error("it comes from boot {theirs} of a node that runs as boot {known}")]
@@ -168,7 +168,7 @@ impl Peers {
             match section.map_err(|error| blame(error.into()))? {
                 Section::Hello(_) => return Err(blame(Rejection::SecondHello)),
                 Section::Raft(envelope, message) => {
-                    // Raft messages count only if both nodes have the same cluster id.
+                    // Deliver Raft messages only if both nodes have the same cluster id.
                     let same = self.own.cluster.is_some() && self.own.cluster == header.cluster;
                     if same && hears_us && self.admits(&message) {
                         self.events.push(PeerEvent::Raft { from, envelope, message });
@@ -181,7 +181,7 @@ impl Peers {
         Ok(made_room)
     }
 
-    /// A node that wants to join has dialled this one as a seed. Its seeds may include its own address.
+    /// Handles a joining node that dialled this node as a seed. A node's seeds may include itself.
     fn take_introduction(
         &mut self,
         now: Monotonic,
@@ -194,7 +194,8 @@ impl Peers {
         }
         if from != self.own.node {
             self.admit(now, from, hello)?;
-            // While a process runs at the known address, the sender may be running on a copy of its data directory.
+            // Keep the known address while a process runs there: the sender may be a clone with a copied data
+            // directory.
             let peer = &self.peers[&from];
             let has_left = self.detector.is_down(from) && !peer.outgoing[Lane::Raft.index()].is_established();
             if has_left || peer.address == hello.address {
@@ -253,7 +254,7 @@ impl Peers {
         let is_new_process = is_other || peer.process != Some(hello.process);
         let is_connected = is_up && peer.incoming[Lane::Raft.index()].is_some();
         match known {
-            // The metadata decides between two directories of a node. Until then the running one wins.
+            // Two data directories claim this node id. Keep the one that is up, unless the metadata lists the new one.
             Some(known) if is_other && is_up && peer.registered != Some(theirs) => {
                 return Err(Rejection::OtherDirectory { theirs, known });
             }
@@ -261,7 +262,8 @@ impl Peers {
             Some(_) if is_new_process && is_connected => {
                 return Err(Rejection::SecondProcess(hello.address.escape_debug().to_string()));
             }
-            // The known boot number may come from a copy of the data directory.
+            // Skip the boot number check: the known process never echoed a ping, so it may have been a clone of the
+            // node.
             Some(_) if !peer.hears_us => {}
             Some(_) | None => self.check_boot(header)?,
         }
@@ -281,7 +283,7 @@ impl Peers {
         }
         peer.incoming[header.lane.index()] = Some(link);
         if known != Some(theirs) {
-            // Positions of another directory say nothing about this one.
+            // Reset the peer's WAL position, which applied only to its previous data directory.
             peer.seen = Some(Seen { directory: theirs, durable: WriteNumber(0) });
             peer.clock = None;
         }
@@ -338,7 +340,7 @@ impl Peers {
         made_room
     }
 
-    /// Whether an append still fits; all other messages always do.
+    /// Whether the WAL backlog has room for this message. Only appends with entries can be refused.
     fn admits(&mut self, message: &Message) -> bool {
         let bytes: usize = message.entries.iter().map(|entry| entry.data.len() + entry.context.len()).sum();
         let append = message.msg_type == MessageType::MsgAppend as i32 && !message.entries.is_empty();

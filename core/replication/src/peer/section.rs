@@ -38,7 +38,7 @@ pub struct Hello {
     pub directory: DirectoryId,
     /// Random for each start. It tells processes apart that run on copies of one data directory.
     pub process: u64,
-    /// The dialler's number of this link. Later links of the same process have higher numbers.
+    /// The number that the dialling node gave this link. Later links of the same process have higher numbers.
     pub link: LinkId,
     /// An opaque hash of the settings that determine how the cluster forms.
     pub configuration: u64,
@@ -49,7 +49,7 @@ pub struct Hello {
     pub rack: Option<String>,
     /// The sender's data directory holds no cluster yet.
     pub empty: bool,
-    /// The highest durable WAL position that the receiver of this hello has ever reported to its sender.
+    /// The highest durable position of the receiver's WAL that the receiver has ever reported to the sender.
     pub seen: Option<Seen>,
 }
 
@@ -99,7 +99,7 @@ impl fmt::Display for MessageSummary {
     }
 }
 
-/// The type of a control message. The modules that use control messages own the numbers.
+/// The type of a control message. Each module that sends control messages defines its own type numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ControlKind(pub u16);
 
@@ -197,8 +197,8 @@ fn rest(cursor: &mut Cursor) -> Bytes {
 const UUID_BYTES: usize = 16;
 
 impl ControlKind {
-    /// Tells a node that its data directory was replaced. The sender refuses that node's links, so this is the only
-    /// message that is delivered from a process that has not echoed a ping.
+    /// Tells a node that its data directory was replaced. Other messages are delivered only after their sender has
+    /// echoed a ping. This one is exempt, because its sender refuses the links that would carry the ping.
     pub const REPLACED: Self = Self(4);
 }
 
@@ -379,7 +379,7 @@ fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError>
     }
     let mut lengths = Cursor::new(cursor.bytes(4 * announced as usize).ok_or(cut)?);
     let message = cursor.bytes(message_bytes as usize).ok_or(cut)?;
-    // Counted before anything is allocated for them: an entry takes two bytes here and a hundred in memory.
+    // Count the entries before decoding them: an entry can take two bytes on the wire but a hundred in memory.
     let present = count_entries(message.clone()).ok_or(SectionError::Encoding)?;
     if present != announced {
         return Err(SectionError::EntryCount { announced, present });

@@ -30,13 +30,13 @@ struct Charge {
 }
 
 impl SendWindow {
-    /// Whether another message may be sent, for a group or for none.
+    /// Whether the window has room for another message. `group` is `None` if the message belongs to no group.
     pub(super) fn admits(&self, group: Option<GroupId>) -> bool {
         let of_group = group.and_then(|group| self.groups.get(&group)).map_or(0, |lanes| lanes.iter().sum());
         self.total < limits::PEER_WINDOW_BYTES && of_group < limits::PEER_GROUP_WINDOW_BYTES
     }
 
-    /// Whether messages of this group are in flight on this lane. Later ones must not overtake them on the other.
+    /// Whether the group has messages in flight on this lane, which a message on the other lane could overtake.
     pub(super) fn holds(&self, lane: Lane, group: GroupId) -> bool {
         self.groups.get(&group).is_some_and(|lanes| lanes[lane.index()] > 0)
     }
@@ -86,7 +86,7 @@ impl SendWindow {
 /// Received appends that are not yet durable, of all peers together.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// The bytes that waited for the WAL or were delivered at the last poll.
+    /// The bytes of appends that were not yet durable at the last poll, including the appends that it delivered.
     waiting: usize,
     /// The bytes admitted since the last poll.
     added: usize,

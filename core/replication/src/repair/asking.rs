@@ -81,8 +81,8 @@ impl Default for PayloadSearch {
 }
 
 impl PayloadSearch {
-    /// The next step for `entry`, the first faulty one without a running repair. `others` are the other members.
-    /// `number` counts the requests of this process.
+    /// The next step for `entry`, the first faulty entry that is not already being repaired. `others` are the group's
+    /// other members. `number` is the process's counter for request numbers.
     pub fn poll(
         &mut self,
         now: Monotonic,
@@ -135,7 +135,7 @@ impl PayloadSearch {
     pub fn answer(&mut self, answer: PeerResponse) -> Option<(FaultyEntry, Payload)> {
         let entry = self.entry?;
         let Some(open) = self.open.take_if(|open| (open.to, open.number) == (answer.from, answer.number)) else {
-            // A large payload may exceed the timeout every time. The entry's checksum verifies it.
+            // Accept a large payload even if late, since it may time out on every try. Its checksum is still verified.
             let Reply::Payload(payload) = answer.reply else { return None };
             return (payload.data.len() as u64 > RAFT_MESSAGE_BYTES_MAX).then_some((entry, payload));
         };

@@ -49,7 +49,7 @@ record! {
     pub enum Ask where Self::check {
         /// Requests whole applied batches from `from` up to `upper`: about `bytes_max` bytes, but at least one, if any.
         Batches { from: Offset, upper: Offset, bytes_max: u32 } = 1,
-        /// A snapshot of the state as it is now. Replaces one that was made before for the same replica.
+        /// Requests a snapshot of the current state. It replaces any earlier snapshot kept for the same receiver.
         Snapshot = 2,
         /// A part of the image of a snapshot.
         Image { snapshot: SnapshotNumber, offset: u64, bytes_max: u32 } = 3,
@@ -79,7 +79,7 @@ pub enum Reply {
     },
     /// The requested batches are deleted. The first remaining batch begins at this boundary.
     Begins(LogEnd, BatchOrigin),
-    /// Acknowledges a report.
+    /// Acknowledges [`Ask::Installed`] or [`Ask::GaveUp`].
     Noted,
     Refused(Refusal),
 }
@@ -91,7 +91,7 @@ pub struct SnapshotHead {
     pub position: SnapshotPosition,
     /// The membership at `position`; it includes the receiver.
     pub membership: Membership,
-    /// Replicas that were members once.
+    /// Former members of the group.
     pub removed: BTreeSet<ReplicaId>,
     pub log_start: Offset,
     /// Where the log ends at `position`; zeros for a group without segments.

@@ -97,11 +97,11 @@ pub struct Local {
     pub is_whole: bool,
     /// Whether there is memory for batches.
     pub room: bool,
-    /// `None`: the transfer restores redundancy. Only [`Receiver::poll`] reads this.
+    /// Set for a partition move, `None` if the transfer restores redundancy. Only [`Receiver::poll`] reads this.
     pub moving: Option<Move>,
 }
 
-/// A transfer that fills the new replica of a move. The caller paces its batches by [`Local::room`].
+/// A transfer to the new replica of a partition that is moving. The caller throttles it through [`Local::room`].
 #[derive(Clone, Copy, Debug)]
 pub struct Move {
     /// Serves batches in place of the leader.
@@ -130,7 +130,7 @@ pub enum Standing {
     Complete,
     /// Ordinary replication has reached the announced index.
     Needless,
-    /// The leader knows of the switch, or does not need to.
+    /// The leader knows that the snapshot is installed, or no longer needs to be told.
     Reported,
     /// The transfer has made no progress for too long.
     Stuck,
@@ -264,8 +264,8 @@ impl Receiver {
     /// Handles a response. `None` if it does not match the request in flight.
     pub fn answer(&mut self, now: Monotonic, local: &Local, answer: PeerResponse) -> Option<Taken> {
         let asked = self.ask(local);
-        // One large batch cannot be requested in parts, and may exceed the timeout every time. So a late response with
-        // it also completes the retried request.
+        // A single large batch cannot be requested in parts, and may time out on every try. So a late response that
+        // carries such a batch is accepted as the response to the retry.
         let is_large_and_next = match (&answer.reply, asked) {
             (Reply::Batches { from, batches, .. }, Some(Ask::Batches { from: next, .. })) => {
                 *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
@@ -311,9 +311,10 @@ impl Receiver {
                 Some(Taken::Nothing)
             }
             (Reply::Begins(at, origin), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
-                // The batches of a pending snapshot may be deleted too.
+                // Drop any snapshot that is being fetched: the batches that it needs may have been deleted too.
                 self.stage = Stage::Behind;
-                // The log is reset only while it is idle, and a follower may still serve the obsolete batches.
+                // The caller resets the log only if it is idle, so this response may be needed again. Send the next
+                // request to the leader, because a follower may still serve the deleted batches.
                 self.choice.ask_leader_once();
                 Some(Taken::Begin(at, origin))
             }
@@ -359,7 +360,7 @@ impl Receiver {
         match reply {
             // Only the leader decides where this log begins.
             Reply::Begins(..) => self.choice.ask_leader_once(),
-            // Batches reach this arm if memory has run short since the request.
+            // `Reply::Batches` gets here only if this node has run short of memory since it sent the request.
             Reply::Refused(Refusal::Busy) | Reply::Batches { .. } => {
                 self.choice.follower_busy(now);
                 self.pause_until = now + TRANSFER_PAUSE;
@@ -369,8 +370,8 @@ impl Receiver {
     }
 
     fn snapshot(&mut self, now: Monotonic, local: &Local, source: ReplicaId, head: SnapshotHead) {
-        // A snapshot at or below the local commit index comes from a new leader, which will catch up. Stored batches
-        // beyond the snapshot are compared when their entries are applied.
+        // A snapshot at or below the local commit index comes from a new leader that is still catching up: retry later.
+        // A snapshot may end before the stored batches; the extra ones are checked when their entries are applied.
         let behind = head.position.index <= local.commit;
         if behind || !head.membership.contains(self.replica) {
             self.pause_until = now + TRANSFER_PAUSE;
@@ -447,7 +448,8 @@ impl Receiver {
     pub fn standing(&self, now: Monotonic, local: &Local) -> Standing {
         match &self.stage {
             Stage::Reporting { position, until } => {
-                // A leader that sends later entries already knows of the switch.
+                // A commit index beyond the snapshot shows that the leader already knows that the snapshot is
+                // installed.
                 if *until <= now || local.commit > position.index { Standing::Reported } else { Standing::UnderWay }
             }
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) if local.commit >= self.target => Standing::Needless,

@@ -1,7 +1,8 @@
 //! The sending side of a state transfer: the leader's record of its receivers.
 //!
-//! Invariant: an announcement has exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because Raft sends
-//! that replica no entries until then. A snapshot and the log after it are kept while its receiver sends requests.
+//! Invariant: each announced transfer has exactly one outcome, [`Ended::Installed`] or [`Ended::Failed`], because Raft
+//! sends the receiver no entries until it gets the outcome. A snapshot and the log after it are kept while its receiver
+//! sends requests.
 
 use std::collections::BTreeMap;
 

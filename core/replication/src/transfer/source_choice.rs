@@ -11,7 +11,7 @@ use kauri_base::{
 };
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
-/// The leader serves for this long after the follower could not.
+/// After the follower fails to serve a request, requests go to the leader for this long.
 const FALLBACK: Duration = Duration::from_secs(20);
 const _: () =
     assert!(KEEPALIVE_INTERVAL.as_nanos() + 2 * TRANSFER_RESPONSE_TIMEOUT.as_nanos() < TRANSFER_SILENCE.as_nanos());
@@ -20,7 +20,7 @@ const _: () =
 pub(super) enum Source {
     Follower,
     Leader,
-    /// The leader, for as few bytes as possible.
+    /// A minimal request to the leader, sent only so that the leader does not time the transfer out.
     Keepalive,
 }
 
@@ -55,7 +55,8 @@ impl SourceChoice {
         self.busy_since = None;
     }
 
-    /// Falls back to the leader only if the follower stays busy, as with a stalled disk. A rate limit soon refills.
+    /// Falls back to the leader only if the follower stays busy, as with a stalled disk. A follower that has only hit
+    /// its rate limit soon serves again.
     pub(super) fn follower_busy(&mut self, now: Monotonic) {
         if now.since(*self.busy_since.get_or_insert(now)) >= KEEPALIVE_INTERVAL {
             self.fall_back(now);

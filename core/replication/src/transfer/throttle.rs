@@ -1,6 +1,7 @@
 //! The rate limit of a transfer. It starts low, and doubles while the receiver catches up too slowly.
 //!
-//! Invariant: the rate never falls. It rises only if samples a second apart show that the gap would outlast a minute.
+//! Invariant: the rate never falls. It rises only if the receiver's lag, sampled every second, shrinks too slowly to
+//! reach zero within a minute.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use kauri_base::{
     time::Monotonic,
 };
 
-/// The interval between two samples of the gap.
+/// The interval between two samples of the receiver's lag.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The rate is high enough if the gap closes within this time.
 const CLOSED_WITHIN: Duration = Duration::from_secs(60);
@@ -19,7 +20,7 @@ const CLOSED_WITHIN: Duration = Duration::from_secs(60);
 pub struct Throttle {
     /// Bytes per second.
     rate: u64,
-    /// The time at which the rate has covered all bytes fetched so far.
+    /// When the bytes fetched so far would have finished arriving at `rate`. The next fetch waits until then.
     paid_at: Monotonic,
     looked: Option<(Monotonic, u64)>,
 }

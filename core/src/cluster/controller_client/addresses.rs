@@ -38,7 +38,7 @@ pub(in crate::cluster) struct AddressBook {
     trusted_since: Option<ImageVersion>,
     /// The version of the image that this node serves.
     version: ImageVersion,
-    /// The registered addresses that may be used, or else those of the configuration.
+    /// Each node's peer address: the registered one if it is trusted or confirmed, otherwise the configured one.
     usable: Addresses,
     /// Peer addresses that connected nodes have reported, including their own.
     confirmed: BTreeSet<(NodeId, String)>,
@@ -49,7 +49,7 @@ pub(in crate::cluster) struct AddressBook {
 }
 
 impl AddressBook {
-    /// Forgets the directory's home if `config` has other addresses.
+    /// Clears the [`Home`] in the identity file if `config` gives this node different addresses.
     pub(in crate::cluster) fn new(config: &NodeConfig, keeper: &mut IdentityKeeper) -> Self {
         let usable: Addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
         let address = usable.get(&config.node).cloned().unwrap_or_default();
@@ -78,8 +78,8 @@ impl AddressBook {
         keeper.set_home(Some(Home { addresses: self.own, since: self.version }));
     }
 
-    /// Returns the image's usable peer addresses. `is_registered`: the image includes this boot's registration, so all
-    /// later entries are newer than any copying of the directory.
+    /// Returns the image's usable peer addresses. `is_registered` means that the image includes this boot's
+    /// registration, so later metadata cannot have come with a copied data directory.
     pub(in crate::cluster) fn follow(
         &mut self,
         image: &MetadataImage,

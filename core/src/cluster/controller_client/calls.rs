@@ -38,7 +38,7 @@ pub(super) enum Caller {
     Registration,
     /// This node wants a block of producer ids.
     ProducerIds,
-    /// Leaders of this node report their moves.
+    /// Partition leaders on this node report the progress of their replica moves.
     Moves,
 }
 
@@ -62,7 +62,7 @@ pub(super) enum Step {
 pub(super) struct Calls {
     next: u64,
     open: BTreeMap<u64, Call>,
-    /// The calls of each user, from its oldest open one on.
+    /// Each user's call numbers, in order, starting with that user's oldest pending call.
     by_user: BTreeMap<UserId, VecDeque<u64>>,
     /// Calls that have not been proposed anywhere yet.
     unsent: BTreeSet<u64>,
@@ -101,7 +101,7 @@ impl Calls {
         Self { next: first_number(directory, boot), ..Self::default() }
     }
 
-    /// Whether a client's call may start. One user may have [`CALLS_MAX`] pending, which leaves as many for the others.
+    /// Whether a client's call may start. One user may have [`CALLS_MAX`] pending, which is half of the total limit.
     pub(super) fn admit(&mut self, user: Option<UserId>) -> bool {
         self.by_user.retain(|_, calls| {
             calls.drain(..calls.iter().take_while(|call| !self.open.contains_key(call)).count());

@@ -155,8 +155,8 @@ impl Joining {
         &self.members
     }
 
-    /// Compares these members with the known ones by age. A diverged node may have announced a version that the cluster
-    /// has not reached, so a changed replica id takes precedence over the version.
+    /// Whether `members` is newer or older than the known member list. If a member's replica id differs, the higher id
+    /// wins regardless of `version`: a diverged node may have announced a version that the cluster has not reached.
     fn compare(&self, version: ImageVersion, members: &[GroupMember]) -> Ordering {
         let replaced = members.iter().filter_map(|member| {
             let known =

@@ -55,7 +55,7 @@ pub(crate) struct ControllerClient {
     reads: MetadataReadIndex,
     producer_ids: ProducerIds,
     is_reporting_moves: bool,
-    /// See [`Action::SkipBoots`].
+    /// The boot number for the [`Action::SkipBoots`] that the next poll returns.
     later_boot: Option<BootNumber>,
 }
 
@@ -103,7 +103,8 @@ pub(crate) enum Action {
     Registered,
     /// The cluster will never accept this data directory.
     Rejected(String),
-    /// The metadata has a later boot number, so this directory was rolled back. It must register with a higher one.
+    /// The metadata has a later boot number for this directory, so the directory was rolled back. The node must
+    /// register with a boot number above this one.
     SkipBoots(BootNumber),
 }
 
@@ -166,7 +167,8 @@ impl ControllerClient {
         self.reads.wait(request);
     }
 
-    /// Whether `image` is known to include all commits before `as_of`. If not, starts a read for a later call.
+    /// Whether `image` is known to include everything committed before `as_of`. If not, starts a linearizable read, so
+    /// that a later call can return true.
     pub(crate) fn is_current(&mut self, image: ImageVersion, as_of: Monotonic) -> bool {
         self.reads.is_current(image, as_of)
     }

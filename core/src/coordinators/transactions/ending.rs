@@ -1,7 +1,7 @@
 //! Delivers the decisions of transaction coordinators to the participants, as markers.
 //!
-//! Invariant: the leader proposes Complete only when every participant has applied the marker or is deleted. Commands
-//! of the id's next transaction wait for that here, so clients do not poll.
+//! Invariant: the leader proposes Complete only when every participant has applied the marker or is deleted. Until
+//! then, commands for the next transaction of the same transactional id wait here, so clients need not poll.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -32,7 +32,7 @@ use crate::{
 /// A coordinator's Raft group and a transactional id.
 type Key = (GroupId, TransactionalId);
 
-/// The most early commits to remember. Evicting one only costs its producer another retry.
+/// The most deferred commits in `early_commits`. Evicting one only costs its producer another retry.
 const EARLY_COMMITS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -238,7 +238,7 @@ impl Coordinators {
         }
     }
 
-    /// Queries the coordinators about transactions that local leaders inherited and that have not written since.
+    /// Queries the coordinators about transactions opened under an earlier leader, with no write under the current one.
     pub(in crate::coordinators) fn resolve_inherited_transactions(&mut self, replicas: &Replicas, now: Now) {
         let mut inherited = Vec::new();
         for (group, replica) in replicas.iter().filter(|(_, replica)| replica.is_serving()) {

@@ -1,7 +1,7 @@
-//! Writes that wait for the number of their transaction, on the leader of a participant.
+//! Holds transactional writes on a participant's leader until the coordinator returns their transaction's number.
 //!
-//! Invariant: the writes of one producer epoch reach the log in the order of their arrival, and each only after the
-//! coordinator has applied that the participant is in the transaction.
+//! Invariant: the writes of one producer epoch reach the log in arrival order, and only after the coordinator has
+//! applied the command that adds the participant to the transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ use crate::{
     waits::{Event, Waits},
 };
 
-/// Batches that wait for their coordinators on one node.
+/// The most bytes of batches on one node that may wait for a transaction coordinator's response.
 const TRANSACTION_WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// A transactional write to a participant.
@@ -41,7 +41,8 @@ pub(crate) enum Write {
 
 /// A participant and a producer.
 type Writer = (GroupId, ProducerIdentity);
-/// Includes the transactional id: any client can name any producer, and must not make another id's writes fail.
+/// The key includes the transactional id, so that a client that forges a producer id cannot fail that producer's
+/// writes.
 pub(super) type Key = (Writer, TransactionalId);
 
 #[derive(Debug, Default)]
@@ -124,11 +125,12 @@ impl Coordinators {
         if self.transactions.joins.waiting.get(&key).is_some_and(|join| join.term != term) {
             self.fail_join(host.waits, &key, ErrorCode::NotLeaderOrFollower);
         }
-        // The state of a leader that does not serve yet may lack a marker.
+        // Use the state only if this leader serves. Before that, it may not have applied the latest transaction marker.
         let state = host.replicas.participant(group).filter(|_| host.replicas[&group].is_serving());
         let open = state.and_then(|state| state.open_of(producer.id)).filter(|open| open.producer == producer);
         let open = open.filter(|_| !host.replicas[&group].inherited_transactions.contains(&producer.id));
-        // Always verify offset commits with the coordinator: all users' groups share a participant that has no ACL.
+        // Always verify offset commits with the transaction coordinator: the participant is a partition that holds the
+        // consumer groups of all users, and no ACL protects it.
         let open = open.filter(|_| matches!(write, Write::Batch(_)));
         let after = state.map_or(u64::MAX, |state| state.last_marker(producer.id).map_or(0, |marker| marker.number));
         let joins = &mut self.transactions.joins;
@@ -172,7 +174,7 @@ impl Coordinators {
             Ok(_) | Err(_) => return self.fail_join(host.waits, &key, ErrorCode::NotEnoughReplicas),
         };
         match host.replicas.participant(group).and_then(|state| state.open_of(producer.id)) {
-            // The participant has lost its marker, or the coordinator has lost the transaction.
+            // An older transaction is still open here: either its marker was lost, or the coordinator has forgotten it.
             Some(open) if number.is_some_and(|number| number > open.tag.number) => self.resolve(now, group, open, None),
             Some(open) if number != Some(open.tag.number) => {}
             Some(_) | None => {
@@ -187,7 +189,8 @@ impl Coordinators {
         if let Some((newest, known)) = newest
             && number.is_some_and(|number| number < newest || producer.epoch < known.epoch)
         {
-            // The response is late, or the coordinator has lost transactions in a restore. Let the coordinator decide.
+            // This participant has seen a newer transaction or epoch. Either the response is late, or the coordinator
+            // lost transactions in a restore. Let the coordinator decide.
             let tag = TransactionTag { number: newest, ..tag };
             self.resolve(now, group, OpenTransaction { producer: known, tag, since: now.wall, written: () }, None);
         }

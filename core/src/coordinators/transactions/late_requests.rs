@@ -25,7 +25,8 @@ use crate::{
     time::Monotonic,
 };
 
-/// Each producer's connection. A full `recent` replaces `older`, so forged producer ids evict only idle producers.
+/// Each producer's connection, in two generations. When `recent` is full it replaces `older`, so a flood of forged
+/// producer ids evicts only idle producers.
 #[derive(Debug, Default)]
 pub(super) struct ProducerConnections {
     recent: BTreeMap<Key, TrackedProducer>,
@@ -34,7 +35,7 @@ pub(super) struct ProducerConnections {
     open: BTreeSet<ConnectionId>,
 }
 
-/// Includes the transactional id, which ACLs protect: any client can name any producer id.
+/// The key includes the transactional id because ACLs protect it, whereas any client can send any producer id.
 type Key = (GroupId, ProducerId, TransactionalId);
 
 #[derive(Debug)]
@@ -43,7 +44,7 @@ struct TrackedProducer {
     epoch: ProducerEpoch,
     /// The last admitted request.
     last: Option<Attempt>,
-    /// An EndTxn was admitted. The state may not show it yet.
+    /// An EndTxn was admitted, but may not be applied to the coordinator's state yet.
     has_ended: bool,
     /// The correlation ids of the admitted requests have only grown.
     is_numbered_in_order: bool,
@@ -63,11 +64,12 @@ struct Attempt {
 }
 
 impl TrackedProducer {
-    /// Whether a request to a transaction coordinator cannot be from a transaction before the last admitted one.
+    /// Whether a request to a transaction coordinator is certainly not a delayed duplicate from an earlier transaction.
     ///
-    /// Either the epoch has no earlier transaction, or the producer has reconnected and sent this request later.
-    /// Connection age alone does not show that, because a proxy or a lost packet can delay a connection with its first
-    /// request. That request then has an old correlation id, or a low one if its client counts per connection.
+    /// That holds if the epoch has no earlier transaction, or if the producer reconnected and sent this request after
+    /// the last admitted one. A newer connection is no proof, because a proxy or packet loss can delay a connection and
+    /// its first request. So the correlation id must also be higher: a delayed request has an old id, or a low one if
+    /// its client counts per connection.
     fn rules_out_late_copy(&self, attempt: &Attempt, is_new: bool, open: &BTreeSet<ConnectionId>) -> bool {
         let follows = |last: Attempt| {
             !open.contains(&last.connection)
@@ -90,7 +92,7 @@ impl ProducerConnections {
         attempt: Attempt,
     ) -> bool {
         if id.len() > TRANSACTIONAL_ID_BYTES_MAX {
-            // No need to track it: the coordinator refuses such an id.
+            // No need to track this producer: the coordinator refuses its transactional id anyway.
             return true;
         }
         let (key, connection) = ((group, producer.id, id.into()), attempt.connection);

@@ -98,7 +98,8 @@ impl Coordinators {
     }
 
     pub(crate) fn advance_transactions(&mut self, host: &mut Host<'_>, now: Now) {
-        // Start endings first, so that the commands handled below can wait for them.
+        // Start sending the markers of decided transactions first, so that the commands handled below can wait for
+        // them.
         while let Some(partition) = self.transactions.changed.pop_first() {
             self.start_endings(host, now, partition);
         }
@@ -132,7 +133,8 @@ impl Coordinators {
     fn send_due_calls(&mut self, host: &mut Host<'_>, now: Now) {
         while let Some((call, group, purpose)) = self.transactions.calls.next_due(now.monotonic) {
             let (version, started) = (host.cluster.image().version(), self.transactions.calls.started(call));
-            // A restore can undo a group's creation, and its id can be reused. A lagging image looks the same.
+            // A restore can undo the creation of the called group, and its id can then be reused. A lagging image may
+            // also lack the group, so treat the group as lost only if the image is known to be current.
             let is_lost = host.cluster.image().topic_of_group(group).is_none_or(|(topic, _)| {
                 matches!(purpose, Purpose::Resolve { .. }) && topic.name.as_str() != TRANSACTIONS_TOPIC
             }) && !host.cluster.image().is_deleted(group)
@@ -196,8 +198,8 @@ impl Coordinators {
         };
         self.coordinator_leader::<TransactionsState>(group).ok_or(ErrorCode::NotCoordinator)?;
         if let Action::Join { producer, participants, .. } = &command.action {
-            // Accepting from stale state is safe: the marker still comes, or the participant refuses the write. A
-            // refusal is fatal for the client, so it goes through the log.
+            // Accepting a join from stale state is safe: either the marker still follows, or the participant refuses
+            // the write. Rejecting a join is fatal for the client, so that decision goes through the Raft log.
             let known = host.replicas.coordinator::<TransactionsState>(group).and_then(|state| state.get(&command.id));
             let number = known.and_then(|known| known.number_with(*producer, participants));
             if let Some(number) = number.filter(|number| *number > after) {

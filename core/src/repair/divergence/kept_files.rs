@@ -1,7 +1,7 @@
 //! The `diverged/` directory, which preserves the files of discarded replicas.
 //!
-//! Invariant: a replica counts as kept only when its segments and its [`FileName::Diverged`] are durable there. Nothing
-//! here deletes a file. The file names are the only record, so an operator who removes them also ends the alert.
+//! Invariant: a replica counts as preserved only when its segments and its [`FileName::Diverged`] are durable there.
+//! Nothing here deletes a file. The files are the only record of a divergence, so deleting them clears the alert.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     time::Monotonic,
 };
 
-/// The interval for listing a non-empty directory, and for retries on a full disk.
+/// How often to list `diverged/` while it is not empty, and to retry a write on a full disk.
 const PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@
 //! the new replica as after a disk replacement.
 //!
 //! Invariant: a replica is discarded only if a majority continues without it, or if the metadata has lost its
-//! partition. It is removed only after its files are kept. No step needs a record of its own: after a crash the leader
-//! repeats its verdict, or the node finds that the metadata assigns a replica which it has removed.
+//! partition. It is removed only after its files are preserved. Progress need not be persisted: after a crash, the
+//! leader repeats its verdict, or the node finds that the metadata still assigns it a replica that it has removed.
 
 mod kept_files;
 mod verdict;
@@ -171,7 +171,8 @@ impl Repair {
         for id in groups {
             let Some(own) = host.replicas.get(&id).and_then(|replica| replica.creation.topic) else { continue };
             let is_orphan = match host.cluster.image().topic_of_group(id) {
-                // The same partition can be added to a topic again, but not with the same replicas.
+                // Compare the initial replicas too: a partition that was created again has the same index but new
+                // replicas.
                 Some((topic, index)) => {
                     let first = topic.partition(index).and_then(|partition| partition.created_with().first());
                     (topic.id, index) != own

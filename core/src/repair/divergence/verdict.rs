@@ -25,7 +25,7 @@ record! {
     pub(super) struct Landmark {
         index: LogIndex,
         hash: u64,
-        /// The first offset of its term. In a group without records, the index.
+        /// The first offset of the milestone's term. In a group without records, the milestone's log index.
         position: u64,
     }
 }

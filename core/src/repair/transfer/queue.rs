@@ -1,7 +1,8 @@
 //! The replicas of this node that wait for a snapshot transfer, and which of them starts next.
 //!
-//! Invariants: moves leave transfer slots free for replicas that restore redundancy, and ordinary moves never block all
-//! urgent ones. Transfers of one purpose start in the order of their arrival. Does not start or pace a transfer.
+//! Invariants: partition moves leave transfer slots free for replicas that restore redundancy, and ordinary moves
+//! always leave room for one urgent move. Transfers of one purpose start in arrival order. Does not start or pace a
+//! transfer.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::{
     limits::TRANSFERS_MAX,
 };
 
-/// The most moves among [`TRANSFERS_MAX`] transfers; the rest restore redundancy. One urgent move may exceed this.
+/// How many of the [`TRANSFERS_MAX`] transfer slots partition moves may use. One urgent move may exceed this.
 const MOVE_TRANSFERS_MAX: usize = 6;
 
 /// Why a replica needs a snapshot, the most urgent reason first.
@@ -60,7 +61,7 @@ impl TransferQueue {
         let has_room = running.iter().filter(|it| **it != Purpose::Redundancy).count() < MOVE_TRANSFERS_MAX;
         let may_start = match purpose {
             Purpose::Redundancy => true,
-            // Always allow one urgent move: the running moves may be an operator's, and take hours.
+            // Always allow one urgent move: moves that an operator started may occupy the slots for hours.
             Purpose::UrgentMove => has_room || !running.contains(&Purpose::UrgentMove),
             Purpose::Move => has_room,
         };

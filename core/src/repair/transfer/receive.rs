@@ -23,11 +23,11 @@ use crate::{
     time::{Monotonic, Now},
 };
 
-/// Without a leader, the source changes this often, because any one member may be behind too.
+/// Without a leader, a receiver tries another member this often, because its current source may also be behind.
 const SOURCE_TURN: std::time::Duration = std::time::Duration::from_secs(10);
 
 impl Repair {
-    /// Queues a transfer after the leader announced a snapshot, because its log no longer reaches this replica's.
+    /// Queues a transfer when the leader announces a snapshot, having compacted entries that this replica needs.
     pub(crate) fn on_snapshot_offer(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, offer: &SnapshotOffer) {
         let target = offer.position.index;
         let announcement = match Announcement::decode(&offer.data) {
@@ -110,7 +110,7 @@ impl Repair {
                 .then(|| Move { follower: self.follower_for_move(host, replica), response_bytes_max });
             let is_throttled = host.storage.moves().fetching.ready_at() > now.monotonic && moving.is_some();
             self.transfers.is_throttled |= is_throttled;
-            // Each response adds a WAL record. On a full disk those must leave the reserve to votes and deletions.
+            // Wait while the disk is full: each response adds a WAL record, and the reserve is for votes and deletions.
             let is_disk_full = host.replicas.wal().is_full() && !host.replicas.wal().takes_appends(0);
             let must_wait = is_throttled || is_disk_full || host.storage.is_memory_full();
             let local =
@@ -152,8 +152,8 @@ impl Repair {
         self.start_waiting(host, now);
     }
 
-    /// The replica to fetch from, normally the leader. Without one, a replica that lost an entry tries the other
-    /// members in turn: it may have the only electable log, but cannot lead without that entry.
+    /// The replica to fetch from, normally the leader. If there is no leader, a replica that lost an entry tries the
+    /// other members in turn: it may be the only electable replica, but cannot lead until it is repaired.
     fn source(&self, network: &Network, now: Monotonic, replica: &Replica) -> Option<ReplicaId> {
         let own = replica.group.replica();
         if let Some(leader) = replica.group.leader() {
@@ -167,8 +167,8 @@ impl Repair {
         others.get(turn.checked_rem(others.len())?).copied()
     }
 
-    /// The in-sync follower that serves a move to this replica, in this node's rack if possible. `None`: there is none,
-    /// or only the leader is in this rack.
+    /// The in-sync follower to copy from during a move, in this node's rack if possible. `None` means the leader: no
+    /// follower is in sync, or only the leader is in this rack.
     fn follower_for_move(&self, host: &Host<'_>, replica: &Replica) -> Option<ReplicaId> {
         let id = replica.creation.group;
         let (leader, partition) = (host.cluster.leaders().leader(id)?, host.cluster.image().partition_of_group(id)?);

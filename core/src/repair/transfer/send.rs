@@ -57,11 +57,11 @@ impl Repair {
         if replica.node_of(request.from) != Some(from) || request.to != replica.group.replica() {
             return Ok(());
         }
-        // Without a leader, any replica serves snapshots: a member that lost an entry may need one to lead. Applied
-        // state is always committed.
+        // Without a leader, any replica serves snapshots, because a member that lost an entry may need a snapshot
+        // before it can lead. This is safe: applied state is always committed.
         let others_lead = !replica.group.is_leader() && replica.group.leader().is_some();
         let reply = if others_lead {
-            // The metadata proves that the requester is assigned. This follower may not have applied its addition yet.
+            // Check the requester against the metadata: this follower may not have applied the change that adds it yet.
             let is_intact =
                 !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(request.group);
             if let Ask::Batches { from: offset, upper, bytes_max } = request.ask
@@ -163,7 +163,8 @@ impl Repair {
         let max_bytes = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max);
         let (begins, position) = partition.log.served_from();
         if from < begins && partition.log.lacks_before().is_some() {
-            // Do not report the range as deleted: this replica lacks it, and the requester may have the last copy.
+            // Do not report the range as deleted: it is only missing here, and the requester would drop what may be the
+            // last copy.
             return Some(Reply::Refused(Refusal::Unreadable));
         }
         if from < begins && begins <= end.next_offset {
@@ -250,7 +251,7 @@ impl Repair {
             let refused = PeerResponse { reply: Reply::Refused(Refusal::Busy), ..answer };
             let parts = PeerResponse { reply: answer.reply, ..refused.clone() }.encode();
             if !host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, parts) {
-                // A small refusal may still fit. Otherwise the requester times out and retries.
+                // The response was not sent, so try a small refusal. If that fails too, the requester times out.
                 host.network.try_send_parts(now, node, PeerMessage::SnapshotResponse, refused.encode());
             }
         }

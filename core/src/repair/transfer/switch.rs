@@ -76,7 +76,7 @@ impl Repair {
         self.append_switch(host.replicas, id, position, start, (state, image), true);
     }
 
-    /// Resets a partition log to the source's first segment, because the batches that it needs next were deleted.
+    /// Resets a partition log to start at the source's first segment, because the source has deleted earlier batches.
     pub(super) fn begin_log(&mut self, host: &mut Host<'_>, now: Now, id: GroupId, at: LogEnd) {
         let start = host.replicas[&id].group.restart();
         let Some(partition) = host.replicas.partition_mut(id) else { return };

@@ -364,7 +364,7 @@ impl State {
             CachedPartition { order, offset: 0, leader_epoch: -1, bytes_max: 0, last_sent: None, failure: None }
         });
         if (known.offset, known.leader_epoch) != (target.offset, target.leader_epoch) {
-            // The client has changed its position, so any error is new to it.
+            // The fetch position changed, so forget the last error sent: the next error must be reported.
             known.failure = None;
         }
         known.offset = target.offset;
@@ -520,7 +520,7 @@ mod tests {
         assert_eq!(sessions.sessions.len(), sessions.sessions_max);
     }
 
-    /// Such topics cannot exist, but a session stores any name and repeats it in every response.
+    /// No topic can have so long a name, but a session stores any requested name and repeats it in every response.
     #[test]
     fn names_in_sessions_are_bounded() {
         let mut sessions = sessions();

@@ -24,7 +24,7 @@ const DISTINCT_MAX: usize = 100;
 const COMMANDS_MAX: usize = 1000;
 /// The most failure records per anonymous address in one window.
 const ANONYMOUS_MAX: usize = 10;
-/// Beyond this many allowances in one window, further addresses share one.
+/// The most separate rate limits tracked per window. Any further client addresses share a single limit.
 const ALLOWANCES_MAX: usize = 256;
 /// Client-supplied text is truncated to this length.
 const TEXT_CHARACTERS_MAX: usize = 256;
@@ -155,7 +155,7 @@ impl Audit {
         self.write(context.client.user(), Outcome::Command, &Line::new(context, operation, resource, rule), 1);
     }
 
-    /// Writes the counts of a finished window. Needs no deadline, because every tick causes a turn.
+    /// Logs the repeat counts when a time window ends. Needs no timer of its own, because it is called on every tick.
     pub(super) fn poll(&mut self, now: Monotonic) {
         let state = self.state.get_mut();
         if now < state.window_ends {

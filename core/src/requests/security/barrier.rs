@@ -1,7 +1,7 @@
-//! Delays responses until the other nodes serve an image version, so that an acknowledged revocation is in force.
+//! Delays a response until the other nodes have its metadata version, so a revocation is in force once acknowledged.
 //!
-//! Invariant: a request passes only when each other node has reported the version or cannot be reached. A restart
-//! cannot undo that: with security on, it serves nothing before it has registered.
+//! Invariant: a request completes only when every other node has reported the version or is unreachable. A restarted
+//! node cannot serve an older version: with security on, it serves nothing before it has registered.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ impl Barrier {
         Ok(())
     }
 
-    /// Takes the responses for the nodes whose awaited version this image has reached.
+    /// Takes the responses to the nodes that wait for this node to reach metadata version `image` or an earlier one.
     pub(super) fn responses(&mut self, image: ImageVersion) -> Vec<(NodeId, Bytes)> {
         let served = self.wanted.iter().filter(|(_, wanted)| **wanted <= image);
         let responses = served.map(|(node, _)| (*node, encode(true, image))).collect();

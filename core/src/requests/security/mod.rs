@@ -93,7 +93,8 @@ impl Security {
     }
 
     pub(crate) fn forget(&mut self, request: RequestId) {
-        // Audit abandoned logins: a cached password is accepted at once, so any delay already reveals a wrong guess.
+        // Audit abandoned logins too. A correct cached password is accepted at once, so an attacker can infer a wrong
+        // guess from the delay and disconnect before the failure is logged.
         if let Some((context, user)) = self.unverified.remove(&request) {
             let reason = "the connection closed before the password was verified";
             self.audit.record(&context, Outcome::LoginFailed, "Login", &user, reason);

@@ -11,7 +11,7 @@ use crate::{
     ids::{ProducerId, UserId},
 };
 
-/// The low bits of an id, which hold its number. `kauri recover` skips 2^32 numbers, so this allows 2,000 recoveries.
+/// The low bits of a producer id hold a counter. Each `kauri recover` skips 2^32 values, so 2,000 recoveries fit.
 const NUMBER_BITS: u32 = 43;
 const TAGS: u64 = 1 << (i64::BITS - 1 - NUMBER_BITS);
 
@@ -25,7 +25,7 @@ impl Holder {
         Self(transactional_id.map_or(user.0, |id| !codec::hash(id.as_bytes())))
     }
 
-    /// The id for a number that the metadata group has given out. `None` if the number leaves no room for a tag.
+    /// Adds this holder's tag to a producer id from the metadata group. `None` if the id is too large to fit a tag.
     pub(crate) fn tagged(self, ProducerId(number): ProducerId) -> Option<ProducerId> {
         (number >> NUMBER_BITS == 0).then(|| ProducerId((self.tag(number) << NUMBER_BITS).cast_signed() | number))
     }

@@ -1,7 +1,7 @@
 //! Token buckets for the quotas of this node's clients.
 //!
-//! A bucket holds [`BURST`] of its rate. A request may overdraw it; the next waits until the debt is paid. Invariant:
-//! client ids have at most [`BUCKETS_MAX`] buckets, and a bucket is dropped only when full or when its rate changes.
+//! A bucket holds [`BURST`] worth of tokens. A request may overdraw it; the next waits until the debt is paid.
+//! Invariant: client ids have at most [`BUCKETS_MAX`] buckets, and one is dropped only when full or its rate changes.
 
 use std::{collections::BTreeMap, time::Duration};
 

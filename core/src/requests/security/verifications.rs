@@ -29,7 +29,7 @@ impl Verifications {
         Self { running_max: 4 * crypto_threads, ..Self::default() }
     }
 
-    /// An [`Event::Verified`](crate::waits::Event::Verified) follows.
+    /// Queues a proof for verification. The request later gets an [`Event::Verified`](crate::waits::Event::Verified).
     pub(crate) fn start(&mut self, request: RequestId, address: IpAddr, proof: Proof) {
         self.waiting.insert(request, (address, proof));
         self.queues.entry(address).or_default().push_back(request);

@@ -22,12 +22,12 @@ use crate::{
     time::Monotonic,
 };
 
-/// The largest window. A connection with this many bytes of pending requests borrows no more.
+/// The largest read credit window. A connection with this many bytes of pending requests cannot borrow more memory.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
 /// A credit window is revoked after this time, so that idle and throttled connections keep none.
 const WINDOW_LEASE: Duration = Duration::from_secs(2);
 const PIECE_BYTES_MAX: usize = 1 << 20;
-/// A client is overdue after this long without using its borrowed credit, or with a complete request kept waiting.
+/// A client counts as overdue when it leaves borrowed read credit unused, or keeps a request waiting, for this long.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 /// A frame that has waited this long gets precedence, and overdue clients are closed to make room for it.
 const STARVED_AFTER: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub(super) enum Scope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
     Open,
-    /// Earlier requests block it. [`Admission::wake`] is called when they progress.
+    /// Earlier requests block the next one. [`Admission::wake`] is called when they make progress.
     Closed,
     /// The client is over a quota until this time.
     Until(Monotonic),
@@ -64,7 +64,7 @@ pub(super) struct Admission {
     accounts: BTreeMap<ConnectionId, Account>,
     borrowed: BTreeMap<Scope, Borrowed>,
     borrowers: BTreeSet<ConnectionId>,
-    /// The sum of all windows. They may use a quarter of the budget, in addition to it.
+    /// The sum of all credit windows. It is limited to a quarter of `budget`, and is not counted against `budget`.
     window_bytes: usize,
     /// When the credit windows of connections expire.
     leases: Timeline,
@@ -98,7 +98,7 @@ struct Account {
     credit: usize,
     unanswered: usize,
     window: usize,
-    /// The window has not expired. After it has, credit freed by responses shrinks the window.
+    /// Whether the credit window is unexpired. After expiry, credit freed by responses shrinks the window instead.
     has_lease: bool,
     borrowed: Borrowed,
     last_frame_bytes: usize,
@@ -179,14 +179,14 @@ impl Admission {
     pub(super) fn report(&mut self, now: Monotonic, id: ConnectionId, report: CreditReport) {
         match report {
             CreditReport::Exhausted { length, received, api_key } => self.update(id, |account| {
-                // If the counts differ, more credit is on its way, and the driver reports again if it is not enough.
+                // If these differ, more credit is on its way to the driver, which reports again if that runs out too.
                 if received == account.credit {
                     let api = api_key.and_then(|key| ApiKey::try_from(key).ok()).unwrap_or(ApiKey::Produce);
                     let began = account.frame.filter(|frame| frame.gate == Gate::Open).map_or(now, |frame| frame.began);
                     account.frame = Some(Frame { length, api, began, waits: true, gate: Gate::Open });
                 }
             }),
-            // Responses may have repaid the window meanwhile.
+            // The window may have shrunk since the recall, so give back any returned credit that exceeds it.
             CreditReport::Returned { bytes } => self.give(now, id, |account| {
                 account.credit -= bytes;
                 repay(&mut account.window, bytes)
@@ -262,7 +262,7 @@ impl Admission {
         effects.client_credits.append(&mut self.credits);
     }
 
-    /// How far the window may grow, if that completes the frame. Only complete requests entitle a client to a window.
+    /// The bytes to add to the credit window; `None` if too few to complete the frame. Earlier requests set the amount.
     fn window_growth(&self, account: &Account, frame: Frame) -> Option<usize> {
         let free = self.budget / 4 - self.window_bytes;
         let earned = (8 * account.last_frame_bytes).max(account.unanswered);
@@ -340,7 +340,7 @@ impl Admission {
         let wanted = self.queue.iter().flat_map(|(_, id)| self.accounts[id].scopes());
         let full: BTreeSet<Scope> = wanted.filter(|scope| self.free(*scope) == 0).collect();
         let holders = holders.filter(|id| self.accounts[id].scopes().any(|scope| full.contains(&scope)));
-        // Count only frames that have begun; the others may turn out to be blocked anyway.
+        // Count only frames that already hold borrowed memory; the others may turn out to be blocked anyway.
         let begun =
             self.queue.iter().map(|(_, id)| &self.accounts[id]).filter(|account| account.borrowed.incomplete > 0);
         let rests: usize = begun.filter_map(|account| Some(account.frame?.length - account.credit)).sum();
@@ -372,7 +372,7 @@ impl Admission {
             let frame = account.frame.expect("it is in a queue");
             for scope in account.scopes().filter(|_| frame.began + STARVED_AFTER <= now) {
                 let Some(Overdue { sum, needed, .. }) = by_scope.get_mut(&scope) else { continue };
-                // Close clients only if that unblocks the frame, or they slow others by holding over half the limit.
+                // Close overdue clients only if that unblocks the frame, or if they hold over half the scope's memory.
                 let shortage =
                     Some(self.shortage(scope, account, frame, sum.complete)).filter(|bytes| *bytes <= sum.total());
                 *needed = shortage.unwrap_or(0).max(sum.total().saturating_sub(self.limit(scope) / 2)).max(*needed);

@@ -15,7 +15,7 @@ pub(super) struct Assignment {
     group: GroupId,
     number: AssignmentNumber,
     replicas: Vec<Replica>,
-    /// The nodes whose replicas must vote now. A move may be filling the others, or may have dropped them.
+    /// The nodes whose replicas must be voters now. Excludes replicas that a move may still be adding or have removed.
     required: Vec<NodeId>,
 }
 
@@ -43,8 +43,8 @@ impl Assignment {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
-    /// Whether a voter was lost with its data directory. Replica ids and assignments come from one counter, so a higher
-    /// id only shows that the image is old.
+    /// Whether a voter was lost with its data directory. Replica ids and assignment numbers share one counter, so an
+    /// unlisted voter with an id above this assignment's number is not lost, only newer than the local metadata.
     fn is_lost(&self, voter: ReplicaId) -> bool {
         voter.0 < self.number.0 && self.replica(voter).is_none()
     }

@@ -64,7 +64,7 @@ impl Readiness {
     pub(crate) fn check(&self, broker: &Broker) -> Result<(), NotReady> {
         let (was_confirmed, image) = (self.is_confirmed.take(), broker.cluster.image());
         check_node(broker)?;
-        // This directory may replace a lost disk or machine whose replicas move to other nodes.
+        // This node may replace a lost disk or machine, so it is not ready until the lost node's replicas have moved.
         let may_be_successor =
             !was_confirmed && broker.cluster.joining().admission(&broker.config) != Admission::Formation;
         let mut leaving = image.nodes().filter(|node| may_be_successor && node.intent == NodeIntent::Leaving);
@@ -83,7 +83,7 @@ impl Readiness {
         }
         if let Some(group) = waiting.first() {
             let name = image.topic_of_group(*group).map(|(topic, index)| format!("{}-{index}", topic.name));
-            // The probe needs no login, and ACLs protect the names of topics.
+            // With security on, hide the topic name: ACLs protect it, and the readiness probe needs no login.
             let example = name.filter(|_| broker.config.security.is_none()).unwrap_or_else(|| format!("group {group}"));
             return Err(NotReady::NotInSync { count: waiting.len(), example });
         }
@@ -152,7 +152,7 @@ fn group_readiness(broker: &Broker, assignment: &Assignment, may_be_successor: b
             {
                 GroupReadiness::Confirmed
             } else {
-                // A new leader assumes that replicas are in sync. Only an entry of its term proves it.
+                // A new leader only assumes that replicas are in sync, so wait for a committed entry of its term.
                 GroupReadiness::Unconfirmed
             }
         }
@@ -160,8 +160,8 @@ fn group_readiness(broker: &Broker, assignment: &Assignment, may_be_successor: b
     }
 }
 
-/// Whether so many voters are down that the group cannot elect a leader. A node that has just started may not be
-/// connected yet, so the controller has to agree.
+/// Whether so many voters are down that the group cannot elect a leader. A voter counts as down only if the metadata
+/// says so too, because a node that has just started may not be connected yet.
 fn lacks_nodes(broker: &Broker, replica: &Replica) -> bool {
     let may_run = |node| broker.cluster.image().is_live(node) || broker.network.is_up(node);
     !is_quorum(replica.group.membership(), |voter| replica.node_of(voter).is_none_or(may_run))

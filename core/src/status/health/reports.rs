@@ -1,6 +1,6 @@
 //! Describes the replicas on this node and the voters of their groups.
 //!
-//! Invariant: voters come from the group's own log. The metadata has only the target of a move or a refill.
+//! Invariant: voters come from the group's Raft log, since during a move or refill the metadata has only the target.
 
 use kauri_protocol::messages::{
     DescribeReplicasResponse,
@@ -63,7 +63,7 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
             node_id: named.node.0,
             is_up,
             is_in_sync: is_up && in_sync.contains(&named.node),
-            // Without a controller, the metadata never learns of the new directory.
+            // The node is up with another data directory. Without a controller, the metadata would never show that.
             is_lost: !is_up && peers.is_up(named.node),
         }
     };

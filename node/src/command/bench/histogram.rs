@@ -28,7 +28,7 @@ impl Histogram {
 
     /// The latency at the quantile `per_mille` / 1000, or zero without samples.
     pub(crate) fn percentile(&self, per_mille: u64) -> Duration {
-        // Half a count below the rank, so that rounding errors cannot select the next one.
+        // Aim half a sample below the wanted rank, so that floating-point rounding cannot select the next sample.
         let count = self.micros.len().max(1);
         let quantile = ((count * per_mille).div_ceil(1000) as f64 - 0.5) / count as f64;
         Duration::from_micros(self.micros.value_at_quantile(quantile)).min(self.max)

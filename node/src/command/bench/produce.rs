@@ -62,7 +62,7 @@ impl Produce {
         let producer = self.sending.connect(&self.cluster)?;
         let random = random_bytes();
         let size = self.size as usize;
-        // Whole batches go to one partition after the other.
+        // Send a full batch's worth of records to one partition before moving on to the next.
         let turn = (self.sending.batch_bytes() / size.max(1)).max(1) as u64;
         let run = Run::start();
         let collectors: Vec<Collector> = (0..partitions).map(|_| Collector::start(&run, self.size)).collect();
@@ -135,7 +135,7 @@ impl Collector {
         Self { sent, task }
     }
 
-    /// The producer's buffer bounds the length of this queue.
+    /// Queues a delivery to be awaited. The channel needs no bound, because the producer's buffer already limits it.
     fn collect(&self, sent: Instant, delivery: Delivery) {
         // This cannot fail: the task runs until the sender is dropped.
         drop(self.sent.send((sent, delivery)));

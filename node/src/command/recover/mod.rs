@@ -120,7 +120,7 @@ impl Opened {
         let mut opened: Vec<Self> = Vec::new();
         for path in paths {
             for path in node_paths(path)? {
-                // Otherwise the second open would fail with a misleading "in use" error.
+                // Reject a directory given twice, which would otherwise fail with a misleading "in use" error.
                 let is_same = |other: &&Self| fs::canonicalize(&other.path).ok() == fs::canonicalize(&path).ok();
                 if let Some(other) = opened.iter().find(is_same) {
                     return Err(Failure::SameDirectory { first: other.path.clone(), second: path });

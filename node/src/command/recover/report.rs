@@ -121,7 +121,7 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             .map(|number| format!("node {} with {}", plan.directories[*number].node, paths[*number].display()));
         all.collect::<Vec<_>>().join(", ")
     };
-    // Includes directories that needed no recovery, because they hold the majorities of other groups.
+    // Directories that needed no recovery must start too, because other groups need them for a majority.
     let usable = plan.directories.iter().enumerate();
     let usable = usable.filter(|(number, directory)| {
         let starts = directory.cut.is_none() || hosts.contains(number);
@@ -135,7 +135,7 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
         "  2. Start the other nodes with empty data directories; they are refilled under new replica ids. Never start a node \
          with a directory that is not named here: its replicas are shut out for good."
     )?;
-    // Nodes with unusable directories start empty in step 2.
+    // Leave out unusable directories: step 2 above already tells the operator to start those nodes empty.
     let given_up = &given_up & &usable;
     let idle: BTreeSet<usize> = given_up.difference(&hosts).copied().collect();
     if !idle.is_empty() {

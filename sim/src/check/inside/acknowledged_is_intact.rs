@@ -1,7 +1,7 @@
 //! A replica acknowledges only entries that it holds intact: a damaged entry must not count until it is repaired.
 //!
-//! The check inspects a node's outgoing frames while one of its replicas knows of a damaged entry. Damage counts only
-//! if it was known at the previous inspection and is still there; otherwise its order relative to the frame is unknown.
+//! The check inspects a node's outgoing frames while one of its replicas knows of a damaged entry. The damage must be
+//! known both at the previous inspection and now; otherwise the entry may have been intact when the frame was sent.
 
 use std::collections::BTreeMap;
 

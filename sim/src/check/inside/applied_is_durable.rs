@@ -1,6 +1,6 @@
 //! Every entry that a replica has applied is durable on its own disk, in the log or in a snapshot.
 //!
-//! Otherwise a power loss would erase entries for which the replica was counted. The check runs periodically, and
+//! Otherwise a power loss would erase entries that the replica has acknowledged. The check runs periodically, and
 //! whenever a replica has installed a snapshot, which replaces its whole log.
 
 use kauri_core::ids::{GroupId, LogIndex};

@@ -1,4 +1,4 @@
-//! A decided transaction does not hold back the last stable offset of a partition that can write, even on a full disk.
+//! Once a transaction is decided, its marker reaches every writable partition, even if the disk is full.
 //!
 //! Faults may delay a marker indefinitely, so this checks only markers that wait for no network or write: one node
 //! leads both coordinator and partition, and the partition has applied its whole log. Process pauses do not count.
@@ -13,9 +13,9 @@ use crate::{
     world::core::NodeView,
 };
 
-/// A coordinator repeats a marker every half second.
+/// The longest that a marker may stay pending. A coordinator retries it every half second.
 const WAIT_MAX: Span = Span::seconds(5);
-/// The most time that counts between two inspections. A running node ticks more often.
+/// Caps the time counted between two inspections, to exclude process pauses. A running node ticks more often.
 const COUNTED_MAX: Span = Span::milliseconds(200);
 
 #[derive(Debug)]

@@ -37,7 +37,7 @@ pub struct InternalChecks {
     pub acknowledged_is_intact: AcknowledgedIsIntact,
     pub markers_are_written: MarkersAreWritten,
     pub rests_when_idle: RestsWhenIdle,
-    /// The node that a rollout would wait for.
+    /// The most recently started node. A rolling restart would wait for it to become ready.
     pub last_started: Option<usize>,
 }
 
@@ -64,14 +64,14 @@ impl InternalChecks {
         self.acknowledged_is_intact.node_started(node);
     }
 
-    /// Resets the checks that quorum loss recovery breaks: it overrides voters and reuses indexes, though never terms.
+    /// Resets the checks that quorum loss recovery would fail by replacing voters and reusing indexes (never terms).
     pub fn disaster(&mut self) {
         self.equal_state_hash = EqualStateHash::default();
         self.promoted_has_caught_up = PromotedHasCaughtUp::default();
         self.serving_has_applied = ServingHasApplied::default();
     }
 
-    /// `is_damaged`: the node's disk may have lost or hidden data since it was last empty.
+    /// Runs the checks on one node. `is_damaged`: its disk may have lost data since it was last empty.
     pub fn look(&mut self, node: usize, view: &NodeView, is_damaged: bool) -> Result<(), Failure> {
         self.acknowledged_is_intact.look(node, view);
         self.election_safety.look(node, view)?;

@@ -6,10 +6,10 @@
 //! - `deleted_only_if_retired`: a node deletes no replica that the image names or that votes in its group.
 //! - `safe_stop_keeps_majority`: if CheckStop allows stopping one or two nodes, the real voters keep a majority.
 //! - `moves_to_active_nodes`: only an active node gets a further replica of a partition.
-//! - `intents_last`: no single command takes a node from a cordon or a removal to a weaker intent other than active.
+//! - `intents_last`: no single command puts a cordoned or leaving node into maintenance, or cordons a leaving node.
 //! - `planned_within_disk`: the balancer moves no more data to a node than its reported free space.
 //! - `balance_evens`: moves that balance replica counts never make a topic less evenly spread.
-//! - `traffic_moves_once`: a partition moves for traffic at most once in six hours.
+//! - `traffic_moves_once`: a partition is moved to balance traffic at most once in six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,7 @@ impl Moves {
         self.factors.retain(|group, _| !new.is_deleted(*group));
         self.memberships.retain(|group, _| !new.is_deleted(*group));
         new.topics().try_for_each(|topic| balance_evens(&old, topic))?;
-        // Of two controllers that planned from one image, only one succeeds.
+        // Skip the check if two controllers planned from this image, because it is unknown whose plan was applied.
         let mut plans = self.plans.values().filter(|(version, _)| *version == old.version());
         if let (Some((_, loads)), None) = (plans.next(), plans.next()) {
             loads.iter().try_for_each(|load| planned_within_disk(&old, new, loads, load))?;
@@ -110,7 +110,7 @@ impl Moves {
         Ok(())
     }
 
-    /// The node of a replica that the newest image names.
+    /// The node that hosts `replica`, according to the newest metadata image.
     pub fn node_of(&self, group: GroupId, replica: ReplicaId) -> Option<NodeId> {
         match self.image.partition_of_group(group) {
             Some(partition) => partition.all_replicas().find(|it| it.id == replica).map(|it| it.node),
@@ -118,9 +118,9 @@ impl Moves {
         }
     }
 
-    /// Assumes that announcements of leaders are current, and that the image knows which nodes are down.
+    /// Checks that CheckStop preserves the group's majority, given accurate in-sync sets and node liveness.
     fn safe_stop_keeps_majority(&self, group: GroupId) -> Result<(), Failure> {
-        // `None` during a joint change, and while a voter's disk is lost. The leader's next change ends both.
+        // `None` in a joint configuration or if a voter's disk is lost. The next membership change resolves either.
         let voters_of = |group| -> Option<Vec<NodeId>> {
             let (_, membership) = self.membership(group).filter(|(_, membership)| !membership.is_joint())?;
             membership.voters.iter().map(|voter| self.node_of(group, *voter)).collect()

@@ -1,6 +1,6 @@
 //! A replica that becomes a voter holds all entries that its group had applied before the change was proposed.
 //!
-//! An early promotion loses no data, but leaves one copy fewer than reported once the replaced replica is removed.
+//! Promoting too early loses no data, but once the old replica is removed, the group has fewer copies than reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 

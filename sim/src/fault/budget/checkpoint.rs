@@ -25,7 +25,7 @@ const CLOSING: u8 = 2;
 /// A cache of each checkpoint's parsed sections.
 pub(super) type ParsedCheckpoints = BTreeMap<CheckpointNumber, (FileSnapshot, Vec<Rc<GroupSection>>)>;
 
-/// The sections of all finished checkpoints, keyed by the first WAL write that they may not reflect.
+/// The sections of all finished checkpoints, keyed by the number of the first WAL write after each section.
 pub(super) fn sections(
     disk: &Disk,
     finished: &BTreeSet<u64>,
@@ -55,7 +55,7 @@ pub(super) fn sections(
     sections
 }
 
-/// Fills in the payloads of unapplied entries from older checkpoints, which outlive their end records in the WAL.
+/// Fills in unapplied entries' payloads from older checkpoints whose completion records have left the WAL.
 fn with_older_payloads<'a>(
     section: &Rc<GroupSection>,
     older: impl Iterator<Item = &'a Rc<GroupSection>>,

@@ -9,8 +9,8 @@
 //! Runs over budget inject it anyway, and record the affected groups as *forfeited*, with the reason. Only these groups
 //! may stop, and none may return wrong data.
 //!
-//! While replicas move, only the copies of voters that the target names count for rule (1). A move verifies segments
-//! before it drops a voter, but not the WAL. So each damaged entry of a learner counts against one intact copy.
+//! While replicas move, rule (1) counts only voters in the target assignment. A move does not verify the WAL, so a
+//! learner with a damaged entry may replace an intact voter. Each such learner therefore cancels one intact copy.
 //!
 //! Invariant: every query examines the disks' current durable bytes, so a repair counts as soon as it is durable. This
 //! module injects no damage itself.
@@ -118,7 +118,7 @@ pub(crate) struct DamageBudget {
     /// The data hit by localized damage, with its node.
     pieces: Vec<(usize, DamagedData)>,
     forfeited: BTreeMap<GroupId, String>,
-    /// While replicas move: the nodes whose copies of a group count. Others may be deleted at any time.
+    /// While replicas move: the (group, node) pairs that count as copies. Other replicas may be deleted at any time.
     keepers: Option<BTreeSet<(GroupId, usize)>>,
 }
 
@@ -153,7 +153,7 @@ fn pages(offset: u64, length: usize) -> std::ops::Range<u64> {
     offset / UNREADABLE_BYTES * UNREADABLE_BYTES..(offset + length as u64).next_multiple_of(UNREADABLE_BYTES)
 }
 
-/// Whether one of the two copies in the `identity` file is intact: bytes 12 to 16 are the CRC of all others.
+/// Whether one of the two copies in the `identity` file is intact: bytes 12..16 hold the CRC of the rest.
 fn is_identity(copy: &[u8]) -> bool {
     let Some((head, rest)) = copy.split_first_chunk::<16>() else { return false };
     crc32c::crc32c_append(crc32c::crc32c(&head[..12]), rest).to_le_bytes() == head[12..]
@@ -192,7 +192,7 @@ impl<'a> DurableBytes<'a> {
                 DamageImpact::Pieces(vec![DamagedData::Segment { group, file, offset: sector.start, bytes, next }])
             }
             FileName::Segment { group, base, kind: SegmentFile::Checksums } => {
-                // Checksums can be rebuilt only from an intact segment.
+                // Count the whole segment as damaged, because rebuilding its checksums needs an intact copy of it.
                 let log = FileName::Segment { group, base, kind: SegmentFile::Log };
                 let bytes = self.disks[node].platter(log, 0, usize::MAX).unwrap_or_default();
                 let next = self.next_base(node, group, base);
@@ -277,7 +277,7 @@ impl<'a> DurableBytes<'a> {
                 }
             }
         }
-        // A write's head repeats the previous write's directory. With both heads lost, that directory is gone.
+        // Each WAL write repeats the previous write's record directory, so damaging both writes' heads loses it.
         let before = place.checked_sub(1).map(|before| &log.writes[before]);
         if is_head && before.is_some_and(|before| before.number + 1 != write.number) {
             return DamageImpact::Node("both copies of a directory are damaged");
@@ -395,7 +395,7 @@ impl<'a> DurableBytes<'a> {
         piece
     }
 
-    /// Whether a node still has the bytes of a segment, and cannot read them.
+    /// Whether `piece` is a segment range that is now unreadable on this node's disk.
     fn is_unreadable(&self, node: usize, piece: &DamagedData) -> bool {
         let DamagedData::Segment { file, offset, bytes, .. } = piece else { return false };
         !bytes.is_empty() && self.disks[node].readable(*file, *offset, bytes.len()).is_none()
@@ -406,7 +406,7 @@ impl<'a> DurableBytes<'a> {
         self.logs[node].end(group)
     }
 
-    /// Whether a node holds an intact copy, and will know of it after its next start.
+    /// Whether a node holds an intact copy of `piece` that a restart would not discard.
     fn has(&self, node: usize, piece: &DamagedData) -> bool {
         let is_known = match piece {
             DamagedData::Entry(_) => true,
@@ -433,7 +433,7 @@ impl<'a> DurableBytes<'a> {
         }
     }
 
-    /// Whether a replica needs no snapshot. If it does, its segments may hold a partial transfer that restarts ignore.
+    /// Whether a replica can catch up without a snapshot. If not, a restart may discard partly transferred segments.
     fn keeps_up(&self, node: usize, group: GroupId) -> bool {
         let newest = self.logs.iter().map(|log| log.covered(group)).max();
         self.logs[node].end(group) >= newest
@@ -519,7 +519,7 @@ impl DamageBudget {
         Self { budget, ..Self::default() }
     }
 
-    /// Records damage to one byte of a file. Fails if that exceeds the budget, unless the run is meant to.
+    /// Records damage to one byte of a file. Fails if that exceeds the damage budget, unless the plan allows it.
     pub(crate) fn charge_position(
         &mut self,
         durable_bytes: &DurableBytes<'_>,
@@ -538,7 +538,7 @@ impl DamageBudget {
         }
         let is_settled = matches!(hit, DamageImpact::Node(_) | DamageImpact::Undetectable(_));
         if harm == DamageKind::Unreadable && matches!(file, FileName::Wal(_)) && !is_settled {
-            // WAL files are recycled, so the sector may later be past the log's end, where it could hide a write.
+            // Once this WAL file is recycled, the bad sector could hide a later write, so the node may lose state.
             self.charge_node(durable_bytes, node, "a sector of its log cannot be read")?;
         }
         match hit {
@@ -671,7 +671,7 @@ impl DamageBudget {
         let mut why = String::new();
         for (hurt, piece) in &self.pieces {
             let piece = &durable_bytes.now(*hurt, piece);
-            // An unreadable page may extend past this node's segment. The node then has the rest in its WAL.
+            // Even if this node's segment ends within the unreadable page, its WAL may hold the remaining bytes.
             let may_hold = durable_bytes.holds(node, piece)
                 || durable_bytes.is_unreadable(*hurt, piece)
                     && durable_bytes.holders(piece.group()).any(|holder| holder == node);

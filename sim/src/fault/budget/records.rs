@@ -44,7 +44,7 @@ impl DurableBytes<'_> {
                 let side = disk.platter(FileName::Segment { group, base, kind: SegmentFile::Checksums }, 0, usize::MAX);
                 let (_, first) = first_batch(group, base, &side.unwrap_or_default());
                 let batches = whole(disk.readable(file, first as u64, size.saturating_sub(first)).unwrap_or_default());
-                // A snapshot's batches arrive before its state, and do not count until that is installed.
+                // Skip the batches of a snapshot transfer whose state, which arrives last, is not installed yet.
                 let applied = batches.take_while(|batch| batch.header().base_offset < end.0);
                 records.extend(applied.flat_map(|batch| values_of(&batch)));
             }

@@ -194,7 +194,7 @@ fn the_last_intact_copy_of_a_batch_is_not_damaged() {
 
 #[test]
 fn the_last_copy_of_an_unreadable_page_is_kept_although_its_segment_is_shorter() {
-    // A segment counts only beside its group's Raft log. This group has a log on every node, and no real segments.
+    // A segment counts as a copy only if the node has the group's Raft log. Every node has the metadata log.
     let group = GroupId::METADATA;
     let file = FileName::Segment { group, base: Offset(0), kind: SegmentFile::Log };
     let write = |disk: &mut Disk, offset, bytes| {

@@ -28,7 +28,7 @@ use crate::{
 const HEADER_BYTES: usize = 128;
 pub(super) const BLOCK_BYTES: u64 = 4_096;
 
-/// An entry as listed in the directory of a WAL write.
+/// An entry as listed in the record directory of a WAL write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) group: GroupId,
@@ -42,7 +42,7 @@ pub(super) struct Entry {
     in_checkpoint: Option<Bytes>,
 }
 
-/// A record listed in the directory of a WAL write.
+/// One item of a WAL write's record directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Item {
     Entry(Entry),
@@ -78,10 +78,10 @@ pub(super) struct Write {
     pub(super) end: u64,
     pub(super) number: u64,
     pub(super) items: Vec<Item>,
-    /// The end of the header and both directories.
+    /// The end of the write's head: its header, its record directory and the copy of the previous write's.
     pub(super) head_end: u64,
     previous: (FileSequence, u64),
-    /// Identifies the incarnation that wrote it.
+    /// Identifies the node incarnation that made this write.
     key: u64,
 }
 
@@ -184,7 +184,8 @@ impl Log {
                         // Entries after the snapshot are kept if the log holds the snapshot's last entry.
                         let is_same =
                             |copies: &Vec<Entry>| copies.iter().any(|copy| copy.term == section.truncated_term);
-                        // When a segmented log restarts at a later offset, the record holds the replica's own state.
+                        // They are also kept if this is the replica's own state, saved when its segmented log skipped
+                        // ahead.
                         let log = section.log.as_ref().and_then(|log| LogImage::decode(log.concat().into()).ok());
                         let is_own = log.is_some_and(|log| log.begins_ahead());
                         let goes_on = is_own || entries.get(&section.applied).is_some_and(is_same);
@@ -358,7 +359,7 @@ impl Entry {
     }
 }
 
-/// The batches at the end of a log image, whose header gives their length.
+/// The record batches at the end of a log image. The image's header gives their total length.
 fn tail(image: &[Bytes]) -> Option<Bytes> {
     const LENGTH_AT: usize = 40;
     let image = Bytes::from(image.concat());

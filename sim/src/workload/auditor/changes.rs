@@ -28,7 +28,7 @@ use crate::{rng::Rng, workload::plain::wire, world::security};
 
 /// The producer_byte_rate of every user that has one.
 pub(super) const QUOTA_BYTES: u32 = 1_000;
-/// Passwords are numbered, and all users share them.
+/// The number of distinct passwords. All users draw from the same numbered set.
 pub(super) const PASSWORDS: u64 = 3;
 /// The target numbers of users and ACLs. Above them, changes remove rather than add.
 const USERS: usize = 2;

@@ -238,7 +238,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Checks that a Produce request was served only once the quota covered all earlier ones.
+    /// Checks that the node throttled this Produce request until the bytes of all earlier ones fit the user's quota.
     fn judge_quota(&mut self, now: Instant, model: &Model) -> Result<(), String> {
         let (since, bytes) = self.produced.take().unwrap_or((self.sent_at, 0));
         let asked = SentRequest { node: self.node, at: since };

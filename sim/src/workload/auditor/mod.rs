@@ -53,14 +53,14 @@ impl ClientPlan for AuditorPlan {
         WorkloadKind::named("auditor")
     }
 
-    /// A quarter of all seeds have security on, and an auditor. Its site comes after the hostile clients.
+    /// A quarter of all seeds have security on, and an auditor.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan security", 0, 0);
         (rng.below(7) < 2).then(|| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).into_iter().collect()
     }
 
     fn tune(plan: &mut Plan, _: Tuning) {
-        // Users and ACLs may be lost with the metadata.
+        // Over the damage budget, users and ACLs may be lost with the metadata, so drop the auditors.
         if plan.budget.over {
             plan.workload.auditors.clear();
         }
@@ -87,8 +87,8 @@ struct Auditor {
     seed: u64,
     /// The rate error of each node's monotonic clock.
     rates_ppm: Vec<i64>,
-    /// When the operator first asks to remove each node. Responses do not list a removed node as unreachable, although
-    /// it may still serve while it is cut off.
+    /// When the operator first asks to remove each node. From then on, the node may miss a change without being
+    /// reported as unreachable, and still serve clients.
     leaves_at: Vec<Option<Instant>>,
     rng: Rng,
     pause: Span,
@@ -228,7 +228,7 @@ impl Auditor {
             }
         }
         self.changed_since_heal |= self.healing && message.is_none();
-        // Probe at once, because a lagging node catches up quickly.
+        // Probe at once, to catch a node that does not enforce the change yet before it catches up.
         for connection in self.connections.values_mut().filter(|it| it.step.is_none() && it.probe_at.is_some()) {
             connection.probe(now, Probe::Metadata);
         }

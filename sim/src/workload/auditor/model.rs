@@ -1,7 +1,7 @@
 //! The reference model of the passwords, ACLs and quotas that a node may enforce, and of Kafka's StandardAuthorizer.
 //!
-//! Invariant: a fact is added once and removed at most once, so a request that arrives late cannot undo a later one. It
-//! shares no code with the core's evaluation of ACLs.
+//! Invariant: each fact (password, ACL or quota) is added once and removed at most once, so a delayed request cannot
+//! undo a later one. The model shares no code with the core's evaluation of ACLs.
 
 use kauri_core::security::ADMIN;
 use kauri_protocol::{
@@ -49,7 +49,7 @@ pub(super) struct Change {
     pub(super) removes: Option<Fact>,
 }
 
-/// Ordered so that `min` is "and", and `max` is "or".
+/// Three-valued logic, ordered so that `min` is "and", and `max` is "or".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Truth {
     No,
@@ -57,7 +57,7 @@ pub(super) enum Truth {
     Yes,
 }
 
-/// The node that got a request, and when the request was sent. The node decided between then and now.
+/// A request's target node and send time. The node authorized it at some point between that time and the response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SentRequest {
     pub(super) node: usize,
@@ -69,7 +69,7 @@ struct Entry {
     /// The numbers of the changes that added and removed the fact.
     added: usize,
     removed: Option<usize>,
-    /// A request that adds the fact got no result and may still arrive, so the fact is never removed.
+    /// Never remove this fact: an unanswered request may still arrive and add it again.
     is_permanent: bool,
 }
 
@@ -177,7 +177,7 @@ impl Model {
         wanted.map(|entry| self.truth(asked, entry)).max().unwrap_or(Truth::No)
     }
 
-    /// Whether no quota may have changed. A change refills all buckets of a node.
+    /// Whether quotas are certainly unchanged since `asked`. Any quota change refills all of a node's token buckets.
     pub(super) fn has_steady_quotas(&self, asked: SentRequest) -> bool {
         let mut quotas = self.entries.iter().filter(|entry| matches!(entry.fact, Fact::Quota { .. }));
         quotas.all(|entry| self.truth(asked, entry) != Truth::Maybe)

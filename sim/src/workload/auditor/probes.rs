@@ -23,14 +23,14 @@ use kauri_protocol::{
 use super::connection::Sender;
 use crate::{rng::Rng, workload::plain::wire};
 
-/// The first two exist in generated plans; the others never do.
+/// The topics that probes name. The first two exist in generated plans; the others never do.
 pub(super) const TOPICS: [&str; 5] = ["topic-0", "topic-1", "topic-0-missing", "topaz", "missing"];
 pub(super) const GROUPS: [&str; 3] = ["audit-a", "audit-ab", "absent"];
 /// The payload of a Produce probe. It is deliberately not a valid record batch.
 pub(super) const PRODUCED: &[u8] = &[0; 5_000];
 /// A producer id whose owner tag matches none of the users.
 const FOREIGN_PRODUCER: i64 = 1 << 43;
-/// Later versions name topics by id.
+/// The last API version that identifies topics by name rather than by id.
 const LAST_BY_NAME: i16 = 12;
 /// The first Metadata version that returns a topic's authorized operations.
 const AUTHORIZED_OPERATIONS: i16 = 8;

@@ -1,7 +1,7 @@
 //! A consumer group member that takes partition assignments and commits offsets, without fetching records.
 //!
-//! It counts up from the committed offset that it finds on assignment. It fences a commit with an unknown outcome by
-//! forcing a new generation, under the same or a new member id. So committed offsets must never decrease.
+//! Each commit increments the offset fetched on assignment. After a commit with an unknown outcome, the member forces a
+//! new generation, so that the commit cannot apply late. Committed offsets must therefore never decrease.
 
 use std::collections::BTreeMap;
 
@@ -104,7 +104,7 @@ impl Member {
             find: version(&mut rng, FindCoordinatorRequest::API),
             join: version(&mut rng, JoinGroupRequest::API),
             sync: version(&mut rng, SyncGroupRequest::API),
-            // The committer uses the versions with topic ids.
+            // Version 10 needs topic ids; the committer workload covers it.
             fetch: version(&mut rng, OffsetFetchRequest::API).min(9),
             commit: version(&mut rng, OffsetCommitRequest::API).min(9),
             beat: version(&mut rng, HeartbeatRequest::API),
@@ -113,7 +113,7 @@ impl Member {
         let session_ms = *rng.pick(&[6_000, 10_000]);
         let mut kafka = Kafka::new(format!("member-{number}"), plan, rng);
         if versions.join < NEEDS_ID_SINCE {
-            // In these versions, a retry after a timeout creates a second member that the group waits for.
+            // Wait out the rebalance: retrying an old-version JoinGroup would create a second, orphaned member.
             kafka = kafka.with_timeout(REBALANCE + Span::seconds(5));
         }
         Self {

@@ -35,7 +35,7 @@ use crate::{
 };
 
 const RETRY: Span = Span::milliseconds(200);
-/// The client's timeout, longer than the one that its requests give to brokers.
+/// The client-side request timeout. It exceeds [`TIMEOUT_MS`], the broker-side timeout sent in requests.
 const TIMEOUT: Span = Span::seconds(8);
 const TIMEOUT_MS: i32 = 5_000;
 /// The number of topics that exist at a time.

@@ -1,8 +1,8 @@
 //! Models how the Java producer handles responses (`TransactionManager`, `Sender`, `RecordAccumulator`).
 //!
 //! - Every batch has its own response. A retried batch is sent alone, and later batches wait for it.
-//! - OUT_OF_ORDER_SEQUENCE_NUMBER is retried until the delivery timeout, because an earlier batch may be in flight.
-//!   Only for the next expected batch does it mean a gap and start a new epoch.
+//! - OUT_OF_ORDER_SEQUENCE_NUMBER is retried until the delivery timeout, because an earlier batch may be in flight. If
+//!   the next expected batch gets this error, the gap is real and a new epoch starts.
 //! - After a sent batch expires, no new batch is sent until all others have responses. If its sequence number is still
 //!   missing, the partition starts a new epoch at sequence 0. Other partitions follow once they have nothing in flight.
 //! - The next batch may go to a new leader while an earlier one is in flight to the old leader.
@@ -36,7 +36,7 @@ struct Queue {
     next_sequence: i32,
     /// The first sequence number that is not known to be stored.
     next_stored: i32,
-    /// The sequence number after a batch that expired after it had been sent.
+    /// If a sent batch has expired, the sequence number after its last record.
     unresolved: Option<i32>,
     wants_epoch: bool,
     /// The sequence numbers of `sent` were changed.

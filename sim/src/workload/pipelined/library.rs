@@ -1,7 +1,7 @@
 //! The types shared by the models of pipelining client libraries: batches, responses and delivery reports.
 //!
-//! Invariant: a batch leaves its library once, with a [`Report`]. Libraries know neither connections nor topics:
-//! [`super::PipelinedProducer`] does.
+//! Invariant: each batch is removed from its library model once, with a [`Report`]. Connections and topics are handled
+//! by [`super::PipelinedProducer`], not by the models.
 
 use std::fmt;
 

@@ -66,7 +66,7 @@ const CHANGES: ClientSocket = ClientSocket(1 << 32);
 /// The first producer and partition numbers in the history, outside the ranges of other clients.
 const FIRST_ID: u32 = 800_000_000;
 const FIRST_PARTITION: u32 = 1_000_000;
-/// The size of each producer's ranges of process and partition numbers.
+/// How many producer numbers (one per restart) and partition numbers are reserved for each pipelined producer.
 const NUMBERS: u32 = 10_000;
 /// The Metadata polling interval while a change is expected.
 const EAGER: Span = Span::milliseconds(5);
@@ -431,7 +431,7 @@ impl PipelinedProducer {
         self.refused = refused;
         let over: BTreeMap<Partition, (Instant, Leader, ErrorCode)> = over;
         for (partition, (_, leader, error)) in over {
-            // Another node may have taken over since.
+            // The refusal is a bug only if Metadata still names the same leader.
             if self.topics.leader(partition) == Some(leader) {
                 let (topic, index) = self.topics.name(partition);
                 history.refuse(format!("{}: {topic}/{index} had a leader, and it refused a batch: {error}", self.name));
@@ -461,7 +461,7 @@ impl PipelinedProducer {
         if let Response::Refused(error) = response {
             self.last_error = Some((partition, error));
             let leader = self.topics.leader(partition).filter(|leader| leader.node == Some(attempt.node));
-            // Only sequence 0 must be accepted: after a topic is recreated, brokers may wait for earlier batches.
+            // Only the batch at sequence 0 must be accepted. A recreated topic may refuse later ones until it arrives.
             let is_first = attempt.sequences.0 == 0 && self.announced.contains(&partition);
             if let Some(leader) = leader.filter(|_| is_first && is_denial(error)) {
                 self.refused.insert(partition, (now, leader, error));
@@ -481,7 +481,7 @@ impl PipelinedProducer {
             match report {
                 Report::Delivered { batch, offset } => {
                     let partition = batch.partition;
-                    // A batch sent before that time may have gone to the deleted topic.
+                    // A batch sent before the producer switched to the current topic id may be in the deleted topic.
                     if batch.sent.is_none_or(|sent| sent < self.topics.since(partition)) {
                         self.ended.remove(&partition);
                         continue;
@@ -564,11 +564,11 @@ impl PipelinedProducer {
         }
     }
 
-    /// Checks that a topic created after the chaos has leaders at once on the node that created it. Clients that do not
-    /// retry rely on this.
+    /// Checks that, after the chaos, the node that created a topic reports its leaders in the very next Metadata
+    /// response. Clients that do not retry rely on this.
     fn announced(&mut self, now: Instant, name: &Str, metadata: &MetadataResponse, history: &mut History) {
         let told = metadata.topics.first();
-        // A joining node creates its replicas late, so elections may collide. A removed node reaches no leader.
+        // Tolerate missing leaders just after a node joins (elections may collide) or is removed (it sees no leader).
         let nodes_change = history.nodes_changed().is_some_and(|at| now.since(at) < NODES_SETTLE);
         let has_leaders = told.is_some_and(|topic| {
             let is_led = |leader| metadata.brokers.iter().any(|broker| broker.node_id == leader);
@@ -772,7 +772,8 @@ impl Client for PipelinedProducer {
                 self.burst(now, partition);
             }
         }
-        // The response that ends a change may end a phase, and nothing else would wake this client for the next one.
+        // Run twice: finishing a topic change may finish the phase, and no event would wake the client to start the
+        // next.
         for _ in 0..2 {
             self.advance(now);
             self.change(now, history);

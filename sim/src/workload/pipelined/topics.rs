@@ -1,7 +1,7 @@
 //! One producer's metadata cache: topic ids, partitions and leaders.
 //!
-//! Invariant: a partition keeps its number in the history when its topic is recreated, and a cached leader never goes
-//! back to an older epoch. For librdkafka that also holds across topics of the same name (its issue 4898).
+//! Invariant: a recreated topic's partitions keep their numbers in the run's history, and a cached leader epoch never
+//! decreases. When imitating librdkafka, it does not decrease even if the topic is recreated (librdkafka issue 4898).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,11 +37,11 @@ pub(super) enum TopicUpdate {
 struct Topic {
     id: Uuid,
     former: BTreeSet<Uuid>,
-    /// When the id was seen first.
+    /// When this producer first saw the topic's current id.
     since: Instant,
     leaders: BTreeMap<i32, Leader>,
-    /// Partitions that kept the deleted topic's leader because its epoch is higher, and until when. That node may be
-    /// cut off from the controller, and still serve the deleted topic.
+    /// For each partition that still used the deleted topic's leader, whose epoch was higher: when it stopped doing so.
+    /// That leader may be cut off from the controller, and still serve the deleted topic.
     misled: BTreeMap<i32, Instant>,
 }
 
@@ -53,12 +53,12 @@ pub(super) struct Topics {
     /// Permanently deleted topics, which lagging nodes may still report.
     gone: BTreeSet<Str>,
     first: u32,
-    /// Topic and index of each partition from `first` on.
+    /// The topic name and partition index for each partition number, starting at number `first`.
     numbered: Vec<(Str, i32)>,
 }
 
 impl Topics {
-    /// `first`: the number of the first partition in the history.
+    /// The run's history identifies partitions by number. This producer's partitions are numbered from `first`.
     pub(super) fn new(ignores_ids: bool, first: u32) -> Self {
         Self { ignores_ids, known: BTreeMap::new(), gone: BTreeSet::new(), first, numbered: Vec::new() }
     }
@@ -81,12 +81,12 @@ impl Topics {
         self.known.get(name).map(|topic| topic.id)
     }
 
-    /// How many partitions a topic shows.
+    /// The number of known partitions of a topic.
     pub(super) fn count(&self, name: &Str) -> usize {
         self.known.get(name).map_or(0, |topic| topic.leaders.len())
     }
 
-    /// All partitions that were seen, of topics that were not forgotten.
+    /// All known partitions of the topics that are still in the cache.
     pub(super) fn partitions(&self) -> Vec<Partition> {
         let numbers = (self.first..).map(Partition).zip(&self.numbered);
         let is_known =

@@ -1,4 +1,4 @@
-//! The common base of the plain clients: connections and leader metadata.
+//! Connections and leader metadata for the plain clients, which speak Kafka's protocol without the SDK.
 
 use kauri_protocol::{
     Message as _, RequestMessage, Str, Uuid,
@@ -45,7 +45,7 @@ impl<T> Kafka<T> {
     pub(crate) fn new(name: String, plan: &Plan, mut rng: Rng) -> Self {
         let partitions = Partitions::of(&plan.workload);
         let timeout = *rng.pick(&[Span::seconds(2), Span::seconds(5), Span::seconds(15)]);
-        // Older versions would create topics.
+        // Before version 4, a Metadata request cannot disable automatic topic creation.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         Self {
             nodes: plan.nodes.len(),

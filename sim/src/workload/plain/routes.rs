@@ -99,7 +99,7 @@ impl Routes {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    /// Applies a Metadata response. Fails if it denies an existing topic, which makes real clients drop records.
+    /// Applies a Metadata response. Fails if an existing topic is reported as unknown: real clients would drop records.
     pub(crate) fn learn(
         &mut self,
         now: Instant,
@@ -128,7 +128,7 @@ impl Routes {
             for told in told {
                 let Some(partition) = partitions.find(name, told.partition_index) else { continue };
                 let place = partition.0 as usize;
-                // Versions below 7 have no leader epoch, so always accept them.
+                // Metadata responses before version 7 have no leader epoch, so their leaders are always accepted.
                 if told.leader_epoch >= 0 && told.leader_epoch < self.epochs[place] {
                     continue;
                 }

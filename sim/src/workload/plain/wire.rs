@@ -29,7 +29,7 @@ pub(crate) struct Wire<T> {
     pub(crate) timeout: Span,
     next_socket: u64,
     next_correlation: i32,
-    /// The connections by node. Single-request connections have keys above all nodes.
+    /// The connections, keyed by node index. Single-request connections use keys from `LONE` up.
     connections: BTreeMap<usize, Connection<T>>,
     /// If set, the next request gets its own connection and this correlation id.
     next_lone: Option<i32>,

@@ -51,7 +51,7 @@ impl ClientPlan for ProducerPlan {
             // Send large values less often, because copying them slows the simulator down.
             let pauses = if value_bytes < 10_000 { [60, 120, 250] } else { [250, 250, 500] };
             let pause = Span::milliseconds(*rng.pick(&pauses));
-            // The first producer alone writes a run's minimum number of records, in few requests.
+            // The first producer sends many records per request, so that it alone writes as many as a run requires.
             if number == 0 {
                 let value_bytes = value_bytes.min(4_000);
                 return Self { client, pause: FIRST_PAUSE, records: FIRST_RECORDS, value_bytes };

@@ -38,10 +38,10 @@ use crate::{
 
 /// The maximum number of unacknowledged batches per partition.
 const QUEUED_MAX: usize = 20;
-/// The maximum incarnations per producer. Each is a separate producer in the history, and the last never restarts.
+/// The maximum processes per producer. Each counts as a new producer in the history; the last one never restarts.
 const PROCESSES_MAX: u32 = 1_000;
 
-/// The initial sequence numbers. A partition accepts any from a new producer; the large one tests the wrap to 0.
+/// A new producer may start at any sequence number. The large value tests the wraparound to 0.
 const FIRST_SEQUENCES: [i32; 3] = [0, 0, i32::MAX - 40];
 
 /// The purpose of a request in flight.
@@ -310,7 +310,7 @@ impl Writer {
             RequestResult::Response { what: RequestKind::Batch { partition, base_sequence }, version, mut body } => {
                 let answer = wire::read::<ProduceResponse>(&mut body, version).and_then(|answer| {
                     let (asked, _) = self.kafka.partitions.name(partition);
-                    // The id is not known any more if the topic was created again.
+                    // Accept an unknown topic id: if the topic was recreated, the client has forgotten the old id.
                     let topic = answer
                         .responses
                         .first()
@@ -327,7 +327,7 @@ impl Writer {
         }
     }
 
-    /// Drops all pending batches and bumps the epoch. They may still be stored, but not after newer batches.
+    /// Drops all pending batches and bumps the epoch. A broker may still store them, but not after newer batches.
     fn give_up(&mut self, now: Instant, history: &mut History) {
         self.kafka.crash();
         while self.kafka.next(now, history).is_some() {}
@@ -425,7 +425,7 @@ impl Client for Writer {
         let repeat = self
             .queues
             .iter()
-            // A partition without a leader waits for Metadata instead.
+            // Partitions without a known leader set no deadline: they wait for a Metadata response.
             .filter(|(partition, _)| self.kafka.leader(**partition).is_some())
             .filter_map(|(_, queue)| queue.batches.front().filter(|batch| !batch.in_flight))
             .map(|batch| batch.send_at)

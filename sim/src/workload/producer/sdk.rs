@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// The maximum incarnations per producer. Each is a separate producer in the history, and the last never restarts.
+/// The maximum processes per producer. Each counts as a new producer in the history; the last one never restarts.
 const PROCESSES_MAX: u32 = 1_000;
 /// The retry delay for failed writes after the chaos.
 const HEAL_RETRY: Span = Span::milliseconds(200);
@@ -150,11 +150,11 @@ impl Writer {
                 }
                 match &failure.reason {
                     // A partition that does not know a producer accepts any first sequence number (Kafka's rule). If
-                    // the leader moves while the first batches are in flight, a later one may be first, and the SDK
-                    // then continues as a new producer.
+                    // the leader moves while the first batches are in flight, a later batch may be stored first, and
+                    // the SDK then continues as a new producer.
                     FailureReason::TimedOut { .. } | FailureReason::SequenceLost(_) => {}
-                    // The producer starts before its topics exist. A "not found" response may arrive after the
-                    // creation, so the time of the send decides.
+                    // The producer starts before its topics exist. "Not found" is valid if the partition was not known
+                    // to exist when the record was sent, even if it exists by now.
                     FailureReason::NoTopic(_) | FailureReason::NoPartition { .. } if !existed => {}
                     FailureReason::NoTopic(_)
                     | FailureReason::NoPartition { .. }

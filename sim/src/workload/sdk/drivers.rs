@@ -46,7 +46,7 @@ struct Running {
 /// Runs the drivers that a [`Host`](kauri_client::driver::Host) was given.
 pub struct Drivers {
     running: Vec<Running>,
-    /// The sockets of the next driver.
+    /// Allocates a range of socket ids for each new driver.
     sockets: Sockets,
     inputs: Vec<ClientInput>,
 }

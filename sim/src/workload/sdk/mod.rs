@@ -42,7 +42,7 @@ pub fn instant(at: Monotonic) -> Instant {
     Instant(at.0)
 }
 
-/// The SDK's clocks. Wall time starts in 1970, because brokers reject future timestamps and may be decades behind.
+/// Converts simulated time for the SDK. Wall time starts in 1970, so no broker sees a timestamp as in the future.
 pub fn now(at: Instant) -> Now {
     Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
 }

@@ -67,7 +67,7 @@ impl Runtime {
         .await
     }
 
-    /// Stops the program and its drivers, as SIGSTOP does. Inputs wait for them.
+    /// Suspends the program and its drivers for `span`, as SIGSTOP does. Inputs are queued meanwhile.
     pub(crate) async fn pause(&self, span: Span) {
         let until = self.requests().now + span;
         self.requests().paused_until = Some(until);
@@ -147,7 +147,7 @@ impl Process {
         requests.paused_until.or_else(|| self.drivers.next_deadline().into_iter().chain(requests.alarm).min())
     }
 
-    /// Polls the program if it is due, and returns whether it was.
+    /// Polls the program if it was woken or its timer has expired. Returns whether it was polled.
     fn poll_program(&mut self, at: Instant, effects: &mut ClientEffects) -> bool {
         if !self.woken.take() && self.runtime.requests().alarm.is_none_or(|alarm| at < alarm) {
             return false;

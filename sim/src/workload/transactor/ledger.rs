@@ -1,7 +1,7 @@
 //! Tracks the outcomes of a client's transactions, and checks read_committed fetches against them.
 //!
-//! Invariant: the first response or read that reveals a transaction's result fixes it, and all later ones must agree.
-//! This finds aborted reads, torn transactions, lost and repeated records, and offsets that disagree with records.
+//! Invariant: all responses and reads agree on whether a transaction committed or aborted. This detects reads of
+//! aborted records, partial transactions, lost or duplicate records, and committed offsets that disagree with records.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -91,7 +91,7 @@ impl Ledger {
             self.judge_marker(partition, offset, producer_id)?;
         }
         for (offset, record) in &records {
-            // No client commits before all its records are acknowledged.
+            // Clients commit only after all records are acknowledged, so every visible record must be in the ledger.
             let is_it = |it: &&Written| {
                 record.value.as_deref() == Some(&value(it.transaction)) && record.key.as_deref() == Some(&[it.key])
             };

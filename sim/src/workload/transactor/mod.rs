@@ -18,16 +18,16 @@ use crate::{
     time::Span,
 };
 
-/// Longer than most transactors' interval between offset commits.
+/// The retention of committed offsets. Most transactional clients commit more often than this.
 const OFFSETS_EXPIRE: Span = Span::seconds(8);
-/// Long enough for the WAL to run out of files, a transaction to time out, and its markers to become overdue.
+/// How long disks stay full: enough to use up the WAL files, time out a transaction and make its markers overdue.
 const FULL_FOR: Span = Span::seconds(30);
-/// With larger WAL files, a node would rarely need a new one while its disk is full.
+/// Disks are filled only if WAL files are at most this large. Otherwise a node would rarely need a new file meanwhile.
 const WAL_FILE_BYTES_MAX: u64 = 256 << 10;
 
 plan_line! {
     pub struct TransactorPlan {
-        /// A plain client also crashes, times out and sends late requests. The SDK runs two copiers in one group.
+        /// A plain client injects crashes, timeouts and late requests. An SDK client copies a topic exactly once.
         pub client: ClientKind,
         /// The mean pause between requests or input records.
         pub pause: Span [PAUSES],
@@ -87,7 +87,7 @@ fn draw_offset_expiry(plan: &mut Plan) {
     }
 }
 
-/// One disk or all are full for longer than most transactions may last.
+/// In some plans, fills one disk or all disks for longer than most transaction timeouts.
 fn draw_long_full_disks(plan: &mut Plan) {
     let mut rng = Rng::new(plan.seed, "plan long full disks", 0, 0);
     let is_possible = !plan.workload.transactors.is_empty() && plan.configuration.wal_file_bytes <= WAL_FILE_BYTES_MAX;

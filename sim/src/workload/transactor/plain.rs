@@ -5,8 +5,8 @@
 //! replayed later on a separate connection. A batch may race the marker of its aborted transaction, and a producer may
 //! repeat a batch after a pause in which partitions forget idle producers. The [`ledger`] checks the results.
 //!
-//! The producers also check that a transaction is not aborted before its timeout unless it is fenced, and that a
-//! group's committed offset is kept while a transaction has another one pending, because an abort returns to it.
+//! The producers also check that only fencing aborts a transaction before its timeout, and that a group's committed
+//! offset does not expire while a transaction has a newer offset pending: after an abort, the old offset applies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -76,7 +76,7 @@ pub(crate) enum Operation {
         is_commit: bool,
     },
     FetchOffset,
-    /// Asks for the committed offset while another one is pending, as a lag monitor does.
+    /// Fetches the group's committed offset, as a lag monitor does, while the transaction has a newer one pending.
     WatchOffset,
 }
 
@@ -106,7 +106,7 @@ struct Instance {
     todo: VecDeque<Operation>,
     /// Whether the first operation in `todo` is a retry.
     is_repeated: bool,
-    /// The offset in a response that the producer deliberately ignored.
+    /// The offset from a Produce response that the producer pretended to lose. The retry must get the same offset.
     missed_offset: Option<i64>,
     next_pause: Option<Span>,
     paused_until: Instant,
@@ -115,7 +115,7 @@ struct Instance {
     began: Option<Instant>,
     /// An InitProducerId got no response, and may fence the producer at any time.
     has_lost_init: bool,
-    /// The results of [`Operation::WatchOffset`] in its transaction.
+    /// The offsets that [`Operation::WatchOffset`] returned during the current transaction.
     watched: Vec<i64>,
 }
 
@@ -165,7 +165,7 @@ pub(crate) struct Transactor {
     idle: Option<Span>,
     /// Whether a majority of the clocks may jump far enough to expire offsets and transactional ids.
     may_expire: bool,
-    /// The retention of offsets, if it is short. Then some transactions stay open for longer, with a pending offset.
+    /// The offset retention time, if the plan shortens it. Some transactions keep an offset pending beyond this time.
     offsets_expire: Option<Span>,
     exists: bool,
     nodes: BTreeMap<Target, usize>,
@@ -455,7 +455,7 @@ impl Transactor {
         step
     }
 
-    /// The error of a response, and its numbers: an offset, or a producer id and an epoch.
+    /// Decodes a response into its error code and either an offset, or a producer id and epoch.
     fn outcome(operation: Operation, version: i16, body: &mut Reader) -> Result<(ErrorCode, i64, i16), String> {
         let outcome = match operation {
             Operation::Init { .. } => {
@@ -565,7 +565,7 @@ impl Transactor {
                     (instance.id, instance.epoch, instance.sequences) = (number, epoch, BTreeMap::new());
                 }
                 self.ledger.settle(transaction, is_commit, || format!("EndTxn({is_commit}) was acknowledged"))?;
-                // Version 2 also acknowledges the abort of a transaction that has timed out.
+                // Skip aborts in transaction version 2: they succeed even if the transaction had already timed out.
                 if is_commit || !instance.is_version_2 {
                     instance.judge_watched()?;
                 }
@@ -629,7 +629,7 @@ impl SequentialClient for Transactor {
     fn ask(&mut self, now: Instant) -> Step {
         self.has_failed = false;
         let step = self.choose(now);
-        // Reconnect sometimes: the coordinator must distinguish that from a late replay on another connection.
+        // Reconnect sometimes: the coordinator must not mistake a request on a new connection for a late replay.
         let may_reconnect =
             self.unread.is_none() && matches!(step, Step::Late | Step::Producer(_, Operation::End { .. }));
         if may_reconnect && self.kafka.rng.below(4) == 0 {
@@ -664,7 +664,7 @@ impl SequentialClient for Transactor {
             }
             (Step::Read { partition, from }, Some(mut node)) => {
                 let (mut request, mut version) = (self.fetch(partition, from), self.kafka.rng.range(4, 12) as i16);
-                // The final re-read needs the leader's high watermark.
+                // Fetch from followers only during the chaos, because the final read needs the leader's high watermark.
                 if self.unread.is_none() && self.racks.of_node(node).is_some() && self.kafka.rng.coin() {
                     version = version.max(RACK_VERSION);
                     node = self.racks.divert(&mut request, version, node);

@@ -120,7 +120,7 @@ impl Program {
         }
     }
 
-    /// Reports an error, as a failure unless faults can explain it.
+    /// Records an SDK error. It fails the run unless injected faults can explain it.
     fn judge(&self, error: &Error) {
         let mut ledger = self.ledger();
         let is_explained = match error.kind() {
@@ -185,7 +185,7 @@ impl Program {
                 if self.happens(10) {
                     self.runtime.sleep(self.about(self.common.pause)).await;
                 }
-                // The work fails, and the rest of the batch is not processed.
+                // Simulate an application failure that leaves the rest of the batch unprocessed.
                 if self.happens(100) {
                     match self.below(4) {
                         0 => self.runtime.crash().await,
@@ -219,7 +219,7 @@ impl Program {
                 result => result?,
             }
         }
-        // The last transaction may still be ending.
+        // Close or just drop the client, possibly while its last commit or abort is still in progress.
         if self.happens(2) { kauri.close().await } else { Ok(()) }
     }
 

@@ -1,8 +1,8 @@
-//! Records and checks the results and records that the SDK returns to the [services](super::sdk).
+//! Checks the results and records that the SDK returns to the [simulated applications](super::sdk).
 //!
 //! Invariants:
-//! - A record is in the input at most once. It is present if its send, a later flush or the close succeeded, and absent
-//!   if its error says that it was not written.
+//! - A record is in the input topic at most once. It is present if its send, a later flush or closing the producer
+//!   succeeded, and absent if its send error says that it was not written.
 //! - The worker never gets a record before it has processed all earlier ones.
 //! - The output has the records of each input partition once and in their order.
 

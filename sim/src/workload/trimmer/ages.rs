@@ -1,6 +1,6 @@
 //! Decides the timestamps of records in a topic with one year of retention, and whether they may or must expire.
 //!
-//! Invariant: one wrong clock must not expire records, and records that are old by a majority's clocks must expire.
+//! Invariant: one wrong clock must not expire records, but records must expire if most nodes' clocks say so.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{plan::Plan, time::Instant, workload::admin::keep_forever, world::clo
 const YEAR: i64 = 365 * 86_400_000;
 const HALF_A_YEAR: Duration = Duration::from_millis(YEAR as u64 / 2);
 
-/// The retention behavior that the plan's clocks imply for a topic.
+/// Predicts from the plan's clock faults whether a topic's records may or must expire.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ages {
     dated: Dated,

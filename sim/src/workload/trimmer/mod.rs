@@ -167,7 +167,7 @@ struct Trimmer {
     /// Whether `start` is known to be stale.
     start_is_old: bool,
     reading: Option<Scan>,
-    /// After the chaos, how many of the steps write, delete, query the start and read have succeeded, in that order.
+    /// Progress after the chaos: how many steps of the sequence (write, delete, query log start, read) have succeeded.
     done_since_heal: Option<usize>,
     last_error: Option<ErrorCode>,
 }
@@ -177,7 +177,7 @@ impl Trimmer {
         let mut rng = Rng::new(plan.seed, "trimmer", number, 0);
         let TrimmerPlan { pause: _, value_bytes, keeps_little, dated } = *trimmer;
         let create_version = version(&mut rng, CreateTopicsRequest::API);
-        // Older versions would create the topic.
+        // Before version 4, a Metadata request cannot disable automatic topic creation.
         let metadata_version = version(&mut rng, MetadataRequest::API).max(4);
         let produce_version = version(&mut rng, ProduceRequest::API).min(PRODUCE_BY_NAME);
         let delete_version = version(&mut rng, DeleteRecordsRequest::API);
@@ -245,7 +245,7 @@ impl Trimmer {
             _ => 0,
         });
         match chosen {
-            // Wait for retention to delete the records instead.
+            // Skip DeleteRecords, to check that retention deletes the records.
             1 if self.done_since_heal.is_some() && self.ages.must_expire_records() => Step::Start,
             1 => {
                 // Delete all records half of the time, but never beyond the last acknowledged one.
@@ -378,7 +378,7 @@ impl SequentialClient for Trimmer {
                 self.kafka.request(now, node, &request, self.metadata_version, step);
             }
             Step::Write { first, records } => {
-                // Never reuse a number, because a lost request may have been stored.
+                // Never reuse a record number: even if no response arrives, the records may have been stored.
                 self.number += records;
                 let mut builder = BatchBuilder::new(Compression::None);
                 for number in first..first + records {

@@ -1,8 +1,8 @@
 //! Media faults: bit rot, unreadable sectors, misdirected or lost writes, and rollbacks.
 //!
 //! Invariant: damage to durable bytes is visible at once, as if the page had just been evicted, unless an unsynced
-//! write covers it. Data that a sync dropped stays visible until the cache is evicted. The caller chooses the target
-//! and checks the damage budget.
+//! write covers it. Data that a sync failed to persist stays visible until the cache is evicted. The caller chooses the
+//! target and checks the damage budget.
 
 use std::ops::Range;
 
@@ -100,7 +100,7 @@ impl Disk {
         durable.filter_map(|(name, platter)| Some((name, platter?.read(0, usize::MAX))))
     }
 
-    /// Reads durable bytes. `None` if the file has no durable name.
+    /// Reads durable bytes. `None` if the file's directory entry is not durable.
     pub(crate) fn platter(&self, file: FileName, offset: u64, length: usize) -> Option<Bytes> {
         let inode = self.entries.find_durable(file)?;
         Some(self.files.get(&inode)?.platter().read(offset, length))
@@ -143,7 +143,7 @@ impl Disk {
         file.has_dropped_writes |= dropped > 0;
     }
 
-    /// Syncs a file, but persists one of its writes at a random disk position. Returns false if it has no such write.
+    /// Syncs a file, but persists one write at a random disk position. Returns false if no write can be misdirected.
     pub(super) fn misdirect(&mut self, rng: &mut Rng, file: FileName, through: Sequence) -> bool {
         let victims: Vec<(FileName, u64)> =
             self.durable_files(Place::Any).into_iter().filter(|(_, size)| *size > 0).collect();
@@ -181,7 +181,7 @@ impl Disk {
         self.platter(file, at, length).unwrap_or_default()
     }
 
-    /// Overwrites durable bytes. Does nothing if the file has no durable name.
+    /// Overwrites durable bytes. Does nothing if the file's directory entry is not durable.
     pub(crate) fn overwrite(&mut self, file: FileName, offset: u64, bytes: &[u8]) {
         let Some(inode) = self.entries.find_durable(file) else { return };
         let Some(file) = self.files.get_mut(&inode) else { return };

@@ -18,7 +18,7 @@ pub(super) struct File {
     pub(super) cache: Pages,
     pub(super) durable: Pages,
     pub(super) pending: Vec<Pending>,
-    /// Whether the cache holds data that a sync dropped, which is neither durable nor pending.
+    /// Whether the cache holds data that a faulty sync marked clean without persisting it.
     pub(super) has_dropped_writes: bool,
     /// Sectors that cannot be read, see [`super::damage`].
     pub(super) unreadable: BTreeSet<u64>,
@@ -44,7 +44,7 @@ impl Change {
         Self::Write { offset, slices, length }
     }
 
-    /// The first `length` bytes of a change, as a kill may leave it.
+    /// Shortens the change to its first `length` bytes, as if the process was killed partway through it.
     pub(super) fn prefix(self, length: u64) -> Self {
         match self {
             Self::Write { offset, slices, .. } => {

@@ -1,6 +1,6 @@
 //! A snapshot of a file's durable content, used to find the first position that has changed since.
 //!
-//! Invariant: content and readability are unchanged before that position, which may precede the first real change.
+//! Invariant: the reported position may be too early, but never too late: no content or readability changed before it.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use kauri_core::io::FileName;
 
 use super::{Disk, damage::UNREADABLE_BYTES, pages::Pages};
 
-/// A file's durable pages and unreadable sectors. Empty if it had no durable name.
+/// A file's durable pages and unreadable sectors. Empty if its directory entry was not durable.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FileSnapshot {
     pages: Pages,

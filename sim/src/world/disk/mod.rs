@@ -47,7 +47,7 @@ const REMAINS_MAX: usize = 4;
 pub struct Disk {
     files: BTreeMap<Inode, File>,
     entries: Entries,
-    /// The directories in `previous/`. No fault reaches them.
+    /// The directories that the node moved to `previous/`. Faults are never injected into them.
     previous: BTreeMap<(BootNumber, Directory), Vec<(FileName, File)>>,
     next_inode: u64,
     sequence: Sequence,

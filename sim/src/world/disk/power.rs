@@ -1,7 +1,8 @@
 //! Power loss modes: which unsynced changes survive.
 //!
-//! Invariant: synced changes survive, with one exception that real devices share: in mode E, a sector being written may
-//! hold garbage, even in its synced bytes. So the core must not rewrite a sector that holds data it needs.
+//! Invariant: synced changes survive, with one exception that real devices share: with [`PowerMode::Garbage`], a sector
+//! being written may hold garbage, even in its synced bytes. So the core must not rewrite a sector that holds data it
+//! needs.
 
 use super::{
     Disk, REMAINS_MAX,
@@ -15,27 +16,27 @@ use crate::{
     rng::Rng,
 };
 
-/// The maximum number of garbage sector runs per change; enough to cover any small change.
+/// The maximum number of sector ranges that are filled with garbage per unsynced change.
 const GARBAGE_RUNS_MAX: u64 = 48;
 
 named_enum! {
     /// Which unsynced changes survive a power loss.
     pub enum PowerMode {
-        /// A: nothing.
+        /// Mode A: no unsynced change survives.
         None = "A",
-        /// B: a prefix of all operations in the order in which they were done, as with an ordered journal.
+        /// Mode B: the operations up to a random point survive, in execution order, as with an ordered journal.
         Prefix = "B",
-        /// C: any subset of the writes.
+        /// Mode C: a random subset of the writes survives.
         Subset = "C",
-        /// D: any subset of the writes, each torn to any subset of its sectors.
+        /// Mode D: a random subset of the writes survives, and each of them may keep only some of its sectors.
         Torn = "D",
-        /// E: as D, and sectors that did not survive hold zeros, random bytes or old data of another file.
+        /// Mode E: like `Torn`, but lost sectors may hold zeros, random bytes or old data of another file.
         Garbage = "E",
-        /// F: new file sizes survive, but the appended range holds zeros or old data of another file.
+        /// Mode F: new file sizes survive, but the appended range holds zeros or old data of another file.
         SizeWithoutData = "F",
-        /// G: written data survives, but new file sizes do not, so the tail is missing.
+        /// Mode G: written data survives, but new file sizes do not, so the tail is missing.
         DataWithoutSize = "G",
-        /// H: as D, and the changes of one directory survive independently of each other.
+        /// Mode H: like `Torn`, and each change to a directory's entries survives independently of the others.
         NamesReordered = "H",
     }
 }
@@ -55,7 +56,7 @@ pub(super) struct Outage<'a> {
     fault_effects: &'a mut FaultEffects,
     mode: PowerMode,
     sector_bytes: u64,
-    /// In mode B, the last operation that survives.
+    /// With [`PowerMode::Prefix`], the last operation that survives.
     cut: Sequence,
     /// In modes C to H, the independent chance of each operation to survive.
     survive_percent: u64,
@@ -78,7 +79,7 @@ impl Disk {
         let survive_percent = *rng.pick(&[10u64, 50, 90]);
         let remains = match mode {
             PowerMode::Garbage | PowerMode::SizeWithoutData => {
-                // Include live files, whose data may once have been stored in other blocks.
+                // Garbage may come from existing files too, because a free block can hold an old copy of their data.
                 self.remains.iter().cloned().chain(self.files.values().map(File::platter).cloned()).collect()
             }
             PowerMode::None
@@ -174,7 +175,7 @@ impl Outage<'_> {
         let end = (change.offset() + change.length()).div_ceil(self.sector_bytes);
         let mut sector = first;
         let mut runs = 0;
-        // A few sectors at a time, over the whole change even if that is large.
+        // Scale the length of each sector range with the change, so that the garbage spreads over large changes too.
         let longest = 1 + (end - first) / 8;
         while sector < end && runs < GARBAGE_RUNS_MAX {
             let run = self.rng.range(1, longest).min(end - sector);
@@ -217,7 +218,7 @@ impl Outage<'_> {
         let from = self.rng.index(self.remains.len());
         let from = &self.remains[from];
         let page = PAGE_BYTES as u64;
-        // Copy from the same offset, which looks most plausible in a file of the same kind, or from a random page.
+        // Copy from a random page, or from the same offset: in a file of the same kind, that data looks most valid.
         let at = if self.rng.coin() { offset } else { self.rng.below(from.size() / page + 1) * page + offset % page };
         let bytes = from.read(at, usize::try_from(length).expect("simulated files fit into memory"));
         durable.write(offset, &bytes);
@@ -298,7 +299,7 @@ impl Outage<'_> {
     }
 }
 
-/// Applies an arbitrary subset of the sectors of a change: runs of random length, each kept or lost by a coin.
+/// Simulates a torn write: splits the change into sector ranges of random length, and applies each with 50% chance.
 pub(super) fn tear(rng: &mut Rng, sector_bytes: u64, change: &Change, pages: &mut Pages) {
     let sectors = change.length().div_ceil(sector_bytes);
     let longest_run = 1 + rng.below(sectors.clamp(1, 32));

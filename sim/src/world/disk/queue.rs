@@ -46,7 +46,7 @@ pub enum Boundary {
     WalWritten,
     /// A WAL sync has completed, but the core has not seen the result.
     WalSynced,
-    /// Any other operation that changes the disk was done.
+    /// A modifying operation other than a WAL write or WAL sync has completed.
     OtherDone,
     /// An operation that changes the disk is under way.
     Begun,
@@ -70,8 +70,8 @@ pub struct Queue {
     troubles: OperationFaults,
 }
 
-/// The maximum latency of an operation; an OS would declare a much slower device dead. Without this cap, a sync from
-/// the chaos can outlast the healing phase and make the cluster look stuck (seed 41223).
+/// The maximum latency of an operation; an OS would declare a much slower device dead. Without this cap, a sync started
+/// during the chaos phase can outlast the healing phase and make the cluster look stuck (seed 41223).
 const OPERATION_MAX: Span = Span::seconds(20);
 
 #[derive(Debug)]

@@ -250,7 +250,7 @@ fn is_change(action: &DiskAction) -> bool {
     }
 }
 
-/// `Some` if the operation needs more space than is free, with the part of it that still happens.
+/// Returns `None` if the operation fits on the disk. Otherwise returns the part of it that fits, if any.
 fn refuse(disk: &Disk, action: &DiskAction, capacity: u64) -> Option<Option<DiskAction>> {
     let (file, end) = match action {
         DiskAction::Create { file, size } => (*file, *size),

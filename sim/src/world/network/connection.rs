@@ -56,14 +56,14 @@ pub(super) struct Stream {
     pub(super) segments: VecDeque<Segment>,
     /// Bytes in the buffers of both ends: sent, and not known by the sender to have arrived.
     pub(super) buffered: usize,
-    /// Bytes that arrived, but whose acknowledgement is blocked by a cut.
+    /// Bytes that arrived, but are not acknowledged because the return path is cut.
     pub(super) acknowledgements_held: usize,
     pub(super) last_arrival: Instant,
-    /// Nothing arrives before this time, which models the retransmission delay after a cut.
+    /// Nothing arrives before this time. Models the retransmission delay after a network partition heals.
     pub(super) held_until: Instant,
     pub(super) give_up_armed: bool,
     pub(super) splitter: FrameSplitter,
-    /// Bytes that the receiver read and has not put through the splitter.
+    /// Bytes that the receiver has read but not yet split into frames.
     pub(super) read: Bytes,
     /// The receiver's remaining read credit. `None` if it always reads.
     pub(super) credit: Option<ReadCredit>,

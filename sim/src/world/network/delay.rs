@@ -16,7 +16,7 @@ pub enum Delay {
         least: Span,
         mean: Span,
     },
-    /// Half of the draws below twice `least`, one in a hundred above a hundred times `least`, none above `most`.
+    /// A heavy-tailed delay: 50% of the values are below `2 * least`, 1% are above `100 * least`, none exceed `most`.
     HeavyTail {
         least: Span,
         most: Span,

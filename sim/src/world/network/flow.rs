@@ -1,6 +1,6 @@
 //! Bytes go from the sender's process through the buffers and over the path, and arrive as frames.
 //!
-//! Invariant: a direction's two buffers together stay within the limit, and a receiver without credit reads nothing.
+//! Invariant: a stream's send and receive buffers share one size limit, and a receiver needs read credit to read.
 
 use bytes::Bytes;
 
@@ -91,7 +91,7 @@ impl Network {
         }
     }
 
-    /// Sends slices as segments: small ones together, large ones in parts.
+    /// Packs slices into TCP segments, merging small slices and splitting large ones.
     pub(super) fn push_segments<E: From<Wake>>(
         &mut self,
         socket: Socket,
@@ -168,7 +168,7 @@ impl Network {
         schedule.at(arrives, Wake::Arrive(socket).into());
     }
 
-    /// Delivers the due segments of the stream from `socket`.
+    /// Delivers the TCP segments sent from `socket` whose arrival time has come.
     pub(super) fn arrive<E: From<Wake>>(
         &mut self,
         socket: Socket,

@@ -1,7 +1,7 @@
 //! The network between all sites: nodes and the machines of clients.
 //!
-//! Connections behave like TCP: they are ordered byte streams, so a lost segment causes a delay and never a gap. A
-//! fault can delay a stream, end it (even within a frame), or deliver the rest of an old connection after a new one was
+//! Connections behave like TCP: they are ordered byte streams, so a lost packet causes a delay and never a gap. A fault
+//! can delay a stream, end it (even within a frame), or deliver the rest of an old connection after a new one was
 //! opened. Frames are split by the same code as in the real drivers. Invariant: every delivered byte was sent on that
 //! connection, and arrives in order while the path is open. The network does not interpret frames.
 
@@ -56,13 +56,13 @@ pub enum Port {
 /// A timer event of the network.
 #[derive(Clone, Copy, Debug)]
 pub enum Wake {
-    /// Bytes of the stream from this end may have arrived at the other.
+    /// Bytes sent from this socket may be due to arrive at its peer.
     Arrive(Socket),
-    /// The dial of this end reaches the other machine.
+    /// This socket's connection attempt reaches the target machine.
     Dial { socket: Socket, port: Port, attempt: u8 },
     /// Fails this end's dial if it has not completed.
     DialTimeout(Socket),
-    /// This end gives up if its bytes are still not acknowledged.
+    /// The send timeout: closes this socket if its bytes are still unacknowledged.
     GiveUp(Socket),
 }
 
@@ -132,12 +132,12 @@ pub struct Network {
     connections: Vec<Option<Box<Connection>>>,
     live: BTreeSet<u32>,
     limits: SocketLimits,
-    /// One random stream per site, for its timeouts and for how its connections end.
+    /// One random number generator per machine. It picks timeouts and how the machine's connections end.
     endings: Vec<Rng>,
     arrivals: Vec<Arrival>,
 }
 
-/// The maximum retransmission delay after a cut ends.
+/// The maximum retransmission delay after a network partition heals.
 const RETRANSMISSION_MAX: Span = Span::milliseconds(1500);
 
 impl Socket {

@@ -1,4 +1,4 @@
-//! A one-way path between two sites: delay, loss, bandwidth, cuts and clogs.
+//! A one-way network path between two machines. It has delay, packet loss and bandwidth, and can be cut or stalled.
 //!
 //! Invariant: the two directions are independent; cutting one does not affect the other.
 
@@ -15,16 +15,16 @@ use crate::{
 
 /// The initial retransmission timeout. It doubles with each further loss.
 const RETRANSMISSION: Span = Span::milliseconds(200);
-/// The maximum number of consecutive random losses of one segment.
+/// The maximum number of consecutive random losses of one TCP segment.
 const LOSSES_MAX: u32 = 5;
 
 plan_line! {
     /// The delay, loss and bandwidth of a path.
     pub struct PathQuality {
         pub delay: Delay,
-        /// The chance that a segment is lost.
+        /// The probability of packet loss.
         pub loss: Chance [Chance::NEVER..=USUAL_LOSS_MAX],
-        /// The chance that a segment arrives in two parts.
+        /// The chance that a TCP segment arrives in two parts.
         pub fragment: Chance,
         pub bytes_per_microsecond: u64 [1..=SPEED_MAX],
     }
@@ -60,7 +60,7 @@ impl Path {
         self.quality.delay.draw(&mut self.delays)
     }
 
-    /// When a segment of `bytes` sent now arrives, unless the path is cut.
+    /// When a TCP segment of `bytes` sent now arrives, unless the path is cut.
     pub(crate) fn arrival(&mut self, now: Instant, bytes: usize, fault_effects: &mut FaultEffects) -> Instant {
         let sent = self.free_at.max(now) + Span(bytes as u64 * 1_000 / self.quality.bytes_per_microsecond);
         self.free_at = sent;
@@ -77,7 +77,7 @@ impl Path {
         arrival
     }
 
-    /// Where to cut a segment of `bytes` in two, if it is to be cut.
+    /// Randomly decides whether to split a TCP segment of `bytes` bytes, and returns the split position.
     pub(crate) fn fragment(&mut self, bytes: usize) -> Option<usize> {
         (bytes > 1 && self.fragments.chance(self.quality.fragment)).then(|| 1 + self.fragments.index(bytes - 1))
     }

@@ -260,7 +260,7 @@ fn client_connections_deliver_no_more_than_their_credit() {
     let (a, b) = net.connect(Port::Clients);
     let window = 8 << 20;
     net.network.credit(b, window - limits::CLIENT_ALLOWANCE_BYTES, &mut net.schedule);
-    // Only Produce frames may be this large, and its API key is zero.
+    // Only Produce frames may be this large. An all-zero payload counts as one, because Produce has API key 0.
     let payload = vec![0; 1 << 20];
     for _ in 0..20 {
         net.send(a, &payload);

@@ -1,4 +1,4 @@
-//! Network faults: cuts, clogs, segment loss and connection resets.
+//! Network faults: cut paths, stalled (clogged) paths, packet loss and connection resets.
 //!
 //! Invariant: bytes that a fault delayed are delivered in order when it ends.
 
@@ -76,7 +76,7 @@ impl Network {
         self.resume(from, to, Span::ZERO, schedule, fault_effects);
     }
 
-    /// Sets the segment loss rate of one direction.
+    /// Sets the packet loss rate of one direction.
     pub fn lose(&mut self, from: Site, to: Site, loss: Chance) {
         self.path(from, to).lose(loss);
     }
@@ -103,7 +103,7 @@ impl Network {
                 stream.held_until = now + self.endings[from.0].span(Span::ZERO, within);
                 schedule.at(stream.held_until, Wake::Arrive(socket).into());
             }
-            // Acknowledgements of the opposite stream pass again.
+            // This path also carries the acknowledgements of the opposite stream, so release those that were blocked.
             let opposite = &mut connection.streams[1 - socket.index()];
             opposite.buffered -= std::mem::take(&mut opposite.acknowledgements_held);
             self.pump(socket.other(), schedule, fault_effects);

@@ -9,7 +9,7 @@ use super::{BATCH_BYTES, Client, Consumer, FETCH_PARTITION_BYTES, PARTITIONS, Pr
 
 pub struct Krafka(krafka::producer::Producer, String);
 
-/// A poll waits for all brokers' fetches, so one idle broker would delay every record by the default of 500 ms.
+/// Lowered from 500 ms: a poll waits for the fetches from all brokers, so one idle broker delays every record.
 const FETCH_MAX_WAIT: Duration = Duration::from_millis(10);
 
 /// Buffers the records of the last `poll`, which returns many per call.

@@ -1,7 +1,7 @@
 //! The synced and unsynced contents of one file.
 //!
-//! The backing file holds the synced data. Later writes are in memory in two forms that share buffers: extents that
-//! overlay the backing file for reads, and an ordered list of changes from which a power cut picks survivors.
+//! The backing file holds the synced data. Unsynced writes are kept in memory twice, sharing buffers: as extents that
+//! overlay the backing file for reads, and as an ordered list from which a power cut picks the changes that survive.
 //! Invariant: reads return the backing file with all changes applied.
 
 use std::{collections::BTreeMap, fs::File, io, ops::Range, os::unix::fs::FileExt};
@@ -35,7 +35,7 @@ pub(super) enum Reach<'random> {
 #[derive(Debug, Default)]
 pub(super) struct Content {
     length: u64,
-    /// Length of the valid prefix of the backing file, which extents may overlay. Never above `length`.
+    /// How many leading bytes of the backing file are still valid after unsynced truncations. Never above `length`.
     solid: u64,
     /// Unsynced data by start offset. Extents do not overlap.
     extents: BTreeMap<u64, Bytes>,

@@ -51,10 +51,10 @@ impl fmt::Display for CutReport {
 }
 
 impl Disk {
-    /// Cuts the power, dropping all unsynced changes except those that `keep` and `seed` select. Every node except the
+    /// Cuts the power, dropping all unsynced changes except those that `keep` and `seed` select. Every inode except the
     /// root gets a new id, and requests fail until the power is back on.
     pub(crate) fn cut(&mut self, keep: Keep, seed: u64) -> Result<CutReport, DiskError> {
-        // Allow the accesses below even if the power is already off, in which case nothing is left to lose.
+        // Turn the power on for the accesses below. If it was already off, there are no unsynced changes to lose.
         self.powered = true;
         let mut random = Random::new(seed);
         let unsynced = self.take_unsynced();

@@ -1,13 +1,13 @@
 //! Changes to directory entries, and how they become durable.
 //!
-//! Invariant: a rename is durable in both directories or in neither. Syncing a directory therefore also persists
-//! entries of other directories that renames link to it, and the changes inside any directory removed from it.
+//! Invariant: a rename is durable in both directories or in neither. So syncing a directory also persists the other
+//! side of each rename into or out of it, and the changes inside its removed subdirectories.
 
 use std::{collections::BTreeSet, ffi::OsStr, mem, time::SystemTime};
 
 use super::{Content, Disk, DiskError, Home, Kind, LIMBO, Likeness, Names, Node, NodeId, NodeKind, Place};
 
-/// A change to directory entries. `replaced` is the node that a rename overwrote.
+/// A change to directory entries. `replaced` is the inode that a rename overwrote.
 #[derive(Clone, Debug)]
 pub(super) enum EntryChange {
     Create { node: NodeId, place: Place },
@@ -24,7 +24,7 @@ impl EntryChange {
         std::iter::once(one).chain(other)
     }
 
-    /// Returns the node that the change unlinks.
+    /// Returns the inode that the change unlinks.
     fn removed(&self) -> Option<NodeId> {
         match self {
             Self::Create { .. } => None,
@@ -33,7 +33,7 @@ impl EntryChange {
         }
     }
 
-    /// Returns all nodes that the change refers to, including parent directories.
+    /// Returns all inodes that the change refers to, including parent directories.
     fn nodes(&self) -> Vec<NodeId> {
         let mut nodes: Vec<NodeId> = self.places().map(|place| place.directory).collect();
         match self {
@@ -220,7 +220,7 @@ impl Disk {
             .into_iter()
             .map(|place| Ok((place, self.entries_of(place.directory)?.get(&place.name).copied())))
             .collect::<Result<_, DiskError>>()?;
-        // Detach old entries first, so that a renamed node never has two locations in the backing directory.
+        // Detach old entries first, so that a renamed inode never has two locations in the backing directory.
         for (place, node) in &wanted {
             if let Some(old) = self.durable_at(place)?
                 && Some(old) != *node

@@ -1,6 +1,6 @@
-//! Manages each node's *home*: its location in the backing directory.
+//! Manages the *home* of each file and directory: its location in the backing directory, which holds the synced state.
 //!
-//! Invariant: the durable entries in memory match the backing directory, and a node has at most one home.
+//! Invariant: the durable entries in memory match the backing directory, and an inode has at most one home.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -20,7 +20,7 @@ impl Disk {
         }
     }
 
-    /// Opens the backing file that holds the node's synced data, if it exists.
+    /// Opens the backing file that holds the inode's synced data, if it exists.
     pub(super) fn open_backing(&mut self, id: NodeId) -> Result<(), DiskError> {
         if self.content(id)?.backing.is_none() && self.node(id)?.home != Home::Nowhere {
             let file = File::options().read(true).write(true).open(self.path(id)?)?;
@@ -29,7 +29,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Ensures that the node exists in the backing directory, creating it in [`LIMBO`] if necessary.
+    /// Ensures that the inode exists in the backing directory, creating it in [`LIMBO`] if necessary.
     pub(super) fn give_home(&mut self, id: NodeId) -> Result<(), DiskError> {
         if self.node(id)?.home != Home::Nowhere {
             return Ok(());
@@ -47,7 +47,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Moves a node to `place` in the backing directory, displacing any node there.
+    /// Moves an inode to `place` in the backing directory, displacing any inode there.
     pub(super) fn attach(&mut self, id: NodeId, place: &Place) -> Result<(), DiskError> {
         if let Home::At(home) = &self.node(id)?.home
             && home == place
@@ -68,7 +68,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Moves a node from its entry in the backing directory, if it has one, to [`LIMBO`].
+    /// Moves an inode from its entry in the backing directory, if it has one, to [`LIMBO`].
     pub(super) fn detach(&mut self, id: NodeId) -> Result<(), DiskError> {
         let Home::At(place) = self.node(id)?.home.clone() else { return Ok(()) };
         fs::rename(self.path(id)?, self.limbo(id))?;
@@ -78,7 +78,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Deletes the node if it is unreachable, both now and after any power cut.
+    /// Deletes the inode if it is unreachable now and no power cut could bring it back.
     pub(super) fn collect(&mut self, id: NodeId) -> Result<(), DiskError> {
         let Some(node) = self.nodes.get(&id) else { return Ok(()) };
         let reachable = id == NodeId::ROOT
@@ -120,7 +120,7 @@ impl Disk {
         self.backing.join(LIMBO).join(id.0.to_string())
     }
 
-    /// Returns the node's path in the backing directory. Panics if it has none.
+    /// Returns the inode's path in the backing directory. Panics if it has none.
     pub(super) fn path(&self, id: NodeId) -> Result<PathBuf, DiskError> {
         let mut names = Vec::new();
         let mut at = id;

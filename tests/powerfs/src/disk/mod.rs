@@ -1,8 +1,9 @@
 //! A disk as processes see it, and as it will be after a power cut.
 //!
-//! Owns the tree of files and directories. Each node has a *place*, where processes see it, and a *home* in the backing
-//! directory. Invariant: the backing directory holds exactly the synced state; unsynced file data and directory entries
-//! are only in memory. A node with synced content but no durable name is kept in a hidden directory, the *limbo*.
+//! Owns the tree of files and directories. Each node (inode) has a *place*, where processes see it, and a *home* in the
+//! backing directory. Invariant: the backing directory holds exactly the synced state; unsynced file data and directory
+//! entries are only in memory. A node with synced content but no durable name is kept in a hidden directory, the
+//! *limbo*.
 //!
 //! This module is independent of FUSE. Hard and symbolic links are not supported.
 
@@ -29,7 +30,7 @@ use self::{
     entries::EntryChange,
 };
 
-/// The subdirectory of the backing directory for nodes without a durable name. The name is reserved.
+/// A reserved subdirectory of the backing directory, for inodes that have no durable directory entry.
 const LIMBO: &str = ".powerfs";
 
 /// Identifies a file or directory. Ids are never reused, even after a power cut.
@@ -111,7 +112,7 @@ struct Node {
     home: Home,
     /// References that the kernel and open handles hold.
     uses: u64,
-    /// Number of unsynced entry changes that refer to this node.
+    /// The number of unsynced directory changes that refer to this inode.
     named: u64,
 }
 
@@ -125,7 +126,7 @@ enum Kind {
     },
 }
 
-/// A node's location in the backing directory.
+/// An inode's location in the backing directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Home {
     Nowhere,
@@ -390,7 +391,7 @@ impl Disk {
         self.nodes.get_mut(&id).expect("whoever uses a node has just found it").uses += 1;
     }
 
-    /// Drops `uses` references to a node. Ignores ids from before a power cut.
+    /// Drops `uses` references to an inode. Ignores ids from before a power cut.
     pub(crate) fn release(&mut self, id: NodeId, uses: u64) -> Result<(), DiskError> {
         if id == NodeId::ROOT {
             // The kernel references the root without a lookup, so that reference is not counted.

@@ -40,7 +40,7 @@ const CREATED_AGAIN: [&str; 2] = ["again-0", "again-1"];
 const PAUSE: Span = Span::milliseconds(300);
 /// Short, because a paused node accepts connections and never responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than any loss of the majority that a fault causes.
+/// Longer than any period for which injected faults leave the cluster without a majority.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Changes the topics of one round.
@@ -51,7 +51,7 @@ pub(super) struct Changes {
     orders: SenderInputs,
     /// How many partitions each topic has.
     partitions: BTreeMap<String, i32>,
-    /// Topics that were created by changes and are written to, the oldest first.
+    /// The topics created during the round that producers still write to, oldest first.
     new: Vec<String>,
     done: ChangeCounts,
 }

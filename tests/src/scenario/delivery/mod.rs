@@ -1,11 +1,11 @@
 //! Runs third-party producers and consumer groups under faults and topic changes, and checks their delivery reports.
 //!
 //! A round applies the faults of one seed (`kauri_sim::real`) to three processes, plus lost responses and paused
-//! leaders, while [`changes`] alters topics. Then the cluster heals, all partitions are read, and [`verdict`] compares.
-//! A seed fixes the schedule of faults, but not the outcome.
+//! leaders, while [`changes`] alters topics. Then the cluster heals, all partitions are read, and [`verdict`] compares
+//! their records with the delivery reports. A seed fixes the schedule of faults, but not the outcome.
 //!
 //! The checked guarantees:
-//! - *Delivered*: the record is stored once, after all that its producer sent to the partition earlier.
+//! - *Delivered*: the record is stored once, after all records that its producer sent to the partition earlier.
 //! - *Failed*: the record is stored at most once.
 //! - Each record is reported as delivered or failed, within the client's delivery timeout.
 //!
@@ -55,9 +55,9 @@ use crate::{
 
 const NODES: usize = 3;
 const MEMBERS: usize = 2;
-/// Client requests time out after 10 s, which may happen at two nodes before the third is tried.
+/// The longest allowed producer stall. A client may hit its 10 s request timeout on two nodes before trying the third.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Clients report a record after 60 s at the latest.
+/// The timeout for delivery reports. Clients report each record as delivered or failed within 60 s.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout of all other waits after the faults have ended.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -132,7 +132,7 @@ pub(super) fn run(options: &Options) {
             println!("  what was sent and stored, and the nodes' data and logs, are kept in {}", directory.display());
         }
         if is_broken {
-            // Clients of that round may still be busy.
+            // Do not start another round: the failed round's clients may still be running.
             break;
         }
     }

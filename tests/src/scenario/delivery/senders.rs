@@ -60,7 +60,7 @@ impl SenderInputs {
     /// Tells all senders to write to the first `partitions` partitions of a topic.
     pub(super) fn write_to(&self, topic: &str, partitions: i32) {
         for input in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter_mut() {
-            // `has_ended` reports a sender that has crashed.
+            // Ignore write errors: if the sender has crashed, `has_ended` reports it.
             drop(writeln!(input, "{topic} {partitions}"));
         }
     }

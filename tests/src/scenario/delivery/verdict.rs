@@ -14,7 +14,7 @@ pub(super) type Partition = (String, i32);
 pub(super) struct SenderReports {
     /// Record number N is at index N - 1.
     pub(super) records: Vec<Sent>,
-    /// Per topic, the number of records sent so far and the time at each instruction to write to it.
+    /// Per topic, one entry for each time the sender was told to write to it: (records sent so far, time).
     pub(super) told: BTreeMap<String, Vec<(usize, Instant)>>,
 }
 
@@ -51,11 +51,12 @@ pub(super) struct Verdict {
     pub(super) missing: usize,
     pub(super) twice: usize,
     pub(super) out_of_order: usize,
-    /// The longest time in which a partition had records waiting, none was delivered, and a majority was up throughout.
+    /// The longest stall: a period in which a partition had pending records but no delivery, although a majority was
+    /// up.
     pub(super) silence: Duration,
-    /// The partition with the longest silence.
+    /// The partition that stalled the longest.
     pub(super) silent: String,
-    /// One sentence for each of the first findings.
+    /// Descriptions of the first few violations.
     pub(super) examples: Vec<String>,
 }
 
@@ -118,7 +119,7 @@ pub(super) fn judge(
             None => verdict.unreported += 1,
         }
         if !stored.logs.contains_key(&sent.partition) {
-            // The outcome of this topic's creation or deletion is unknown.
+            // Skip the record: its topic was not read back, because the outcome of creating or deleting it is unknown.
             continue;
         }
         let is_delivered = matches!(report, Some((_, Report::Delivered)));
@@ -153,7 +154,7 @@ impl SenderReports {
     }
 }
 
-/// `created` has the times at which the topic was recreated. The time while it was deleted does not count.
+/// A partition's longest stall, excluding periods when its topic was deleted. `created` holds the recreation times.
 fn longest_silence(records: &[&Sent], created: &[Instant], majorities: &[(Instant, Instant)]) -> Duration {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
     enum Event {

@@ -1,7 +1,7 @@
 //! Checks of the SDK, on Kauri and on Apache Kafka.
 //!
-//! Invariant: the checks do not know which of the two they run on. They repeat a call only where the SDK's
-//! documentation says that a broker's description may lag behind a change, or that a transaction may abort.
+//! Invariant: the same checks run on Kauri and on Apache Kafka. They retry a call only where the SDK's documentation
+//! says that a broker's metadata may lag behind a change, or that a transaction may abort.
 
 mod admin;
 mod groups;
@@ -25,7 +25,7 @@ use crate::cluster::{ApacheKafka, Cluster};
 
 /// Timeout of one check, on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// Timeout for one record, or for a description to show a change.
+/// The timeout for receiving one record, or for an admin describe call to reflect a change.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// With three partitions of each internal topic, every broker is a coordinator. The other lines shorten waits.
 const KAFKA_PROPERTIES: &str = "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3\n\
@@ -84,7 +84,7 @@ fn check(name: &str, steps: impl Future<Output = Result<()>>) {
     }
 }
 
-/// A client that creates no topics by itself, and a new topic. Callers use it at once, before all brokers may know it.
+/// Creates a topic and returns a client with topic auto-creation off. Some brokers may not know the topic yet.
 async fn with_topic(bootstrap: &str, topic: &str, partitions: i32) -> Result<Client> {
     let client = Client::builder(bootstrap).create_topics(false).connect().await?;
     client.admin().create_topic(NewTopic::new(topic).partitions(partitions)).await?;
@@ -109,7 +109,7 @@ async fn texts(records: &mut Subscription, count: usize) -> Result<Vec<String>> 
     Ok(texts)
 }
 
-/// Waits until a description shows a change.
+/// Polls `describe` until it returns `expected`.
 async fn shows<T: Debug + PartialEq>(expected: T, describe: impl AsyncFn() -> Result<T>) {
     let began = Instant::now();
     loop {

@@ -11,7 +11,7 @@ use super::{next, texts, with_topic};
 /// The SDK reports a missing topic within about a second. Its other timeouts are 30 seconds and more.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
-/// Brokers delete old records and refuse those from the future.
+/// A recent timestamp, because brokers delete old records and reject future ones.
 fn a_minute_ago() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("it is after 1970").as_millis() as i64 - 60_000
 }
@@ -41,7 +41,7 @@ pub(super) async fn fields(bootstrap: &str) -> Result<()> {
 
 /// Apache Kafka decodes each batch to validate it, and encodes it again if the topic names another compression.
 pub(super) async fn compressions(bootstrap: &str) -> Result<()> {
-    // Several blocks of snappy and LZ4 in a batch.
+    // Use enough data for a batch to span several snappy or LZ4 blocks.
     let values: Vec<String> = (0..2000).map(|number| format!("{number:0200}")).collect();
     let all = [
         ("uncompressed", Compression::None),

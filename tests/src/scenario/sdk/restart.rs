@@ -1,8 +1,8 @@
-//! A broker is killed and restarted while a producer writes, and three groups copy in transactions.
+//! A broker is killed and restarted while a producer writes, and three consumer groups copy the topic in transactions.
 //!
-//! The topic has a leader on each broker. The ids of the copiers differ by one in their hashes, so on Apache Kafka each
-//! broker coordinates one group and one transactional id. Invariant: no record fails, and the topic and each copy hold
-//! every record once and in order.
+//! The topic has a leader on each broker. The ids of the three copying clients have consecutive hashes, so on Apache
+//! Kafka each broker coordinates one group and one transactional id. Invariant: no record fails, and the topic and each
+//! copy hold every record once and in order.
 
 use std::{
     sync::{

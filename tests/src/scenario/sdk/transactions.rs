@@ -31,7 +31,7 @@ pub(super) async fn isolation(bootstrap: &str) -> Result<()> {
     assert_eq!(next(&mut committed).await?.text()?, "committed");
     assert_eq!(next(&mut client.subscribe("isolation-too").await?).await?.text()?, "committed");
 
-    // Each transaction begins while the markers of the one before may still be written.
+    // Each transaction may begin while the previous one's markers are still being written.
     transactions.begin().await?.commit().await?;
     for number in 0..10 {
         let mut transaction = transactions.begin().await?;

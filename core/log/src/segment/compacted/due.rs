@@ -12,9 +12,9 @@ use crate::segment::store::{Segment, Segments};
 pub struct CompactionPolicy {
     /// `min.cleanable.dirty.ratio`: compaction is due when the uncompacted share exceeds this.
     pub ratio: f64,
-    /// Only segments whose records are all older are compacted. Milliseconds since 1970.
+    /// A segment is compacted only if all its records are older than this time, in milliseconds since 1970.
     pub settled_before: Option<i64>,
-    /// An older uncompacted record makes compaction due regardless of `ratio`. Milliseconds since 1970.
+    /// An uncompacted record older than this (milliseconds since 1970) makes compaction due regardless of `ratio`.
     pub due_before: i64,
     /// The last stable offset. The batch before it is kept, even a marker, so that consumers reach that offset.
     pub stable: Offset,

@@ -15,7 +15,7 @@ pub(super) const TRAILER_BYTES: usize = 72;
 const ENTRY_BYTES: usize = 24;
 const MAGIC: [u8; 4] = *b"KCMP";
 const VERSION: u16 = 1;
-/// The position of a chunk in which no batch starts.
+/// Stored as the first batch's position if no batch starts in the chunk.
 const NO_BATCH: u32 = u32::MAX;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

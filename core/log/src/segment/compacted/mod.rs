@@ -83,7 +83,7 @@ pub(crate) struct Compacted {
     removals: Operations,
     /// No replica has records below this offset.
     known_gone: Offset,
-    /// The target of a pass that failed on damaged segments.
+    /// The offset that a compaction pass was meant to reach when it failed on damaged segments.
     unreadable_before: Offset,
 }
 
@@ -233,7 +233,7 @@ impl Compacted {
         let is_damaged = self.part.as_ref().is_some_and(CompactedFile::is_damaged);
         if self.until() <= log_start || is_damaged && begin <= log_start {
             if self.until() > log_start && matches!(self.making, Some(PendingFile { source: Source::Pass(_), .. })) {
-                // The pass tracks transactions only from the file's end, so it would keep earlier aborted batches.
+                // The pass knows no transactions below the dropped file's end, so it would keep aborted batches there.
                 self.abandon();
             }
             self.useless.extend(self.part.take().map(|part| part.file));

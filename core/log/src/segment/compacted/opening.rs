@@ -109,7 +109,7 @@ impl Opening {
         self.compacted.damaged.push(file);
     }
 
-    /// The compacted file must cover the log below `needed`, where there are no segments.
+    /// Ends the opening. Damaged files are removed only if the chosen file reaches `needed`, where segments take over.
     pub(crate) fn finish(mut self, needed: Offset) -> Compacted {
         self.compacted.useless.extend(self.waiting.into_iter().map(|(file, _)| file));
         if self.compacted.until() >= needed {

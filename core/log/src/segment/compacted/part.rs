@@ -29,7 +29,7 @@ pub(super) struct CompactedFile {
     damaged: BTreeSet<usize>,
 }
 
-/// Batches that begin in one chunk, as retention counts them.
+/// A summary, for retention, of the batches that begin in one chunk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkSummary {
     /// An exclusive upper bound of the batches' offsets.
@@ -59,13 +59,13 @@ impl CompactedFile {
         place(self.firsts[self.first_of(from)])
     }
 
-    /// The file position at which a scan for `timestamp` starts, not before `from` and `chunk`.
+    /// The file position at which a scan for `timestamp` starts. Searches from offset `from` and chunk `chunk` on.
     pub(super) fn find_timestamp(&self, from: Offset, chunk: usize, timestamp: i64) -> Option<u64> {
         let later = self.firsts.get(self.first_of(from)..)?;
         later.iter().find(|(number, first)| *number >= chunk && first.max_timestamp >= timestamp).copied().map(place)
     }
 
-    /// The largest timestamp from the chunk of `from` on, and the offset of a batch at or before the one that has it.
+    /// The largest timestamp in or after the chunk that holds `from`, and an offset from which a scan will find it.
     pub(super) fn max_timestamp(&self, from: Offset) -> Option<(i64, Offset)> {
         let later = self.firsts.iter().skip(self.first_of(from));
         let latest = later.map(|(_, first)| (first.max_timestamp, first.offset));

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::segment::format::BatchHeader;
 
-/// A step waits for two turns of the event loop, so small reads would make a busy node compact slowly.
+/// The largest read of a step. Each step takes two event loop turns, so small reads would be slow on a busy node.
 const READ_BYTES_MAX: usize = 4 << 20;
 const READ_BYTES_MIN: usize = 32 << 10;
 /// A step ends after this many records, which bounds its output, or after this many uncompressed bytes.
@@ -43,7 +43,7 @@ pub struct PassSettings {
 pub(super) struct Pass {
     settings: PassSettings,
     target: Compaction,
-    /// Every key occurs once before this offset.
+    /// The log below this offset is already compacted, so its keys are unique.
     compacted: Offset,
     /// The log start offset, which may advance during the pass.
     start: Offset,
@@ -54,7 +54,7 @@ pub(super) struct Pass {
     spill: Option<Spill>,
     /// `None` until the first transactional batch.
     transactions: Option<Transactions>,
-    /// A malformed batch was kept. It may hold any key, so tombstones stay from there on.
+    /// A malformed batch was kept. A later tombstone may delete a key in it, so all later tombstones are kept too.
     is_blind: bool,
     chunks: Chunks,
     end: Offset,
@@ -67,7 +67,7 @@ enum Stage {
     Resolving(Offset),
     /// Adds the records before `compacted` to the spill.
     NotingCompacted,
-    /// The spill needs this block.
+    /// Waiting for this block of the scratch file.
     Loading(Block),
     Keeping,
     Done,
@@ -188,7 +188,7 @@ impl Pass {
                 self.load_range(&[]);
             }
             Stage::Keeping if self.range_end().is_some() => self.load_range(&[]),
-            // The memory is freed here, on the thread of the step.
+            // Free the keys within the step, which may run off the log's thread.
             Stage::Keeping => (self.stage, self.keys, self.spill) = (Stage::Done, Keys::default(), None),
             Stage::Loading(_) | Stage::Done => unreachable!("no batches were wanted"),
         }
@@ -208,7 +208,7 @@ impl Pass {
         usize::try_from((end.0 - self.compacted.max(self.start).0).max(0)).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether the next batch is wanted.
+    /// Tracks the transaction that a batch opens or ends. Returns whether to continue with the next batch.
     fn resolve(&mut self, batch: &BatchView) -> bool {
         let (header, transactions) = (batch.header(), self.transactions.get_or_insert_default());
         if header.attributes.is_control() {
@@ -226,7 +226,7 @@ impl Pass {
         wants_next
     }
 
-    /// Returns whether the next batch is wanted. `entries` is only a buffer.
+    /// Records the keys of a batch. Returns whether to continue with the next batch. `entries` is a scratch buffer.
     fn note(&mut self, batch: &BatchView, entries: &mut Vec<Entry>, output: &mut Output) -> bool {
         let (header, base) = (batch.header(), Offset(batch.header().base_offset));
         match &self.transactions {
@@ -247,7 +247,7 @@ impl Pass {
         });
         output.records += entries.len();
         if visited.is_err() {
-            // Consumers cannot read this batch, so it replaces nothing.
+            // Consumers cannot read this batch, so its records must not supersede earlier ones.
             return true;
         }
         if let Some(spill) = &mut self.spill {

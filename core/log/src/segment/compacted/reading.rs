@@ -1,7 +1,8 @@
 //! Reads of the compacted file, for clients, the scrubber and other replicas.
 //!
 //! Invariant: a read of a removed offset returns the next batch, from this file or the segments. Client reads are
-//! verified. Copies are verified by the receiver, and whole chunks here too, so the leader notices its own damage.
+//! verified. A copy for another replica is verified by its receiver. The sender also verifies whole chunks, so the
+//! leader notices its own damage.
 
 use std::ops::{
     ControlFlow::{self, Break, Continue},
@@ -48,7 +49,7 @@ impl PartPlan {
 }
 
 impl Compacted {
-    /// Searches the compacted file; for a timestamp, from `chunk` on. `None` if the file has no match.
+    /// Searches the compacted file. A timestamp search starts at `chunk`. `None` if the file has no match.
     pub(crate) fn look_in_part(&mut self, from: Offset, chunk: usize, goal: Goal) -> Option<ReadResult> {
         let part = self.part.as_ref()?;
         let place = match goal {

@@ -45,7 +45,8 @@ struct Blocks {
     end: u64,
 }
 
-/// Uses a quarter of its memory for each set of buckets, and half for a table or a range.
+/// The hash join's state. Key buckets and offset buckets each get a quarter of its memory. The other half holds the key
+/// table or the replaced offsets of one range.
 #[derive(Debug)]
 pub(super) struct Spill {
     memory_bytes: usize,
@@ -82,7 +83,7 @@ impl Spill {
         keys::capacity(memory_bytes / 2).saturating_mul(BUCKETS_MAX)
     }
 
-    /// Sized for at most `records` from `compacted` on, and any number before.
+    /// Sizes the join for at most `records` records from offset `compacted` on, and any number below that offset.
     pub(super) fn new(memory_bytes: usize, records: usize, compacted: Offset) -> Self {
         let records = records.clamp(1, Self::records_max(memory_bytes));
         let needed = records.div_ceil(keys::capacity(memory_bytes / 2));
@@ -116,7 +117,7 @@ impl Spill {
         let (buckets, block_bytes) = (self.entries.len() as u64, self.block_bytes(self.entries.len()));
         for &([first, second], offset) in entries {
             let bytes = [first, second, offset.cast_unsigned()].map(u64::to_le_bytes);
-            // The table uses the first half of the digest.
+            // The digest's second half picks the bucket, because the hash table indexes by the first half.
             self.entries[(second % buckets) as usize].add(bytes.as_flattened(), block_bytes, &mut self.blocks);
         }
     }
@@ -126,8 +127,8 @@ impl Spill {
         std::mem::take(&mut self.blocks.unwritten)
     }
 
-    /// Works towards the next range, after all entries were added. Returns the block that the next call needs as
-    /// `read`, or `None` when the range is loaded. The first call for a range passes an empty `read`.
+    /// Continues loading the next range's replaced offsets; all entries must have been added. Returns the block to read
+    /// and pass as `read` next, or `None` when done. The first call for a range passes an empty `read`.
     pub(super) fn load_range(&mut self, read: &[u8]) -> Option<Block> {
         if self.entries.is_empty() {
             self.load(read);

@@ -26,7 +26,7 @@ pub(super) enum Progress {
 #[derive(Debug)]
 #[must_use]
 pub enum PassStep {
-    /// Batches for `PartitionLog::feed_pass`, or a plan that leads to them.
+    /// Batches for `PartitionLog::feed_pass`, or a plan for reading them from disk.
     Read(ReadResult),
     Compute(PassWork),
     /// The pass waits for a disk operation.
@@ -115,7 +115,7 @@ impl Compacted {
         });
     }
 
-    /// `Continue` has the read of the log that the pass needs.
+    /// Returns the pass's next step, or `Continue` with a log read that the caller must perform for the pass.
     pub(crate) fn next_step(&mut self, log_start: Offset) -> ControlFlow<PassStep, Read> {
         let Some(PendingFile { writer, scratch, source: Source::Pass(progress) }) = &mut self.making else {
             return Break(PassStep::Over);

@@ -1,6 +1,6 @@
 //! Applied batches, and the header fields that storage needs.
 //!
-//! Batches are validated before they are proposed, so a bad header is a bug in memory, and damage on disk.
+//! Batches are validated before they are proposed, so a bad header means a bug if in memory, or damage if on disk.
 
 use bytes::Bytes;
 use kauri_base::{
@@ -102,7 +102,8 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
     assert!(header.bytes <= BATCH_BYTES_MAX, "larger batches are refused before they are proposed");
 }
 
-/// Wraps a slice of a larger buffer without keeping that alive: a large batch is copied here, a small one by the tail.
+/// Builds an [`AppliedBatch`] from a slice of a larger buffer. So that the buffer can be freed, a large batch is copied
+/// here; a small one is copied when appended to the log.
 pub(crate) fn applied_batch(header: BatchHeader, bytes: &Bytes) -> AppliedBatch {
     let own = if bytes.len() < BATCH_SHARED_BYTES_MIN { bytes.clone() } else { Bytes::copy_from_slice(bytes) };
     let records = header.next_offset.0 - header.base_offset.0;

@@ -34,9 +34,9 @@ const MAGIC: [u8; 4] = *b"KCRC";
 const VERSION: u16 = 2;
 /// Header flag: the segment has a discarded prefix.
 const HAS_DISCARDED: u16 = 1;
-/// The position of a chunk in which no batch starts.
+/// Stored as the first batch's position if no batch starts in the chunk.
 const NO_BATCH: u32 = u32::MAX;
-/// Flag in the position: a control batch starts in the chunk.
+/// A flag bit in an entry's batch position field: a control batch starts in the chunk.
 const HAS_CONTROL: u32 = 1 << 31;
 
 /// The checksum and index entry of a chunk.
@@ -62,7 +62,7 @@ impl ChunkEntry {
         Closing { bytes: self.bytes, crc: self.crc }
     }
 
-    /// The fields that entries of checksum files and of images share: 24 bytes.
+    /// Encodes the 24 bytes of an entry that are the same in checksum files and in checkpoint images.
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(self.bytes);
         out.put_u32_le(self.crc);
@@ -171,7 +171,7 @@ pub(crate) struct Salvaged {
 }
 
 impl Salvaged {
-    /// Returns the entries, with placeholders for gaps among the first `recorded`, and the numbers of those gaps.
+    /// Returns the entries, with placeholders for lost ones among the first `recorded`, and the lost entries' numbers.
     /// `rest` is the length of the partial chunk, if the last recorded entry closes the segment.
     pub(crate) fn fill(&self, recorded: usize, rest: Option<u32>) -> (Proof, Vec<usize>) {
         let (mut proof, mut lost) = (Proof { discarded: self.discarded, ..Proof::default() }, Vec::new());
@@ -288,13 +288,13 @@ fn number_u32(number: usize) -> u32 {
     u32::try_from(number).expect("a segment has fewer than 2^32 chunks")
 }
 
-/// Base offset and file position of the first batch of a segment that is not discarded, according to its checksum file.
+/// The base offset and file position of a segment's first undiscarded batch, according to its checksum file.
 pub fn first_batch(group: GroupId, base: Offset, side_file: &[u8]) -> (Offset, usize) {
     let discarded = decode_header(group, base, side_file).unwrap_or_default();
     (base.plus(discarded.offset_delta), discarded.place as usize)
 }
 
-/// A segment newer than the image. The bytes that its checksums cover need no rewrite.
+/// A segment created after the checkpoint. WAL replay need not rewrite the bytes that its checksums cover.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ProvenSegment {
     pub(crate) base: Offset,

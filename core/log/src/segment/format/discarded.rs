@@ -16,13 +16,13 @@ use super::{
 /// The discarded start of a segment. The default is empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Discarded {
-    /// File position of the first remaining batch.
+    /// File position of the first batch after the discarded prefix.
     pub(crate) place: u32,
-    /// That batch's base offset, relative to the segment's.
+    /// The first remaining batch's base offset, relative to the segment's.
     pub(crate) offset_delta: u32,
-    /// File position where verification starts: in that batch's chunk, and not after the batch's start.
+    /// File position where verification starts: at or before `place`, and in the same chunk.
     pub(crate) verified_from: u32,
-    /// The CRC that the bytes of that chunk before `verified_from` had. Verification continues from this value, so the
+    /// The original CRC of the chunk's bytes before `verified_from`. Verification continues from this value, so the
     /// chunk's checksum in older checkpoints stays valid, and the chunk can still grow.
     pub(crate) crc: u32,
 }
@@ -39,7 +39,7 @@ impl Discarded {
         usize::try_from(skipped).unwrap_or(usize::MAX).min(bytes)
     }
 
-    /// The checksum of a chunk from [`Discarded::first_chunk`] on.
+    /// Computes a chunk's checksum, skipping discarded bytes. `chunk` must be at least [`Discarded::first_chunk`].
     pub(crate) fn checksum(self, chunk: usize, bytes: &[u8]) -> u32 {
         let before = if chunk == self.first_chunk() { self.crc } else { 0 };
         crc32c::crc32c_append(before, &bytes[self.skipped(chunk, bytes.len())..])
@@ -51,7 +51,7 @@ impl Discarded {
         is_all_skipped || self.checksum(chunk, bytes) == recorded
     }
 
-    /// Sets the CRC from a chunk whose remaining bytes are known to be right.
+    /// Derives `crc` from the chunk's `recorded` checksum and its undiscarded bytes, which must be intact.
     pub(crate) fn with_rest_of(self, chunk: usize, bytes: &[u8], recorded: u32) -> Self {
         let rest = &bytes[self.skipped(chunk, bytes.len())..];
         let crc = if chunk == self.first_chunk() { without_end(recorded, crc32c::crc32c(rest), rest.len()) } else { 0 };

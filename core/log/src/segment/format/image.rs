@@ -375,8 +375,8 @@ impl LogImage {
         self.begin.offset
     }
 
-    /// Applies a trim record that is newer than this image: drops the data below the segment at `before` and
-    /// `position`. If the image ends earlier, WAL replay advances the state machine to there.
+    /// Applies a trim record that is newer than this image: drops the data below the segment that starts at offset
+    /// `before` and byte `position`. If the image ends earlier, WAL replay advances the state machine to `before`.
     pub fn trim(&mut self, before: Offset, position: u64) {
         if before <= self.begin.offset {
             return;

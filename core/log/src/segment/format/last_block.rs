@@ -4,8 +4,8 @@
 //! write starts at a block boundary, and the image stores the edge. After a restart the same write is repeated and
 //! restores the block.
 //!
-//! A killed process leaves such a write in the page cache, where a much later power loss can tear it. The next process
-//! therefore rewrites the edge even if it continues in a new segment.
+//! A killed process may leave an unsynced append in the page cache, where a much later power loss can tear it. The next
+//! process therefore rewrites the partial last block even if it continues in a new segment.
 
 use bytes::Bytes;
 

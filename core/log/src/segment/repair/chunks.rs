@@ -317,7 +317,7 @@ pub(crate) fn mark_unread(segments: &mut Segments, mending: &RepairWriter, plan:
 }
 
 impl ChunkRead {
-    /// The requested bytes of this read, extended from the tail.
+    /// Extracts the bytes that the peer requested from this read, plus any that are only in memory.
     pub(crate) fn served(
         self,
         segments: &Segments,

@@ -1,7 +1,7 @@
 //! Assembles a chunk that is damaged in every copy, batch by batch.
 //!
-//! Each batch comes from a copy in which its offset and its own CRC are right. That CRC cannot verify the leader epoch,
-//! nor the two batches that the chunk's edges cut: where copies disagree on those, the chunk's checksum decides.
+//! Each batch is taken from a copy in which its offset and CRC are correct. Batch CRCs cannot verify leader epochs, nor
+//! batches that cross the chunk's boundaries. Where copies differ in those bytes, the chunk's checksum decides.
 //!
 //! Invariant: the result has the chunk's recorded checksum. Does not read or fetch anything.
 
@@ -11,8 +11,9 @@ use kauri_protocol::records::BatchView;
 
 use crate::segment::format::BatchHeader;
 
-/// `copies` start at the chunk's first byte, may end early, and hold zeros for unreadable pages. `first` is the
-/// position and base offset of the first batch that starts in the chunk. `None` if a batch is intact in no copy.
+/// Assembles an intact chunk. `copies` start at the chunk's first byte, may end early, and hold zeros for unreadable
+/// pages. `first` is the position and base offset of the first batch that starts in the chunk. `None` if a batch is
+/// intact in no copy.
 pub(crate) fn merge(
     copies: &[&[u8]],
     length: usize,
@@ -20,7 +21,7 @@ pub(crate) fn merge(
     is_intact: impl Fn(&[u8]) -> bool,
 ) -> Option<Vec<u8>> {
     let mut sources: Vec<Bytes> = copies.iter().map(|copy| fill_gaps(copy, copies, length)).collect();
-    // A page of zeros may also be data.
+    // A page of zeros may be real data rather than an unreadable page, so also try each copy with its zeros kept.
     sources.extend(copies.iter().map(|copy| fill_gaps(copy, &[], length)));
     let sources = distinct(sources);
     let (start, offset) = first.filter(|(start, _)| *start < length).unwrap_or((length, Offset(0)));
@@ -50,7 +51,7 @@ fn fill_gaps(copy: &[u8], others: &[&[u8]], length: usize) -> Bytes {
     filled.into()
 }
 
-/// The batches from `start` on, up to the first that no source has whole and intact.
+/// Collects consecutive batches from `start` on. Stops at a batch that is complete and intact in none of `sources`.
 fn whole_batches(preferred: &Bytes, sources: &[Bytes], start: usize, mut offset: Offset) -> Vec<u8> {
     let mut batches = Vec::new();
     loop {

@@ -100,7 +100,7 @@ impl RepairPlanner {
         let rebuild = self.rebuild.as_mut()?;
         let segment = &mut segments[rebuild.segment];
         if read.damage.is_some() || segment.base != read.base || rebuild.chunk != read.chunks.start {
-            // Chunks whose checksums are known are repaired first.
+            // Abandon the rebuild: damaged chunks whose checksums are known must be repaired first.
             self.rebuild = None;
             return Some(0);
         }

@@ -1,10 +1,10 @@
 //! Keeps the intact batches of a chunk readable when the chunk cannot be repaired.
 //!
-//! The chunk's checksum cannot verify them. So each batch needs its own CRC, the leader epoch that the replicated state
-//! names, and an offset that follows from the index through its neighbours.
+//! The chunk's checksum cannot verify these batches. So each must pass its own CRC, have the leader epoch recorded in
+//! the replicated state, and link to an indexed batch through consecutive offsets.
 //!
-//! Invariant: only consumers get rescued batches, from memory. The file stays as it is and marked, so a replica that
-//! comes back can still repair all of it.
+//! Invariant: only consumers get rescued batches, from memory. The chunk stays unchanged on disk and marked as damaged,
+//! so it can still be fully repaired from a replica that comes back.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -23,14 +23,15 @@ use crate::segment::{
     store::{Batches, Read, ReadLimits, Segments, Selection, Tail},
 };
 
-/// Limit on the batches around one chunk. A rescue holds this much memory per copy.
+/// The maximum size of the batches that overlap a chunk under rescue. A rescue uses up to this much memory per copy.
 const SPAN_BYTES_MAX: u64 = 4 << 20;
 
 fn copied_bytes(want: &DamagedRange) -> usize {
     want.copies.iter().map(Bytes::len).sum()
 }
 
-/// Scans forwards from `first`, if `is_anchored`, and backwards from `end`. Every source spans that range.
+/// Finds intact batches in `sources`, which are copies of the range `first..end`. Scans backwards from `end`, and also
+/// forwards from `first` if `is_anchored`.
 fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offset) -> Vec<(BatchHeader, Bytes)> {
     let length = sources.first().map_or(0, Bytes::len);
     let headers = |at: usize| sources.iter().filter_map(move |source| BatchHeader::read(source.get(at..)?).ok()?);
@@ -50,7 +51,7 @@ fn intact_batches(sources: &[Bytes], first: Entry, is_anchored: bool, end: Offse
         }
         (at, offset) = (at + header.bytes, header.next_offset);
     }
-    // The earliest start wins, because a record may contain something that looks like a batch.
+    // Of the headers that claim the same batch end, keep the earliest: a record's value may look like a batch.
     let mut by_end = BTreeMap::new();
     for at in verified..length {
         for header in headers(at) {
@@ -99,8 +100,8 @@ pub(crate) fn rescue_batches(
         want.copies.iter().map(|copy| Some([own.get(..at)?, copy, own.get(at + copy.len()..)?].concat().into()));
     let sources: Vec<Bytes> = sources.collect::<Option<_>>()?;
 
-    // A misdirected write of another partition's first sector could have the right offset. So the first chunk must be
-    // intact, or two copies of it must agree.
+    // A misdirected write could put another partition's batch, with the expected offset, at the file's start. So scan
+    // from there only if the first chunk is intact, or two copies agree on the first header.
     let is_anchored = match want.chunks.start {
         0 => distinct(sources.iter().map(|source| source.get(..HEADER_BYTES))).len() < sources.len(),
         _ => first.place > 0 || segment.marks.next_marked(0) != Some(0),

@@ -26,7 +26,7 @@ pub struct DamagedRange {
     /// A byte position in the partition.
     pub position: u64,
     pub bytes: usize,
-    /// If the checksum is lost: the copies so far, of which no two agree.
+    /// If the checksum is lost: the copies received so far, all different. A new copy must match one to be accepted.
     pub witnesses: Vec<Bytes>,
     /// If the checksum is known: damaged, possibly short copies for merging, the local one first.
     pub copies: Vec<Bytes>,
@@ -69,7 +69,7 @@ impl DamagedRange {
         let position_of = |place: u32| (segment.start + u64::from(place)).0;
         let indexed = segment.index.stretch_from(chunk + 1);
         let indexed = indexed.map(|next| (segment.base.plus(next.offset_delta), position_of(next.place)));
-        // The peer's boundary must leave room for the first batch that starts in this chunk.
+        // Ignore the peer's start position if it falls inside the header of this chunk's first batch.
         let first = segment.index.of_chunk(chunk).map(|first| position_of(first.place));
         let cuts_header =
             |position: u64| first.is_some_and(|first| (first + 1..first + HEADER_BYTES as u64).contains(&position));
@@ -78,7 +78,8 @@ impl DamagedRange {
             (segment.base < *offset && segment.first_offset() <= *offset && *offset <= needed_from)
                 && (self.position + (self.skipped as u64) < *position && *position <= segment.end().0)
         };
-        // The end of an earlier discard may lie in this chunk, with deleted bytes before it that are still verified.
+        // The end of an earlier discarded prefix is a candidate too: some deleted bytes before it may still be
+        // checksummed.
         let own = (segment.first_offset(), position_of(segment.discarded.place));
         let (offset, position) = indexed.into_iter().chain(peer_begin).chain([own]).find(is_usable)?;
         let place = position - segment.start.0;
@@ -113,7 +114,7 @@ impl DamagedRange {
         let is_one = self.chunks.end <= segment.disk_chunks() && segment.known;
         let sizes = self.chunks.clone().filter(|_| is_one).map(|chunk| segment.chunk_bytes(chunk));
         let sizes: Vec<u64> = sizes.collect();
-        // An unfinished chunk may have grown since.
+        // The segment's last chunk may have grown since the copy was requested.
         let fits = sizes.iter().sum::<u64>() == bytes.len() as u64;
         if !mending.is_idle() || !fits {
             return RepairOutcome::Moot;

@@ -16,7 +16,7 @@ use crate::segment::{
     store::{Operations, Segment},
 };
 
-/// Checksum files are rewritten in blocks of this size, where their entries are known.
+/// Repair rewrites all known entries of a checksum file that share a block of this size with a lost entry.
 const BLOCK_BYTES: u64 = 4096;
 
 #[derive(Debug, Default)]
@@ -188,7 +188,7 @@ impl RepairWriter {
     }
 }
 
-/// Builds a write of lost entries whose values are known, with their neighbours in the same block.
+/// Builds a write that restores lost checksum file entries from memory, along with the others in the same block.
 fn entries_of(number: usize, segment: &Segment) -> Option<(RepairWrite, Bytes)> {
     if !segment.known || !segment.marks.has_lost_entries() {
         return None;

@@ -143,6 +143,6 @@ impl Marks {
 #[derive(Debug, Default)]
 pub(crate) struct Rescued {
     pub(crate) batches: BTreeMap<Offset, (BatchHeader, Bytes)>,
-    /// The total size of the copies in each chunk's last rescue. It is retried only if more bytes are available.
+    /// By chunk, the total size of the copies that its last rescue used. A rescue is retried only with more bytes.
     pub(crate) attempts: BTreeMap<usize, usize>,
 }

@@ -1,7 +1,7 @@
 //! One segment: its length in memory and on disk, its checksums, its index.
 //!
-//! Invariant: `disk_bytes` counts synced bytes, and `crcs` and `disk_rest_crc` cover all of them. During WAL replay it
-//! may exceed `bytes`: appended batches are then compared with the checksums instead of written.
+//! Invariant: `disk_bytes` counts synced bytes, and `crcs` and `disk_rest_crc` cover all of them. During WAL replay
+//! `disk_bytes` may exceed `bytes`: appended batches are then compared with the checksums instead of written.
 
 use std::ops::Range;
 
@@ -249,10 +249,11 @@ impl Segment {
         limits: &LogSettings,
     ) -> bool {
         if self.proven_closing.is_some() {
-            // Closed before the restart, so the current limits do not apply. A batch that crosses the end is damage.
+            // The segment was closed before the restart, so replay must roll at its old end, whatever the current
+            // limits. A batch that crosses that end is damage.
             return self.bytes >= self.disk_bytes;
         }
-        // Bytes on disk stay in this segment, even if the limit has been lowered.
+        // Bytes on disk stay in this segment, even if the size or age limit has been lowered.
         let is_late = || {
             self.first_timestamp
                 .zip(timestamp)
@@ -265,8 +266,8 @@ impl Segment {
                 || is_late())
     }
 
-    /// Indexes and checksums a batch, compares it with existing checksums, and adds full chunks to `content`. Its first
-    /// `present` bytes were already restored, because the image's last write ended within the batch.
+    /// Indexes and checksums a batch, compares it with existing checksums, and adds full chunks to `content`. The
+    /// batch's first `present` bytes are already in the segment, because the checkpointed file ended mid-batch.
     pub(crate) fn append(
         &mut self,
         slices: [&[u8]; 2],
@@ -349,7 +350,7 @@ impl Segment {
         self.disk_rest_crc
     }
 
-    /// The number of synced entries whose batches have been restored or appended.
+    /// The number of synced checksum file entries whose batches have been restored or appended.
     pub(crate) fn recorded_entries(&self) -> usize {
         let closed = self.proven_closing.is_some() && self.bytes == self.disk_bytes;
         self.proven_chunks.min(self.full_chunks()) + usize::from(closed)
@@ -372,7 +373,7 @@ impl Segment {
         ChunkEntry { bytes, crc, stretch: begun }
     }
 
-    /// The image of the first `length` bytes, which must be synced.
+    /// The checkpoint image of the segment's first `length` bytes, which must be synced.
     pub(crate) fn image(&self, length: u64) -> SegmentImage {
         assert!(length > 0 && length <= self.disk_bytes && length <= self.bytes, "an image names what is on disk");
         let full = chunks_in(length);

@@ -18,7 +18,7 @@ pub(crate) struct Segments {
     next_offset: Offset,
     /// CRC of all bytes up to the last full chunk of the last segment.
     content_crc: ContentCrc,
-    /// The content CRC at the end of the last image.
+    /// The log's running CRC, up to the last full chunk that the latest checkpoint image has in segment files.
     imaged: CrcCursor,
 }
 
@@ -65,7 +65,7 @@ impl CrcCursor {
 impl Segments {
     pub(crate) fn new(image: &LogImage, mut segments: Vec<Segment>) -> Self {
         if let Some((_, before)) = segments.split_last_mut() {
-            // The segments before the last may still need their closing entry.
+            // All segments but the last are rolled, even if their checksum files still lack the closing entry.
             before.iter_mut().for_each(|segment| segment.rolled = true);
         }
         let imaged = CrcCursor {
@@ -112,7 +112,7 @@ impl Segments {
 
     pub(crate) fn remove_front(&mut self, count: usize) -> Vec<Segment> {
         if self.imaged.segment < count {
-            // Fold the removed segments into the CRC that the next image continues.
+            // Extend the running CRC over the removed segments now, because the next checkpoint continues from it.
             let last = &self.list[count - 1];
             self.imaged.advance(&self.list[..count], chunks_in(last.bytes));
             self.imaged = CrcCursor { segment: count, chunks: 0, crc: self.imaged.crc.with_rest(last.rest()) };

@@ -20,7 +20,7 @@ use crate::segment::format::{BatchHeader, Position, batches};
 #[derive(Debug)]
 pub(crate) struct Tail {
     pieces: VecDeque<Piece>,
-    /// Size of the next chunk.
+    /// The capacity of the next buffer for small batches.
     chunk_bytes: usize,
     bytes: usize,
 }
@@ -115,13 +115,13 @@ impl Tail {
         if arrival.bytes() < BATCH_SHARED_BYTES_MIN { self.copy(&arrival) } else { self.share(arrival) }
     }
 
-    /// Starts a small buffer for the next segment, which may stay small.
+    /// Resets the buffer size to the minimum, because the new segment may receive few bytes.
     pub(crate) fn begin_segment(&mut self) {
         self.seal();
         self.chunk_bytes = TAIL_CHUNK_BYTES_MIN;
     }
 
-    /// The last chunk takes no more batches.
+    /// Closes the last buffer to further batches.
     fn seal(&mut self) {
         let Some(piece) = self.pieces.back_mut() else { return };
         self.bytes += piece.freeze();
@@ -175,7 +175,7 @@ impl Tail {
         });
     }
 
-    /// The bytes of a range, shared.
+    /// Returns the bytes of a range without copying them.
     pub(crate) fn slices(&mut self, range: Range<Position>) -> Vec<Bytes> {
         let mut slices = Vec::new();
         let first = self.piece_behind(range.start);
@@ -212,7 +212,7 @@ impl Tail {
             .map(|header| header.base_offset)
     }
 
-    /// Gives `selection` the batches in memory from the one that holds `from` on, until it wants no more.
+    /// Offers batches to `selection` until it is full, starting with the batch that holds offset `from`.
     pub(crate) fn select(&mut self, from: Offset, selection: &mut Selection) {
         let first = self.pieces.partition_point(|piece| piece.base_offset <= from).saturating_sub(1);
         for piece in self.pieces.range_mut(first..) {
@@ -367,7 +367,7 @@ impl Chunk {
         self.runs.get(behind).map_or(self.open_since, |run| run.since)
     }
 
-    /// Turns the open batches into a run. Returns the additional memory charge.
+    /// Turns the batches appended since the last freeze into an immutable [`Run`]. Returns the extra memory charge.
     fn freeze(&mut self) -> usize {
         if self.open.is_empty() {
             return 0;

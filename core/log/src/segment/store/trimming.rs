@@ -52,7 +52,7 @@ impl Trimming {
         !self.is_reported && !self.named.is_empty()
     }
 
-    /// Releases the files below a durable trim record.
+    /// Allows removal of the segment files below offset `begin`, whose trim record is now durable.
     pub(crate) fn recorded(&mut self, begin: Offset) {
         let is_before = |file: &mut FileName| matches!(file, FileName::Segment { base, .. } if *base < begin);
         self.useless.extend(self.named.extract_if(.., is_before));

@@ -31,7 +31,7 @@ pub(crate) struct Writeback {
     edge: Bytes,
     /// The value of `edge` after the write in flight.
     next_edge: Bytes,
-    /// This process has not rewritten `edge`, so a killed one may have left that block dirty.
+    /// This process has not rewritten the partial last block yet. A killed process may have left it unsynced.
     is_edge_in_doubt: bool,
     data: Data,
     data_operations: Operations,
@@ -41,7 +41,7 @@ pub(crate) struct Writeback {
     proof_operations: Operations,
     /// The directories above the segments are durable.
     directories_synced: bool,
-    /// The last write found the disk full: nothing is tried again without a budget.
+    /// The last write found the disk full. It is retried only when `poll` is called with a nonzero budget.
     disk_full: bool,
 }
 
@@ -176,7 +176,8 @@ impl Writeback {
         }
     }
 
-    /// Advances both pipelines, and starts a flush of about `budget` bytes if none is in flight. Returns its size.
+    /// Advances data and checksum writes. Starts a flush of about `budget` bytes if none is in flight, and returns the
+    /// bytes in that flush.
     pub(crate) fn poll(
         &mut self,
         segments: &[Segment],
@@ -255,7 +256,7 @@ impl Writeback {
 
     fn write_entries(&mut self, segments: &[Segment], effects: &mut Effects, ids: &mut OperationIds) {
         let Proof::Idle = self.proof else { return };
-        // Segments are completed in order, so the first one without a closing entry is the only candidate.
+        // Checksum files are completed in order, so only the first segment without a closing entry can get new entries.
         let number = segments.partition_point(|segment| segment.proven_closing.is_some());
         let Some(segment) = segments.get(number) else { return };
         if self.is_edge_in_doubt && segment.rolled && segment.disk_end() == self.synced {
@@ -362,7 +363,7 @@ impl Writeback {
     }
 }
 
-/// Plans a flush to the segment's end, or to a chunk boundary near the budget. Only there is the CRC known.
+/// Plans a flush of about `budget` bytes. It ends at a chunk boundary or the segment's end, where the CRC is known.
 fn job(number: usize, segment: &Segment, from: Position, budget: usize) -> Job {
     let budget = budget.min(SEGMENT_WRITE_BYTES_MAX) as u64;
     let rest = segment.end() - from;

@@ -132,7 +132,7 @@ fn a_snapshot_at_the_log_end_stops_the_comparison() {
     check_whole(&mut world, &batches);
 }
 
-/// At any snapshot position, later batches are compared and not rewritten, also after a restart.
+/// Wherever the snapshot ends, apply compares the later batches instead of rewriting them, even after a restart.
 #[test]
 fn a_log_may_be_ahead_of_an_installed_snapshot() {
     let batches = transferred();

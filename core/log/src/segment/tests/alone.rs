@@ -63,7 +63,8 @@ fn an_image_taken_during_replay_holds_the_last_block() {
         let replayed = 150 + seed as usize;
         world.append_all(&batches[..replayed]);
         let image = image(&mut world.log);
-        // One power loss destroys the entries after the image, so the file is truncated. A second tears the next write.
+        // A power loss destroys the checksum entries newer than the image, so recovery truncates the segment. A second
+        // power loss tears the next write.
         world.append_all(&batches[replayed..500]);
         world.poll(usize::MAX);
         world.write_an_entry();
@@ -101,7 +102,7 @@ fn rolled_segments_are_closed_after_a_restart() {
     assert!(before.iter().all(|segment| segment.proven_closing.is_some()));
 }
 
-/// A write ends within a large batch. A torn write of the next entry then destroys the last synced one.
+/// A log whose flush ended within a large batch, and whose last synced checksum entry a torn write then destroyed.
 fn lost_entry_of_a_batch_in_two_writes() -> (World, Vec<AppliedBatch>) {
     let mut sizes = vec![3_000; 40];
     sizes.push(200 * KIB);
@@ -145,7 +146,7 @@ fn a_rebuild_that_is_too_early_succeeds_later() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
-    /// Several restarts from recent images, each with its own segment size, crash and length.
+    /// Several restarts from recent images, each with its own segment size, crash kind and run length.
     #[test]
     fn many_restarts_of_a_single_replica_lose_nothing(
         seed in any::<u64>(),

@@ -472,7 +472,7 @@ fn only_committed_records_count_with_any_amount_of_memory() {
                 node.world.append(&applied(base, builder, Producer { id, epoch: 0, base_sequence: 0 }));
             }
             node.records.sort();
-            // The first target lies within transactions.
+            // The first compaction ends at an offset where transactions are still open.
             let first = node.decide(false).unwrap();
             node.compact(first);
             node.write(40, 30);
@@ -528,7 +528,7 @@ fn a_damaged_scratch_file_ends_the_pass_and_removes_no_record() {
     let sync = DiskAction::Sync { file: node.compacted_files()[0] };
     node.world.disk.issue([kauri_base::io::DiskOperation { id: node.world.ids.next_id(), action: sync }]);
     node.world.disk.step(&mut node.world.rng).1.unwrap();
-    // The offset of the first entry.
+    // Flip a bit in the record offset of the scratch file's first entry.
     node.world.disk.corrupt(node.compacted_files()[0], |bytes| bytes[16] ^= 1);
     assert!(node.pass(usize::MAX));
     node.trim();

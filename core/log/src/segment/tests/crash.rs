@@ -16,7 +16,7 @@ pub(super) fn workload() -> Vec<AppliedBatch> {
     BATCHES.get_or_init(|| batches_of(&sizes, 1)).clone()
 }
 
-/// Appends `batches`, writing now and then, and stops after `operations` disk operations; false if there were fewer.
+/// Appends `batches` with random flushes, for `operations` disk operations. Returns false if it finished earlier.
 pub(super) fn run_until(
     world: &mut World,
     batches: &[AppliedBatch],
@@ -119,7 +119,7 @@ fn entries_after_a_torn_one_are_ignored() {
     let mut world = World::new(1 << 30, 1);
     world.append_all(&batches);
     world.flush();
-    // As if the only write of entries was torn.
+    // Zero one checksum entry, as if the single write that held all entries was torn.
     let lost = checksums::entry_offset(20) as usize;
     world.disk.corrupt(checksum_file(0), |bytes| bytes[lost..lost + 32].fill(0));
     let mut world = World::start(world.disk, 1 << 30, 2).expect("a torn write is not damage");
@@ -185,7 +185,7 @@ fn a_log_that_is_ahead_of_its_write_ahead_log_can_be_read_before_it_catches_up()
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(cases(60)))]
 
-    /// Several restarts, each with its own segment size, crash and length.
+    /// Several restarts, each with its own segment size, crash kind and run length.
     #[test]
     fn many_crashes_lose_nothing(
         seed in any::<u64>(),

@@ -9,7 +9,7 @@ fn written() -> (World, Vec<AppliedBatch>) {
     let batches = batches_of(&[50 * KIB; 9], 1);
     let mut world = World::new(SEGMENT_BYTES, 1);
     for batch in &batches {
-        // One write of entries for each full chunk.
+        // Flush after each batch, so that each full chunk's checksum entry is a separate write.
         world.append(batch);
         world.flush();
     }
@@ -107,7 +107,7 @@ fn a_closed_segment_ends_where_it_was_closed() {
     assert_eq!(damage, Damage::chunk(log_file(0), 4, DamageKind::ChunkRegenerated));
 }
 
-/// Such segments may be leftovers from before a restart.
+/// Segments after a gap may be leftovers from before a restart.
 #[test]
 fn segments_after_a_gap_are_rewritten() {
     let (mut world, batches) = written();

@@ -179,7 +179,7 @@ fn a_discard_survives_further_damage() {
         assert!(world.read_kept() == reference[100_000..]);
     }
 
-    // This sector holds the record of the discard and the first checksums.
+    // The checksum file's first sector holds the end of the discarded prefix and the first checksums.
     let side_file = world.log.segments()[0].checksum_file();
     world.disk.corrupt(side_file, |bytes| bytes[..512].fill(0));
     for is_damaged in [true, false] {

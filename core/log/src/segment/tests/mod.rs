@@ -74,7 +74,7 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
         producer: NO_PRODUCER,
         record_count: records as i32,
     };
-    // Golden bytes and regression seeds depend on the draws for smaller batches.
+    // Only batches over 1 MiB use `noise`: golden bytes and regression seeds depend on smaller ones' random draws.
     let mut body = if bytes > 1 << 20 { noise(rng, bytes) } else { Vec::with_capacity(bytes) };
     while body.len() < bytes - HEADER_BYTES {
         body.extend_from_slice(&rng.next_u64().to_le_bytes());

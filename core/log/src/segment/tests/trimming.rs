@@ -12,7 +12,7 @@ enum Command {
     Start(usize),
 }
 
-/// A checkpoint: its image, and how many commands and records it reflects.
+/// A checkpoint: its log image, and how many commands and trim records it covers.
 struct Checkpoint {
     image: LogImage,
     commands: usize,
@@ -182,7 +182,7 @@ fn a_restart_keeps_the_segments_after_trimmed_ones() {
     node.restart(Crash::Nothing, false);
     node.check();
     assert!(node.world.log.unwritten_bytes() < CHUNK_BYTES as u64, "nothing proves the end of the last segment");
-    // The crash undid the unsynced removals.
+    // The crash brought back files whose removal was unsynced, so trim again.
     node.trim();
     node.sync();
     node.world.flush();

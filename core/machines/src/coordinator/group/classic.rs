@@ -158,7 +158,8 @@ impl ClassicGroup {
     }
 
     /// Expired offsets of unsubscribed topics. `retention_ms` counts from the commit, or from when the group became
-    /// empty if that is later (KIP-211). A commit's own retention always counts from the commit, as in Kafka.
+    /// empty if that is later (KIP-211). A retention set in the OffsetCommit request always counts from the commit, as
+    /// in Kafka.
     pub(super) fn idle_offsets(
         &self,
         now: Wall,
@@ -181,7 +182,7 @@ impl ClassicGroup {
     }
 
     /// Whether `members_max` admits this member. A rebalance keeps only the first members to rejoin, so the group
-    /// shrinks to a lowered limit.
+    /// shrinks if the limit was lowered.
     pub fn has_room_for(&self, member: &MemberId, members_max: u32) -> bool {
         let is_member = self.members.get(member);
         let members_max = members_max as usize;

@@ -14,7 +14,7 @@ record! {
         pub assignment: Bytes,
         /// The index of the member's last command. An expiry based on an older index is ignored.
         pub active: LogIndex,
-        /// The last replicated time without a heartbeat.
+        /// How long the member had gone without a heartbeat, as last replicated by the coordinator.
         pub silent_ms: u32,
     }
 

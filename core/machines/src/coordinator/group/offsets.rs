@@ -53,8 +53,8 @@ record! {
 }
 
 impl Committed {
-    /// False if the partition was deleted, even if its topic was created again. A group id above the one in the image
-    /// is current: ids only grow, and this node's image may lag.
+    /// False if the offset's partition was deleted, even if the topic was created again. A Raft group id above the one
+    /// in `image` counts as current, because ids only grow and this node's metadata may lag.
     pub fn is_current(&self, image: &MetadataImage, topic: &str, partition: PartitionIndex) -> bool {
         let now = image.topic_by_name(topic).and_then(|topic| topic.partition(partition));
         let log = self.position.log;
@@ -82,7 +82,7 @@ impl Offsets {
         self.bytes
     }
 
-    /// An upper bound on the bytes that these positions add to an image.
+    /// An upper bound on the bytes that these offsets add to the coordinator's snapshot.
     pub(super) fn bytes_of(topics: &Positions) -> usize {
         let positions = topics.iter().flat_map(|(_, partitions)| partitions);
         topics.iter().map(|(topic, _)| topic_bytes(topic)).sum::<usize>()

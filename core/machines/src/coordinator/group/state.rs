@@ -28,8 +28,8 @@ use crate::coordinator::batch;
 pub struct GroupsState {
     level: FeatureLevel,
     groups: BTreeMap<GroupName, ClassicGroup>,
-    /// The latest timestamp of any entry. It never decreases, so commits under a leader with a slow clock do not expire
-    /// early. A fast clock only delays expiry.
+    /// The latest timestamp of any entry. It never decreases, so offsets committed under a leader with a slow clock do
+    /// not expire early. A fast clock only delays expiry.
     time: Wall,
     /// The encoded size of the groups, by owner.
     bytes: Shares,
@@ -42,8 +42,8 @@ pub struct WatchGroup(pub GroupName);
 
 /// The most offsets that one command expires, to bound the size of an entry.
 const EXPIRED_AT_ONCE: usize = 1000;
-/// Existing members and offsets may grow until their owner uses this multiple of the free space, which is at most three
-/// quarters of the capacity.
+/// Existing members and offsets may grow until their owner uses this multiple of the remaining free space. One user can
+/// thus fill at most three quarters of the capacity.
 const GROWTH_FACTOR: usize = 3;
 
 impl GroupsState {
@@ -64,8 +64,8 @@ impl GroupsState {
         }
     }
 
-    /// Whether a group may grow at apply. The leader's check does not see the commands in flight, and a state that is
-    /// too large for a snapshot cannot be replicated any more.
+    /// Whether a group may grow by `bytes`. Apply checks this because the leader's earlier check misses commands in
+    /// flight, and a state too large for a snapshot could no longer be replicated.
     pub(super) fn may_grow(&self, name: &GroupName, user: Option<UserId>, bytes: usize) -> bool {
         self.bytes.has_room_times(GROWTH_FACTOR, self.owner(name, user), bytes, self.capacity())
     }
@@ -100,8 +100,8 @@ impl GroupsState {
         self.groups.iter()
     }
 
-    /// Commands that expire unused groups, offsets of deleted partitions, and offsets idle for `retention_ms`. Without
-    /// `now`, the time that the nodes agree on, nothing expires by age.
+    /// Commands that expire unused groups, offsets of deleted partitions, and offsets idle for `retention_ms`. `now` is
+    /// the time that the nodes agree on; if it is `None`, nothing expires by age.
     pub fn expiry_commands(
         &self,
         is_deleted: impl Fn(GroupId) -> bool,

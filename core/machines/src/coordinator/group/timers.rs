@@ -2,7 +2,7 @@
 //!
 //! The timers exist only on the partition's leader, and produce commands. A new leader restarts all sessions, so a
 //! failover expires no member. Long heartbeat gaps are replicated, and a member also expires after two session timeouts
-//! of silence across leaders. Frequent elections would otherwise keep it for ever.
+//! of silence across leaders. Frequent elections would otherwise keep a dead member forever.
 //!
 //! Invariant: a group with pending work has one deadline, no later than that work is due.
 
@@ -27,9 +27,9 @@ use super::{
 
 /// The retry interval for a proposed command that was not applied.
 const REPEAT: Duration = Duration::from_secs(1);
-/// Heartbeat gaps are replicated from this length on, at this interval. Clients send a heartbeat every 3 s by default.
+/// A member's time without a heartbeat is replicated in steps of this length. Clients send one every 3 s by default.
 const SILENCE_STEP: Duration = Duration::from_secs(5);
-/// A pending member id keeps its group's name in memory, so this many bytes of the name count as one more id.
+/// A pending member id keeps its group's name in memory, so this many bytes of name count as one id towards the limit.
 const NAME_BYTES_PER_ID: usize = 256;
 
 #[derive(Debug)]
@@ -130,8 +130,8 @@ impl Timers {
         })
     }
 
-    /// The group to evict a pending id from: the largest holder of the user with the most ids. `None` if that is
-    /// `group`. This way no user or group starves the others.
+    /// Picks the group that loses a pending member id: the one with the most ids, among the groups of the user with the
+    /// most ids. `None` if that is `group`. This way no user or group starves the others.
     fn eviction_candidate(&self, user: Option<UserId>, group: &GroupName) -> Option<GroupName> {
         let mut by_user = BTreeMap::new();
         self.given().for_each(|(_, user, weight)| *by_user.entry(user).or_insert(0) += weight);

@@ -1,4 +1,4 @@
-//! The runtime with the smallest coordinator that uses all of it: a lock with a lease. Start from here for a new one.
+//! Tests the runtime with a minimal coordinator, a lock with a lease. Use it as a template for new coordinators.
 
 use std::time::Duration;
 

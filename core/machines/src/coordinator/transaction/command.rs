@@ -20,15 +20,17 @@ record! {
     /// `spare` is an unused producer id, for a transactional id that is new or has run out of epochs.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Action {
-        /// A producer starts, or continues from `expected` after an error. It aborts an open transaction. A new id
-        /// starts with `spare`, whose epoch is 0 except in simulations. The first `user` becomes the id's owner.
+        /// InitProducerId: starts a producer, or resumes `expected` after an error, and aborts any open transaction. A
+        /// new transactional id gets the producer id `spare` (epoch 0 except in simulations). The first `user` owns the
+        /// id.
         Init {
             expected: Option<ProducerIdentity>,
             timeout_ms: u32,
             spare: ProducerIdentity,
             user: Option<UserId>,
         } = INIT,
-        /// Adds participants, opening a transaction if needed. Without `adds`, only checks that they were added.
+        /// Adds participants, opening a transaction if needed. If `adds` is false, only checks that they are already in
+        /// it.
         Join { producer: ProducerIdentity, participants: Vec<GroupId>, adds: bool } = 2,
         /// Commits or aborts. With `spare` it also bumps the epoch (transaction version 2).
         End { producer: ProducerIdentity, is_commit: bool, spare: Option<ProducerId> } = 3,
@@ -40,7 +42,8 @@ record! {
         Complete { number: u64 } = 5,
         /// Expires the transactional id, unless it has changed after this log index.
         Forget { changed: LogIndex } = 6,
-        /// A participant asks how a transaction ended. With `aborts`, one that is still open times out now.
+        /// A participant asks how a transaction ended. If `aborts` is set, an open transaction is aborted as if timed
+        /// out.
         Resolve { producer: ProducerIdentity, number: u64, aborts: bool } = 7,
     }
 
@@ -82,7 +85,7 @@ impl From<Refusal> for ErrorCode {
     }
 }
 
-/// [`Action::Init`] has two tags, which replace the flag of its optional user.
+/// [`Action::Init`] is encoded with one of two tags, depending on whether it has a user.
 const INIT: u8 = 1;
 const INIT_WITH_USER: u8 = 8;
 

@@ -54,13 +54,13 @@ struct Timeout {
 }
 
 impl TransactionsLeader {
-    /// The ids whose markers have to be sent, each once per decision and leadership.
+    /// Takes the transactional ids whose markers must be sent. Each leader returns an id once per commit or abort.
     pub fn take_ending(&mut self) -> Vec<TransactionalId> {
         std::mem::take(&mut self.ending)
     }
 
     fn run_timeout(&mut self, now: Monotonic, id: TransactionalId, timeout: Timeout) {
-        // The pauses grow, so that short leaderships count and long transactions cost few entries.
+        // Replicate the age often at first, in case this leadership is short, then less often to save log entries.
         let pause = (now.since(timeout.since) / 4).clamp(AGE_PAUSE_MIN, AGE_PAUSE_MAX);
         let at = timeout.expires.min(now + pause);
         self.due.insert((at, id.clone()));

@@ -1,7 +1,7 @@
 //! The transactional ids of one partition of `__transaction_state`.
 //!
-//! Invariant: the image stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that known ones
-//! need. Neither can one user use up the room of the others: see [`Shares`].
+//! Invariant: the snapshot stays within [`TRANSACTIONS_BYTES_MAX`], and new ids cannot use up the room that existing
+//! ids need. Neither can one user use up the room of the others: see [`Shares`].
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -54,7 +54,8 @@ impl TransactionsState {
         })
     }
 
-    /// Lost commands may have handed out epochs and transaction numbers, so no producer id is used again.
+    /// Retires all producer ids after a recovery: lost commands may have used their next epochs and transaction
+    /// numbers.
     pub(super) fn retire_producers(&mut self) {
         self.ids.values_mut().for_each(Transaction::retire_producer);
     }
@@ -93,8 +94,8 @@ impl TransactionsState {
             Action::End { producer, is_commit, spare } => return known.end(producer, is_commit, spare, term),
             Action::Resolve { producer, number, aborts } => {
                 if number > known.number || producer.id == known.producer.id && producer.epoch > known.producer.epoch {
-                    // This coordinator was restored from an older backup than the participant. Its next epochs and
-                    // transaction numbers were already used.
+                    // The participant is ahead, so this coordinator was restored from an older backup. The producer's
+                    // next epochs and transaction numbers were already used, so retire its id.
                     known.expire(known.number, term);
                     known.retire_producer();
                 } else if aborts {

@@ -1,7 +1,7 @@
 //! The state of one transactional id, and the rules by which commands change it.
 //!
-//! Invariant: epoch and transaction number only grow. No producer gets the highest epoch, so a marker can always fence
-//! one. A restored coordinator may give out an epoch again, but never a number, as long as the clocks do not go back.
+//! Invariant: epoch and transaction number only grow. The highest epoch is reserved for markers that fence a producer.
+//! A restored coordinator may reuse an epoch, but never a transaction number, unless clocks go back.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +13,12 @@ use kauri_base::{
 use super::{Refusal, Reply};
 use crate::participant::{Marker, ProducerIdentity};
 
-/// The highest epoch that a producer gets. Its next identity has a new producer id.
+/// The highest epoch that a producer gets. The next epoch bump gives it a new producer id instead.
 pub const LAST_EPOCH: ProducerEpoch = ProducerEpoch(i16::MAX - 1);
 
-/// More transactions than one id can run in a millisecond.
+/// Transaction numbers that a new term skips per elapsed millisecond: more than one id can use in that time.
 const NUMBERS_PER_MS: u64 = 64;
-/// 139 years. The cap keeps a broken clock from exhausting the transaction numbers.
+/// Caps the elapsed time in `skip_numbers` at 139 years, so a broken clock cannot exhaust the transaction numbers.
 const SKIPPED_MS_MAX: u64 = 1 << 42;
 const EARLIER_TERMS_MAX: usize = 3;
 
@@ -37,7 +37,8 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Transaction {
         pub producer: ProducerIdentity,
-        /// The previous id and epoch, which may retry the epoch bump, or continue after a timeout (KIP-360).
+        /// The previous producer id and epoch, still accepted to retry an epoch bump or to resume after a timeout
+        /// (KIP-360).
         previous: Option<ProducerIdentity>,
         pub timeout_ms: u32,
         /// The number of the current or last transaction; 0 before the first.
@@ -46,7 +47,7 @@ record! {
         commits: u64,
         /// The coordinator's term when the last transaction began. Numbers are consecutive only within a term.
         term: i32,
-        /// `number` and `commits` of the last earlier terms that had commits, newest first.
+        /// The final `number` and `commits` of the last few terms in which a transaction committed, newest first.
         earlier_commits: Vec<(u64, u64)>,
         /// A transaction has ended within the current epoch, so the epoch does not fence its late requests.
         pub shares_epoch: bool,
@@ -124,7 +125,7 @@ impl Transaction {
         }
         match self.phase {
             Phase::Ending(_) => return Err(Refusal::Ending),
-            // The producer has moved on, so this is a delayed duplicate.
+            // The producer already opened a transaction in its new epoch, so this request is a delayed duplicate.
             Phase::Open if is_repeated => return Ok(Reply::Producer(self.producer)),
             Phase::Open => {
                 self.decide(false, true, term);
@@ -203,7 +204,8 @@ impl Transaction {
             Phase::Open => self.decide(is_commit, true, term),
             Phase::Empty | Phase::Complete { .. } | Phase::Ending(_) if is_commit => return Err(Refusal::InvalidState),
             Phase::Ending(_) => return Err(Refusal::Ending),
-            // The producer cannot know whether a batch opened a transaction. The new epoch fences batches in flight.
+            // Accept an abort with no open transaction: a batch in flight could still open one. The new epoch fences
+            // it.
             Phase::Empty | Phase::Complete { .. } => {
                 self.raise_epoch();
                 self.phase = Phase::Complete { is_commit };
@@ -234,12 +236,12 @@ impl Transaction {
         }
     }
 
-    /// Whether participants know this id's transactions under the producer id.
+    /// Whether `id` is the current producer id, or the one in the marker that is being sent.
     pub(super) fn has_producer(&self, id: ProducerId) -> bool {
         self.producer.id == id || matches!(self.phase, Phase::Ending(marker) if marker.producer.id == id)
     }
 
-    /// [`Reply::Done`] if the marker is still to be sent. A transaction that is not remembered counts as aborted.
+    /// How transaction `number` ended; [`Reply::Done`] if its marker is still to come. Unknown ones count as aborted.
     pub(super) fn result_of(&self, number: u64) -> Reply {
         if number == self.number && self.phase.is_running() {
             return Reply::Done;
@@ -255,14 +257,14 @@ impl Transaction {
         (self.producer.epoch, self.previous) = (ProducerEpoch(i16::MAX), None);
     }
 
-    /// Skips the numbers that lost entries may have used since the last transaction began. Called for every new term,
-    /// because any term may follow a restore.
+    /// Skips the transaction numbers that log entries lost in a restore may have used since the last transaction began.
+    /// Called for every new term, because any term may follow a restore.
     fn skip_numbers(&mut self, now: Wall, term: i32) {
         if self.commits != 0 {
             self.earlier_commits.insert(0, (self.number, self.commits));
             self.earlier_commits.truncate(EARLIER_TERMS_MAX);
         }
-        // Skips never use the upper half of the numbers, however often the clocks jump.
+        // Stop skipping at 2^63, so that repeated clock jumps cannot overflow the transaction number.
         if self.number < 1 << 63 {
             self.number += now.0.abs_diff(self.started.0).min(SKIPPED_MS_MAX) * NUMBERS_PER_MS;
         }

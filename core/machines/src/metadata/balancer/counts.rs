@@ -1,6 +1,6 @@
 //! Evens the numbers of replicas and of preferred leaders, preferring moves that also even the bytes.
 //!
-//! Invariant: every move lowers a sum of squares of counts. Plans no move for bytes alone.
+//! Invariant: every move lowers the sum of the squared per-node counts. No move is planned only to balance bytes.
 
 use std::cmp::Reverse;
 
@@ -30,7 +30,7 @@ struct Pass<'a> {
     disk_ends: u64,
 }
 
-/// `movable` is sorted. `disk_ends`: see [`may_take_replica`].
+/// Plans moves that balance `count` across nodes. `movable` must be sorted. For `disk_ends`, see [`may_take_replica`].
 pub(super) fn even_out(draft: &mut Draft<'_>, movable: &[usize], count: Count, limits: &Limits, disk_ends: u64) {
     for scope in [Scope::Topic, Scope::Cluster] {
         let pass = Pass { count, scope, crosses_mean: true, limits, disk_ends };
@@ -53,8 +53,8 @@ impl Pass<'_> {
         counted_together.filter(|numbers| !self.is_even(draft, numbers[0])).flatten().copied().collect()
     }
 
-    /// Takes the partitions from the largest to the smallest, and moves each towards the nodes that have the fewest
-    /// bytes of the larger ones (Graham's rule "longest processing time first").
+    /// Visits partitions from largest to smallest, and moves each towards the nodes that hold the fewest bytes of the
+    /// partitions visited so far (Graham's rule "longest processing time first").
     fn spread_bytes(self, draft: &mut Draft<'_>, uneven: &[usize]) {
         let mut by_size: Vec<usize> = (0..draft.partitions.len()).collect();
         by_size.sort_by_key(|number| Reverse(draft.partitions[*number].bytes));
@@ -62,7 +62,7 @@ impl Pass<'_> {
         for number in by_size {
             while uneven.binary_search(&number).is_ok() {
                 let best = {
-                    // A move that evens a topic and not the cluster would need a second move.
+                    // Also require better cluster-wide counts; otherwise a second move would be needed to correct them.
                     let evens_cluster = Self { scope: Scope::Cluster, ..self }.crossing(draft, number);
                     self.best_move(draft, number, |from, to| {
                         (bytes[from] > bytes[to] && evens_cluster(from, to)).then(|| Reverse(bytes[from] - bytes[to]))
@@ -110,7 +110,7 @@ impl Pass<'_> {
         move |from, to| counted[from] as usize * nodes > sum && (counted[to] as usize) * nodes < sum
     }
 
-    /// The source and destination of the lowest-ranked move that evens the counts. Unranked pairs are skipped.
+    /// Source and destination of the count-balancing move with the lowest `rank`. Skips moves whose `rank` is `None`.
     fn best_move<R: Ord>(
         self,
         draft: &Draft<'_>,

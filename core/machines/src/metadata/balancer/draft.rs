@@ -1,6 +1,6 @@
 //! The cluster as it will be after the moves under way and those planned so far.
 //!
-//! Invariant: the counts, bytes and traffic of nodes match the nodes of the partitions. Does not decide what moves.
+//! Invariant: each node's counts, bytes and traffic match the partitions assigned to it. Does not decide what moves.
 
 use std::collections::BTreeMap;
 
@@ -165,8 +165,8 @@ impl<'a> Draft<'a> {
         self.tally(number, Tally::Add);
     }
 
-    /// The nodes of the partition after `to` has taken over from `from`: its replica, or the preferred leadership if
-    /// `to` has a replica already.
+    /// The partition's nodes after its replica moves from `from` to `to`. If `to` already has a replica, it becomes the
+    /// preferred leader instead.
     pub(super) fn shifted(&self, number: usize, from: Slot, to: Slot) -> Vec<Slot> {
         let slots = &self.partitions[number].slots;
         if slots.contains(&to) {
@@ -213,7 +213,7 @@ impl<'a> Draft<'a> {
             .filter(move |slot| self.nodes[*slot].is_open && !self.partitions[number].slots.contains(slot))
     }
 
-    /// The partition grows while it is copied, so it needs 20 % of headroom.
+    /// Whether the node's disk has room for the partition, plus 20 % for growth during the copy.
     pub(super) fn has_room(&self, number: usize, slot: Slot) -> bool {
         let (node, bytes) = (&self.nodes[slot], self.partitions[number].bytes);
         node.disk.is_none_or(|disk| disk.free_bytes.saturating_sub(node.incoming) >= bytes.saturating_add(bytes / 5))
@@ -229,7 +229,7 @@ impl<'a> Draft<'a> {
         Some(u64::try_from(fill).unwrap_or(u64::MAX))
     }
 
-    /// The traffic that the partition causes on a node if it has these nodes.
+    /// The traffic that the partition would cause on node `slot` if its replicas were on `slots`.
     pub(super) fn traffic_on(&self, slot: Slot, number: usize, slots: &[Slot]) -> u64 {
         let Some(rates) = self.partitions[number].rates.filter(|_| slots.contains(&slot)) else { return 0 };
         let server =
@@ -241,12 +241,12 @@ impl<'a> Draft<'a> {
         by_role + in_racks.sum::<u64>()
     }
 
-    /// See [`super::traffic`].
+    /// The node's traffic relative to its capacity; see [`super::traffic`].
     pub(super) fn pressure(&self, slot: Slot) -> u64 {
         pressure(self.nodes[slot].traffic, self.nodes[slot].capacity)
     }
 
-    /// The node's pressure if the partition had these nodes.
+    /// The traffic of node `slot` relative to its capacity, if the partition's replicas were on `slots`.
     pub(super) fn pressure_with(&self, slot: Slot, number: usize, slots: &[Slot]) -> u64 {
         let others = self.nodes[slot].traffic - self.traffic_on(slot, number, &self.partitions[number].slots);
         pressure(others + self.traffic_on(slot, number, slots), self.nodes[slot].capacity)

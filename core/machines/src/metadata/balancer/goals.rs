@@ -18,10 +18,10 @@ use crate::metadata::{MoveCause, Node, NodeIntent};
 const FULL_MAX: Duration = Duration::from_secs(60);
 /// The minimum time between two moves of a partition for disk usage, and likewise for traffic.
 pub(super) const MOVE_PAUSE_MS: i64 = 6 * 60 * 60 * 1000;
-/// The disk usage at which moves begin, in thousandths: absolute, and above the mean.
+/// Replicas move off a disk whose usage exceeds the first value, or the mean plus the second. In thousandths.
 const DISK_BEGINS: (u64, u64) = (800, 100);
 const DISK_ENDS: (u64, u64) = (750, 50);
-/// A disk above this does not wait for the moves that even the replica counts.
+/// Above this disk usage, in thousandths, replicas move off a disk without waiting for replica count balancing.
 const DISK_CRITICAL: u64 = 900;
 /// Disk usage within this many thousandths counts as equal, for example on nodes that share a disk.
 const DISK_TOLERANCE: u64 = 10;
@@ -51,7 +51,8 @@ pub(super) fn pursue(draft: &mut Draft<'_>) {
     let mut limits = Limits::of(draft);
     traffic::relieve_nodes(draft, &movable, &mut limits, disk_limit(draft, DISK_ENDS));
     even_out(draft, &movable, Count::Replicas, &limits, disk_limit(draft, DISK_ENDS));
-    // Moves change the preferred leaders, and each change of a leader costs its clients a retry.
+    // Balance leaders only once replicas stop moving: moves change leaders again, and each change costs clients a
+    // retry.
     let is_own_move = |cause| !matches!(cause, MoveCause::Operator | MoveCause::Cancellation);
     let is_moving = draft
         .image
@@ -97,7 +98,7 @@ fn evacuate(draft: &mut Draft<'_>, cause: MoveCause, must_go: impl Fn(&Node) -> 
             } else if let Some(to) = replacement(draft, number, from) {
                 draft.shift(number, from, to, cause);
             } else if cause == MoveCause::Removal && (1..slots.len()).contains(&staying) && staying_here == staying {
-                // The operator has accepted this: see `SetNodeIntent::lowers_replicas`.
+                // Too few nodes remain, so drop the replica. The operator agreed: see `SetNodeIntent::lowers_replicas`.
                 draft.assign(number, slots.iter().copied().filter(|slot| *slot != from).collect(), cause);
             } else {
                 let has_nodes = draft.open_slots(number).next().is_some();
@@ -114,7 +115,7 @@ fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     let factor = partition.factor_before_removal.filter(|_| !is_other_move).map_or(0, usize::from);
     while draft.partitions[number].slots.len() < factor {
         let slots = &draft.partitions[number].slots;
-        // A replica that the move under way has not dropped yet needs no copy and no leader.
+        // Prefer a replica that the running move has not dropped yet: keeping it needs no copy, and so no leader.
         let stays = |slot: &Slot| draft.nodes[*slot].node.intent != NodeIntent::Leaving && !slots.contains(slot);
         let kept = partition.moving.iter().flat_map(|moving| draft.slots(&moving.from)).find(stays);
         let new = || best_slot(draft, number, None, |_| (draft.facts.has_leader)(partition.group));
@@ -123,7 +124,7 @@ fn restore_factor(draft: &mut Draft<'_>, number: usize) {
     }
 }
 
-/// The node's successor if it can take the replica without reducing the spread over racks, or else the best node.
+/// The new node for the replica on `from`: its designated successor if room and rack spread allow, else the best node.
 fn replacement(draft: &Draft<'_>, number: usize, from: Slot) -> Option<Slot> {
     let best = best_slot(draft, number, Some(from), |_| true)?;
     let is_successor = |slot: Slot| {
@@ -143,7 +144,7 @@ fn is_movable(draft: &Draft<'_>, number: usize) -> bool {
         && (draft.facts.has_leader)(partition.partition.group)
 }
 
-/// The best node with room for a further replica of the partition, or for the one at `from`.
+/// The best node with room for a new replica of the partition. If `from` is set, the replica there is replaced.
 fn best_slot(draft: &Draft<'_>, number: usize, from: Option<Slot>, is_allowed: impl Fn(Slot) -> bool) -> Option<Slot> {
     let (of_topic, of_all) = draft.counts(number, Count::Replicas);
     let slots = draft.open_slots(number).filter(|slot| is_allowed(*slot) && draft.has_room(number, *slot));
@@ -189,7 +190,7 @@ pub(super) fn may_take_replica(draft: &Draft<'_>, number: usize, from: Slot, to:
         && draft.fill(to, draft.partitions[number].bytes).is_none_or(|fill| fill <= limit)
 }
 
-/// The lower one of an absolute limit and a limit above the mean of the open nodes.
+/// The lower of `absolute` and the mean disk usage plus `above_mean`. The mean covers nodes that may get replicas.
 fn disk_limit(draft: &Draft<'_>, (absolute, above_mean): (u64, u64)) -> u64 {
     let fills =
         || (0..draft.nodes.len()).filter(|slot| draft.nodes[*slot].is_open).filter_map(|slot| draft.fill(slot, 0));
@@ -215,8 +216,8 @@ fn relieve_disks(draft: &mut Draft<'_>, movable: &[usize]) {
     if crowded_now.is_empty() {
         return;
     }
-    // After a node has joined, the moves for replica counts relieve most disks. Moves for disks take the largest
-    // partitions, so they would fill the new node before it has its share of the replicas.
+    // After a node joins, balancing replica counts relieves most disks, so try that first. Moves for disk usage take
+    // the largest partitions, and would fill the new node before it has its share of the replicas.
     let mut trial = draft.clone();
     even_out(&mut trial, movable, Count::Replicas, &Limits::of(draft), ends);
     let crowded_afterwards = crowded(&trial);

@@ -1,8 +1,8 @@
 //! Plans partition moves: off nodes that leave or are dead, and towards an even cluster.
 //!
 //! A pure function of the image and of what nodes report, so a new controller needs no saved state. Invariants: moves
-//! under way count as done; a move never lowers the number of a partition's racks for balance; every move for replica
-//! or leader counts lowers a sum of squares, so moving ends; a partition without a leader is left alone.
+//! under way count as done; balancing never puts a partition in fewer racks; every move for replica or leader counts
+//! lowers the sum of the squared per-node counts, so balancing terminates; a partition without a leader is left alone.
 //!
 //! Does not move anything, and does not place new topics ([`super::placement`]).
 
@@ -37,8 +37,8 @@ const MOVES_MAX: usize = 32;
 const LARGE_MOVES_MAX: usize = 2;
 const LARGE_URGENT_MOVES_MAX: usize = 8;
 const LARGE_BYTES: u64 = 16 << 20;
-/// Large moves may exceed their limit while their total size stays within this. A move needs seconds to start and to
-/// end, so two moves of a few dozen MiB would leave most of the node's budget unused.
+/// More large moves than the per-node limit may run if their total size is at most this. A move needs seconds to start
+/// and to end, so two moves of a few dozen MiB would leave most of the node's bandwidth unused.
 const LARGE_TOGETHER_BYTES: u64 = MOVES_MAX as u64 * LARGE_BYTES;
 
 /// The balancer's inputs besides the metadata image.
@@ -133,7 +133,7 @@ impl NodeFacts<'_> {
     }
 }
 
-/// Takes time in proportion to the replicas of the cluster, and to the nodes for each partition of an uneven topic.
+/// Plans all moves. Takes O(replicas) time, plus O(nodes) for each partition of an unbalanced topic.
 pub fn plan(image: &MetadataImage, facts: &Facts<'_>) -> Plan {
     let mut draft = Draft::new(image, facts);
     goals::pursue(&mut draft);
@@ -145,7 +145,7 @@ pub fn traffic_of_nodes(image: &MetadataImage, facts: &Facts<'_>) -> BTreeMap<No
     Draft::new(image, facts).nodes.iter().map(|known| (known.node.id, known.traffic)).collect()
 }
 
-/// The moves to and from one node. Repairs and removals count only each other, so other moves never delay them.
+/// The running moves to and from one node. Repairs and removals have their own count, so other moves never delay them.
 #[derive(Default)]
 struct Running {
     any: Tally,
@@ -202,7 +202,7 @@ impl Plan {
             let leaving = partition.leaving().iter().map(|replica| replica.node);
             partition.adding().chain(leaving).for_each(|node| running.entry(node).or_default().add(bytes, cause));
         }
-        // Later moves build on earlier ones, so none overtakes a move that waits for one of its nodes.
+        // Later moves assume that earlier ones happen, so a move must not overtake a waiting move that shares a node.
         let mut waiting = BTreeSet::new();
         let mut next = Vec::new();
         for planned in &self.moves {

@@ -1,8 +1,8 @@
 //! Moves partitions off overloaded nodes (a *relief*), and keeps the balancing of counts from moving them back.
 //!
 //! A node's *traffic* is the bytes of records per second that it receives and sends with the preferred leaders in
-//! place. Its *pressure* is that traffic x 100 / its capacity. Invariant: a move for traffic leaves every node that
-//! gains by it clearly below the pressure that the relieved node had. Does not measure anything.
+//! place. Its *pressure* is that traffic x 100 / its capacity. Invariant: every node that takes over traffic from an
+//! overloaded node stays clearly below that node's previous pressure. Does not measure anything.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -14,23 +14,23 @@ use super::{
 };
 use crate::metadata::MoveCause;
 
-/// The pressure at which moves for traffic begin, in percent of the mean.
+/// Partitions start moving off a node when its traffic per capacity exceeds this percentage of the mean.
 const BEGINS: u64 = 125;
 const ENDS: u64 = 110;
-/// A replica moves only if the saved traffic reaches its size within this time, which is the default retention.
+/// A replica moves only if its traffic over this period (the default retention) is at least the bytes to copy.
 const PAYBACK_SECONDS: u64 = 7 * 24 * 60 * 60;
-/// A node's quietest partitions stay, as long as they have no more than this percentage of its traffic together.
+/// A node's quietest partitions, up to this percentage of its traffic in total, are not worth moving.
 const NEGLIGIBLE: u64 = 2;
-/// For this long after a relief, measured rates decide which partitions may move to the relieved node.
+/// For this long after partitions left an overloaded node, measured rates decide which others may move to it.
 const RELIEF_IS_FRESH_MS: i64 = 60 * 60 * 1000;
-/// A relieved node keeps its lower counts for this long, because busy partitions look quiet at night and on weekends.
+/// How long a once overloaded node keeps fewer partitions. A week, as busy partitions look quiet at night and weekends.
 const RELIEF_LASTS_MS: i64 = 7 * 24 * 60 * 60 * 1000;
 
 /// The sustained traffic of the partitions that have any.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub partitions: BTreeMap<GroupId, Rates>,
-    /// Whether a whole window was measured. Until then traffic starts no moves and only restricts others.
+    /// Whether a whole measurement window has passed. Until then, traffic can block moves but does not cause any.
     pub is_complete: bool,
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Limits {
     reliefs: Vec<Relief>,
 }
 
-/// How many partitions have left a node for traffic.
+/// How many partitions were moved off a node to lower its traffic.
 #[derive(Clone, Copy, Default)]
 struct Relief {
     fresh: u32,
@@ -78,10 +78,10 @@ impl Limits {
         Self { mean, begins, ends: begins.saturating_mul(ENDS) / BEGINS, reliefs }
     }
 
-    /// Whether a replica or the preferred leader may go from one node to another, whose count is lower by `gap`.
+    /// Whether traffic allows a count-balancing move from `from` to `to`, which has `gap` fewer replicas or leaders.
     pub(super) fn allow(&self, draft: &Draft<'_>, number: usize, from: Slot, to: Slot, gap: u32) -> bool {
         let (partition, relief) = (&draft.partitions[number], self.reliefs[to]);
-        // Each move for traffic widens the gap by two at most.
+        // Each earlier move for traffic explains up to 2 of the count gap. Closing that part would undo those moves.
         let undoes_relief = gap <= 1 + 2 * (relief.fresh + relief.older);
         let knows_rates = gap > 1 + 2 * relief.older && draft.pressure(to) > draft.facts.traffic_floor / 2;
         let returns = partition.partition.moved_for_traffic.is_some_and(|(_, left)| left == draft.nodes[to].node.id);
@@ -101,7 +101,7 @@ fn age_ms(draft: &Draft<'_>, at: Wall) -> i64 {
 
 /// `disk_ends`: see [`may_take_replica`].
 pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &mut Limits, disk_ends: u64) {
-    // Other nodes lead for a node that is down or in maintenance, so the preferred leaders misrepresent the traffic.
+    // While a node is down or in maintenance, others lead its partitions, so traffic by preferred leader is wrong.
     let is_away = |slot: Slot| {
         let node = draft.nodes[slot].node;
         (!node.is_live() || node.is_in_maintenance()) && draft.pressure(slot) > 0

@@ -56,7 +56,8 @@ impl AddPartitions {
         let topics = Arc::make_mut(&mut state.image.topics);
         let mut topic = topics.remove(self.topic);
         let own = Arc::make_mut(&mut topic);
-        // If a node removal lowered the first partition's replication factor, restore the new ones along with it.
+        // If a node removal lowered partition 0's replication factor, the new partitions later regain the old factor
+        // too.
         let factor = own.partitions[0].factor_before_removal.filter(|_| !self.are_pinned);
         new.iter_mut().for_each(|partition| partition.factor_before_removal = factor);
         own.partitions.extend(new);

@@ -9,8 +9,8 @@ use super::MetadataOutcome;
 use crate::metadata::{refusal::Refusal, state::MetadataState};
 
 record! {
-    /// Allocates a block for one boot of a node. Ids that are unused at shutdown are lost. The counter is not part of
-    /// the image, so the image version stays.
+    /// Allocates a block of producer ids for one boot of a node. Ids that are unused at shutdown are lost. The counter
+    /// is not part of the metadata image, so the image version does not change.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct AllocateProducerIds {
         pub node: NodeId,

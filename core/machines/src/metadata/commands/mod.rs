@@ -79,11 +79,11 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum MetadataOutcome {
         ClusterFormed = 1,
-        /// The node belongs to the cluster with its directory.
+        /// The node and its data directory are now registered with the cluster.
         NodeRegistered {
             /// The node's replica of the metadata group.
             replica: ReplicaId,
-            /// The target members of the metadata group, ordered by node. An empty replica accepts messages from these.
+            /// The metadata group's target members, ordered by node. A still empty replica accepts messages from them.
             members: Vec<GroupMember>,
         } = 2,
         TopicCreated(TopicId) = 3,

@@ -23,7 +23,7 @@ record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Reassignment {
         pub group: GroupId,
-        /// The target that the change was planned from. If the partition has another one, the change is refused.
+        /// The assignment that the change was planned from. The change is refused if the assignment has changed since.
         pub planned_from: Option<AssignmentNumber>,
         pub change: Change,
     }
@@ -49,7 +49,7 @@ impl Reassign {
 }
 
 impl Reassignment {
-    /// The partition, and its nodes after the change.
+    /// Validates the change. Returns the partition, and its nodes after the change.
     pub fn check<'a>(&self, image: &'a MetadataImage) -> Result<(&'a Partition, Vec<NodeId>), Refusal> {
         let partition = image.partition_of_group(self.group).ok_or(Refusal::UnknownPartition)?;
         if self.planned_from.is_some_and(|number| number != partition.assignment) {
@@ -89,7 +89,7 @@ impl Reassignment {
             partition.moved_for_disk = Some(at);
         }
         if cause == MoveCause::Traffic {
-            // If no replica leaves, the preferred leader has changed.
+            // If no replica leaves, the move only changes the preferred leader, and so relieves the old one.
             let relieved = before.iter().find(|node| !nodes.contains(node)).or(before.first());
             partition.moved_for_traffic = relieved.map(|node| (at, *node));
         }
@@ -105,7 +105,7 @@ impl Reassignment {
             let new = || Box::new(Move { cause, from: before, was_pinned, leaving: Vec::new(), since: at });
             partition.moving.get_or_insert_with(new).cause = cause;
         }
-        // Reuse a leaving replica and its data. If the group has already removed it, its leader reports `Spent`.
+        // Reuse a leaving replica's data. If the group has already removed the replica, the leader reports `Spent`.
         let replica = |node: NodeId| {
             let known = partition.all_replicas().find(|replica| replica.node == node);
             known.copied().unwrap_or_else(|| state.new_replica(node))

@@ -8,8 +8,8 @@ use super::MetadataOutcome;
 use crate::metadata::{NodeIntent, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// The proposer has checked that the node is not a voter in the metadata group's membership. Its data directories
-    /// are refused from then on.
+    /// The proposer has checked that the node is not a voter in the metadata group's membership. The node's data
+    /// directories are refused from then on.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct RemoveNode(pub NodeId);
 }

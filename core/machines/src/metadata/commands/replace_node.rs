@@ -60,7 +60,7 @@ fn replace_replicas(state: &mut MetadataState, node: NodeId, version: ImageVersi
     };
     let lost: Vec<_> = partitions.filter_map(on_node).collect();
     let replaced: Vec<_> = lost.into_iter().map(|(group, old)| (group, old, state.new_replica(node))).collect();
-    // The caller allocates this number next.
+    // The caller allocates this assignment number after this function returns.
     let assignment = AssignmentNumber(state.next_replica);
     for (group, old, new) in replaced {
         state.change_topic(group, version, |topic, index| {

@@ -15,7 +15,7 @@ record! {
     pub enum MoveReport {
         /// The group has committed the assignment with this number, so no leader follows an older one again.
         Reached(AssignmentNumber) = 1,
-        /// The target names a replica that the group has removed or its node has abandoned. The node needs a new one.
+        /// The group has removed this target replica, or its node has abandoned it. The node needs a new replica id.
         Spent(ReplicaId) = 0,
     }
 }

@@ -6,7 +6,7 @@ use super::MetadataOutcome;
 use crate::metadata::{MetadataImage, NodeIntent, refusal::Refusal, state::MetadataState};
 
 record! {
-    /// All nodes or none get the intent, so that no replica moves from one leaving node to another.
+    /// Sets the intent of all these nodes atomically, so that no replica moves from one leaving node to another.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct SetNodeIntent {
         pub nodes: Vec<NodeId>,
@@ -44,7 +44,7 @@ impl SetNodeIntent {
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         self.check(&state.image)?;
         for node in self.nodes {
-            // An undone removal gets its voters and replicas back by the rules for a cluster that grows.
+            // If the removal is undone, the rules for a grown cluster restore the voter count and replication factors.
             state.image.has_resized |= self.intent == NodeIntent::Leaving;
             state.change_node(node, version, |node| {
                 node.add_intent(self.intent);

@@ -7,7 +7,7 @@ use crate::metadata::{MetadataImage, Node, NodeIntent, refusal::Refusal, state::
 
 record! {
     /// The node leaves, and its replicas move to the successor. If the successor is not a member yet, the removal
-    /// starts when it joins, before the balancer can fill it with other replicas.
+    /// starts when the successor joins, before the balancer can fill it with other replicas.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct SetSuccessor {
         pub node: NodeId,

@@ -62,7 +62,7 @@ fn numbers(image: &MetadataImage, partitions: i32, factor: i16) -> Result<Vec<Ve
     place(image, &Demand::numbers(partitions, factor), 0)
 }
 
-/// Largest minus smallest count over the nodes.
+/// The difference between the most and the fewest occurrences of any node in `placed`.
 fn unevenness<'a>(image: &MetadataImage, placed: impl Iterator<Item = &'a NodeId>) -> usize {
     let mut counts: BTreeMap<NodeId, usize> = image.nodes().map(|node| (node.id, 0)).collect();
     for node in placed {
@@ -216,7 +216,7 @@ fn check_even(nodes: usize, racks: usize, topics: Vec<(i32, i16, u64)>) -> Resul
         }
         add_topic(&mut image, number, &placed);
         all.extend(placed);
-        // The totals may be less even: racks restrict the choice, and a single replica is always the leader.
+        // Totals over all topics may be less even: racks restrict placement, and a partition's only replica must lead.
         if equal {
             let allowed = if racks == 0 { 1 } else { 2 };
             prop_assert!(unevenness(&image, all.iter().flatten()) <= allowed, "over all topics");

@@ -22,7 +22,7 @@ pub struct Acl {
     pub resource: Resource,
     pub pattern: Pattern,
     pub name: Arc<str>,
-    /// Without `User:`; `*` is every user.
+    /// The principal without the `User:` prefix; `*` matches every user.
     pub user: Arc<str>,
     pub host: Host,
     pub operation: Operation,
@@ -186,7 +186,7 @@ impl Acls {
         let (literal, prefixed) =
             (self.rules.get(&(resource, Pattern::Literal)), self.rules.get(&(resource, Pattern::Prefixed)));
         let literals = [name, WILDCARD].into_iter().filter_map(move |name| literal?.get_key_value(name));
-        // Each step finds the next shorter prefix, or skips the names that share too little with this one.
+        // Each step finds the next shorter rule name that is a prefix of `name`, or skips rule names that cannot be.
         let mut rest = name;
         let prefixes = std::iter::from_fn(move || {
             while !rest.is_empty() {

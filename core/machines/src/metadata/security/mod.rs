@@ -44,7 +44,7 @@ pub struct Credential {
     pub salt: Vec<u8>,
     pub iterations: u32,
     pub keys: Keys,
-    /// When the credential was created. A password change keeps it, so it distinguishes a re-created user.
+    /// When the credential was created. Unchanged by a password change, so a new value means a re-created user.
     pub since: ImageVersion,
 }
 
@@ -124,7 +124,7 @@ impl SecurityState {
         self.bytes = self.bytes + added - replaced.map_or(0, |replaced| replaced.bytes());
     }
 
-    /// An image is the list of changes that build the state.
+    /// Encodes the state as the list of changes that rebuild it.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let credentials = self.users.iter().flat_map(|(user, own)| {
             own.iter().map(|(hash, it)| Change::Credential {

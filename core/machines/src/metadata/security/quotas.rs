@@ -13,7 +13,7 @@ record! {
         ConsumerBytes = 2,
         /// Partitions that are created or deleted (KIP-599).
         Mutations = 3,
-        /// Percent of the node's thread (KIP-124).
+        /// The percentage of the node's thread time spent on requests (KIP-124).
         RequestTime = 4,
         /// New connections of an address (KIP-612).
         Connections = 5,
@@ -37,7 +37,7 @@ record! {
         Exact(Arc<str>) = 2,
         /// Applies separately to each name that has no quota of its own.
         Default = 1,
-        /// The entity does not have this part: all names share the quota.
+        /// The quota is not keyed by this part (such as the user), so all of its values share one quota.
         Any = 0,
     }
 }

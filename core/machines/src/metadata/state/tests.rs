@@ -599,7 +599,7 @@ proptest! {
         prop_assert_eq!(&steady.state, &restarted.state);
         prop_assert_eq!(steady.state.state_hash(), restarted.state.state_hash());
 
-        // Every group ever given out is live or provably deleted, and what was deleted since is in the delta.
+        // Every allocated group is either live or marked as deleted, and the delta lists the newly deleted groups.
         let image = steady.image();
         for group in (1..steady.state.next_group).map(GroupId) {
             prop_assert!(image.topic_of_group(group).is_some() != image.is_deleted(group));

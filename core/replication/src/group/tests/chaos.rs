@@ -34,7 +34,7 @@ enum Event {
 
 struct World {
     now: u64,
-    /// Event number breaks ties.
+    /// Pending events, keyed by due time and then by event number.
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     random: Stream,
@@ -142,7 +142,8 @@ impl World {
             Event::Deliver(message) => {
                 let id = message.to;
                 if let Some(member) = self.running(id) {
-                    // Refusals are expected: senders may be unknown, and followers full.
+                    // Refusals are expected: the sender may be unknown, or the follower may have too many unapplied
+                    // bytes.
                     let _ = member.group().step(message);
                     self.pump(id);
                 }

@@ -105,7 +105,7 @@ impl Disk {
         self.items.len() - self.durable
     }
 
-    /// Makes the next `count` writes durable; returns the last one that is.
+    /// Makes the next `count` writes durable; returns the number of the last durable write.
     pub(super) fn sync(&mut self, count: usize) -> WriteNumber {
         self.durable = (self.durable + count).min(self.items.len());
         WriteNumber(self.durable as u64)

@@ -31,8 +31,8 @@ fn a_cluster_elects_a_leader_and_replicates() {
     assert!(cluster.group(leader).applied_is_current_term());
 }
 
-/// The timeout is drawn from the group's stream alone: raft-rs draws its own from the operating system at every
-/// change of role, which must never show.
+/// The election timeout comes only from the group's seeded generator. raft-rs draws an unseeded one at every role
+/// change, which must never take effect.
 #[test]
 fn election_timeouts_come_from_the_seeded_stream() {
     let ticks_to_campaign = |seed| {
@@ -47,7 +47,7 @@ fn election_timeouts_come_from_the_seeded_stream() {
                 passed += 1;
             }
             member.outbox.clear();
-            // Everybody refuses: a new timeout is drawn.
+            // Both peers reject the pre-vote, so a new election timeout is drawn.
             for from in [2, 3] {
                 let mut refusal = raft::prelude::Message { from, to: 1, term: 1, reject: true, ..Default::default() };
                 refusal.set_msg_type(MessageType::MsgRequestPreVoteResponse);
@@ -76,7 +76,7 @@ fn a_vote_is_refused_during_the_leader_lease_unless_it_is_ignored() {
     cluster.settle();
     assert_ne!(cluster.group(2).role(), Role::Leader, "3 heard of 1 just now");
 
-    // The flag applies to later requests, even if an earlier one was ignored.
+    // With `ignore_lease` set, replica 3 grants the next vote request, although it ignored the first.
     cluster.group(3).ignore_lease(true);
     cluster.group(2).campaign();
     cluster.settle();

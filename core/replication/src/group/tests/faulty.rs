@@ -13,7 +13,7 @@ use super::{
     member::command,
 };
 
-/// Entry 2 is the first leader's empty one: commands begin here.
+/// The index of the first command. Entry 2 is the first leader's empty entry.
 const FIRST: LogIndex = LogIndex(3);
 
 impl Cluster {
@@ -210,7 +210,7 @@ fn damage_found_by_a_read_is_repaired() {
     for id in 1..=3 {
         cluster.restart(id, &[]);
     }
-    // Nothing is in memory, and nothing was applied again yet.
+    // After the restart, no payload is cached and no entry has been applied again yet.
     cluster.member(2).disk.damage(LogIndex(FIRST.0 + 1));
     cluster.elect(1);
     cluster.tick(2 * limits::HEARTBEAT_TICKS);

@@ -5,8 +5,8 @@ use raft::prelude::MessageType;
 
 use super::cluster::Cluster;
 
-/// Replica 1 leads and has committed `new`. Replica 3 comes from a run in which it got another entry in the same term,
-/// and never heard that it is committed.
+/// Replica 1 leads and has committed `new`. Replica 3 is taken from another cluster, where it got a different entry
+/// with the same index and term, and never learned that the entry was committed.
 fn with_namesake(new: &[&'static str]) -> Cluster {
     let mut before = Cluster::new(3);
     before.elect(1);

@@ -112,7 +112,7 @@ fn unapplied_payloads_are_not_evicted() {
     assert!(cluster.group(1).cached_bytes() > 0);
 }
 
-/// raft-rs lists everything committed when it campaigns; payloads on disk must not matter to it.
+/// raft-rs scans the committed entries when it campaigns. That must work while their payloads are only on disk.
 #[test]
 fn raft_never_waits_for_a_payload() {
     let mut cluster = lagging();

@@ -78,7 +78,7 @@ fn several_replicas_are_swapped_in_one_joint_change() {
     assert_eq!(cluster.state(5), cluster.state(1));
 }
 
-/// raft-rs lets a removed leader keep leading, and panics when it next counts itself.
+/// raft-rs lets a removed leader keep leading, and panics when that leader next updates its own progress.
 #[test]
 fn a_removed_leader_steps_down() {
     let mut cluster = Cluster::new(3);
@@ -161,7 +161,7 @@ fn the_next_leader_leaves_a_joint_configuration() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     cluster.add_learner(1, 4);
-    // The joint change is committed and applied by the followers; its proposer vanishes before it can leave it.
+    // The followers apply the joint change. The leader disappears before it can leave the joint configuration.
     cluster.member(1).holds_apply = true;
     cluster.group(1).propose_membership(&[Promote(ReplicaId(4)), Remove(ReplicaId(3))], AssignmentNumber(0)).unwrap();
     cluster.settle();

@@ -72,7 +72,7 @@ fn unknown_entry_types_are_refused() {
     refuse(&mut cluster, unknown_step, Invalid::EntryChange);
 }
 
-/// Local message types must not come from peers. Empty ones would panic, and forwarded ones would bypass every check.
+/// Peers must not send local message types: an empty proposal panics raft-rs, and a forwarded one skips all checks.
 #[test]
 fn local_message_types_are_refused() {
     let mut cluster = follower();
@@ -106,7 +106,7 @@ fn non_contiguous_entries_are_refused() {
     refuse(&mut cluster, future, Invalid::EntryTerm { found: term + 1, before: term, message: term });
 }
 
-/// raft-rs takes term, leader and log from a replica that was never a member.
+/// Without this check, raft-rs would accept a term, a leader and entries from a replica that was never a member.
 #[test]
 fn messages_of_unknown_replicas_are_refused() {
     let mut cluster = follower();

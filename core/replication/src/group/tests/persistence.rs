@@ -26,9 +26,9 @@ fn a_single_voter_commits_only_durable_entries() {
     assert_eq!(cluster.applied(1), ["a"]);
 }
 
-/// Found by experiment: with one voter, election and first entries fall into one step, and raft-rs says that a
-/// leader's messages may be sent at once. After a crash the voter would lead the same term again, with other entries,
-/// while the learner keeps the first ones.
+/// A single voter's election and first entries are in the same `Ready`, and raft-rs says that a leader's messages may
+/// be sent at once. After a crash the voter would lead the same term again, with other entries, while the learner keeps
+/// the first ones.
 #[test]
 fn nothing_is_sent_before_the_term_is_durable() {
     let mut cluster = Cluster::with(Membership::new([ReplicaId(1)], [ReplicaId(2)]));
@@ -74,7 +74,7 @@ fn a_durable_leader_sends_entries_before_they_are_durable() {
 fn the_last_voter_waits_for_its_disk_before_it_campaigns() {
     let mut cluster = Cluster::new(2);
     cluster.elect(1);
-    // 1 proposes to remove 2, which has the entry but does not hear that it is committed; then 2 leads and commits it.
+    // Replica 1 proposes to remove 2, which gets the entry but not its commit. Then 2 leads and commits the entry.
     cluster.lost.insert(MessageType::MsgAppendResponse);
     cluster.group(1).propose_membership(&[MembershipStep::Remove(ReplicaId(2))], AssignmentNumber(0)).unwrap();
     cluster.settle();
@@ -84,7 +84,7 @@ fn the_last_voter_waits_for_its_disk_before_it_campaigns() {
     cluster.member(1).holds_apply = true;
     cluster.member(2).holds_apply = true;
     cluster.elect(2);
-    // 1 has the change durably and committed; a later entry is only in memory.
+    // On replica 1 the membership change is durable and committed, but a later entry is only in memory.
     cluster.slow_disks.insert(1);
     cluster.propose(2, "later");
     cluster.settle();
@@ -105,8 +105,8 @@ fn the_last_voter_waits_for_its_disk_before_it_campaigns() {
     assert_eq!(cluster.group(1).role(), Role::Leader);
 }
 
-/// Found by experiment: a repeated append is acknowledged in a step without records. Sent at once, it would acknowledge
-/// entries that are only in memory, and after a crash the commit index points beyond the log.
+/// raft-rs acknowledges a repeated append in a `Ready` with nothing to write. Sent at once, that response would cover
+/// unsynced entries, and after a crash the commit index would point beyond the log.
 #[test]
 fn a_repeated_append_is_acknowledged_only_when_durable() {
     let mut cluster = Cluster::new(2);
@@ -148,7 +148,7 @@ fn a_vote_is_sent_only_when_it_is_durable() {
 fn entries_in_flight_can_be_read_and_overwritten() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
-    // 1 appends alone, slowly; then it follows 2, whose entries replace its own while all are still in flight.
+    // Isolated replica 1 appends to a slow disk. New leader 2 overwrites those entries before any write is synced.
     cluster.slow_disks.insert(1);
     cluster.isolate(1);
     cluster.propose(1, "lost 1");
@@ -168,7 +168,7 @@ fn entries_in_flight_can_be_read_and_overwritten() {
     assert_eq!(cluster.applied(3), ["kept"]);
 }
 
-/// A replica whose durable log got lost must not be taken back under its id; raft-rs panics at the next heartbeat.
+/// A replica that lost its durable log must not rejoin under its old id: raft-rs would panic at a heartbeat.
 #[test]
 fn a_commit_index_beyond_the_log_is_refused() {
     let mut cluster = Cluster::new(3);

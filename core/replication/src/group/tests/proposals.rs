@@ -46,7 +46,7 @@ fn a_follower_refuses_proposals() {
     assert_eq!(cluster.delivered.len(), delivered, "nothing is forwarded");
 }
 
-/// The limit of raft-rs would never be freed, because it sees committed entries without their payloads.
+/// raft-rs's own budget for uncommitted bytes would never be freed: it sees committed entries without payloads.
 #[test]
 fn applying_entries_frees_the_proposal_budget() {
     let mut cluster = Cluster::new(3);
@@ -145,7 +145,7 @@ fn the_end_of_a_leadership_is_reported() {
     assert_ne!(cluster.group(1).log().log_term(index), term, "its place was taken");
 }
 
-/// A new leader knows what is committed only after an entry of its own term is.
+/// A new leader knows the commit index only after it has committed an entry of its own term.
 #[test]
 fn a_new_leader_does_not_know_the_commit_index_yet() {
     let mut cluster = Cluster::new(3);
@@ -178,7 +178,7 @@ fn metadata_commits_are_broadcast_at_once() {
     }
 }
 
-/// From the producer's frame to the WAL, the followers' frames and apply: one allocation.
+/// The producer's frame, the WAL write, the frames to followers and apply all share one allocation.
 #[test]
 fn a_large_payload_is_never_copied() {
     let mut cluster = Cluster::new(3);

@@ -57,7 +57,7 @@ fn reads_share_rounds() {
     assert_eq!(cluster.sent(MessageType::MsgHeartbeat), heartbeats + 2, "one to each follower");
 }
 
-/// raft-rs drops a read of a leader that has not committed in its term; here it waits.
+/// raft-rs drops a read if the leader has not yet committed in its term. `Group` queues the read instead.
 #[test]
 fn a_read_of_a_new_leader_waits_for_its_first_commit() {
     let mut cluster = Cluster::new(3);

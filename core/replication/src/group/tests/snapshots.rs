@@ -107,7 +107,7 @@ fn a_failed_transfer_is_reported_and_repeated() {
     assert_eq!(cluster.member(3).offers.len(), 1);
 }
 
-/// A snapshot whose membership does not name its receiver is refused by it and sent again, for ever.
+/// A replica refuses a snapshot whose membership does not include it, so the leader would resend it for ever.
 #[test]
 fn a_snapshot_names_its_receiver() {
     let mut cluster = Cluster::new(2);
@@ -164,7 +164,7 @@ fn replication_continues_after_a_newer_snapshot_than_announced() {
     assert_eq!(cluster.state(3), cluster.state(1), "a report that comes twice changes nothing");
 }
 
-/// The leader can then send the next entries at once.
+/// The acknowledgement lets the leader send the entries after the snapshot at once.
 #[test]
 fn a_replica_acknowledges_an_installed_snapshot() {
     let mut cluster = behind();
@@ -203,7 +203,7 @@ fn a_group_is_not_replaced_before_its_new_term_is_written() {
     assert_eq!(cluster.group(3).restart().unwrap().1.hard_state.term.0, position.term.0 + 1);
 }
 
-/// raft-rs responds with its commit index instead.
+/// For a snapshot that the log already covers, raft-rs just responds with its commit index.
 #[test]
 fn a_snapshot_that_the_log_covers_is_not_offered() {
     let mut cluster = behind();

@@ -290,7 +290,7 @@ fn each_kind_of_malformed_section_has_its_error() {
 
 #[test]
 fn undeclared_entries_are_rejected_before_allocation() {
-    // A mebibyte of two-byte entries is 50 MiB decoded; it is refused by counting.
+    // 1 MiB of two-byte entries would decode to 50 MiB, so the decoder counts them first and refuses the frame.
     let body: Vec<u8> = [0x3a, 0x00].repeat(512 << 10);
     let mut section = Vec::new();
     section.put_slice(&[0; 24]);

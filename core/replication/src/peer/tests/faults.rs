@@ -254,7 +254,8 @@ fn after_any_chaos_everything_works_again() {
         if !world.nodes.contains_key(&C) {
             world.restart(C, &[A, B, C]);
         }
-        // After false alarms, detection may take an election timeout. A stalled bulk link takes longer.
+        // Wait until broken links are detected. False alarms raise that time to as much as an election timeout, and
+        // detecting a stalled bulk link takes longer still.
         world.run_for(limits::PEER_BULK_STALL.as_millis() as u64 + 8000);
         for (from, to) in [(A, B), (B, A), (A, C), (C, A), (B, C), (C, B)] {
             assert!(world.is_up(from, to), "seed {seed}: {from} {to}");

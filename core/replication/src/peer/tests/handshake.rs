@@ -170,12 +170,12 @@ fn late_bytes_of_an_earlier_process_or_link_are_not_used() {
         door.input(Input::LinkAccepted { link });
     }
     door.frame(LINK, greeting(&hello(7)), &header(1));
-    // The same process dialled anew; its older link may still deliver.
+    // The same process dials a new link, while frames may still arrive on its old link.
     door.frame(second, greeting(&hello(8)), &header(1));
     assert_eq!(door.closes, [LINK]);
     door.frame(LINK, with_raft(FrameBuilder::new()), &header(2));
     assert_eq!(door.raft_messages(), 0);
-    // An older link that comes later.
+    // A link that was dialled before the current link, but arrives after it, is closed.
     door.frame(third, with_raft(greeting(&hello(6))), &header(1));
     assert_eq!(door.closes, [LINK, third]);
     // A new process of the peer starts its link numbers again.
@@ -262,7 +262,7 @@ fn a_restarted_node_learns_its_last_reported_wal_position() {
     world.run_for(300);
     world.kill(B, Death::Refused);
     world.run_for(1000);
-    // Its disk has lost a write that it had reported as durable.
+    // Restart B with a disk that has lost a write that B had reported as durable.
     world.start_with(identity(B, 2), &[A, B], WriteNumber(499));
     world.run_for(3000);
     let lost = world.take_events(B).into_iter().find_map(|(_, event)| match event {

@@ -58,7 +58,7 @@ struct Connection {
     from_boot: BootNumber,
     to: NodeId,
     link: LinkId,
-    /// The link as the receiver names it, once it was accepted.
+    /// The link's id at the receiving node, once that node has accepted the connection.
     accepted: Option<LinkId>,
     open: bool,
 }

@@ -241,7 +241,7 @@ fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
     assert_eq!(pair.deliver(&slow, reply), None);
 }
 
-/// Otherwise several transfers would fill a slow link with late responses, and none would progress.
+/// With a fixed size, several transfers would fill a slow link with late responses, and none would progress.
 #[test]
 fn timeouts_shrink_the_response_size() {
     let mut pair = Pair::new(2000, b"");
@@ -291,7 +291,7 @@ fn a_transfer_resumes_with_a_new_leader() {
     let reply = pair.reply(next.ask);
     pair.deliver(&next, reply);
 
-    // The first leader returns during the image transfer, so the other's snapshot is dropped.
+    // The first leader is re-elected during the image transfer, so the second leader's snapshot is dropped.
     while pair.order().last() != Some(&"image") {
         pair.step();
     }
@@ -352,7 +352,8 @@ fn nothing_is_fetched_while_there_is_no_room_or_faster_than_allowed() {
     assert!(fetched >= 19 * MIB && fetched <= allowed, "{fetched} of {allowed}");
 }
 
-/// The batches came from a leader that had applied more; without this replica the new one cannot apply them.
+/// The stored batches came from a former leader that had applied more. The new leader needs this replica in its quorum
+/// to apply as much, so the receiver must accept its shorter snapshot.
 #[test]
 fn a_snapshot_may_end_before_the_stored_batches() {
     let mut pair = Pair::new(20, b"");
@@ -433,7 +434,7 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     }
     assert_eq!(pair.now.since(start), TRANSFER_REPORT);
 
-    // A later commit shows that the leader knows of the switch.
+    // A commit index beyond the snapshot shows that the leader knows that the snapshot is installed.
     let mut pair = Pair::new(1, b"");
     pair.run_until_complete();
     let position = pair.receiver.complete().head.position;

@@ -11,11 +11,11 @@ use crate::coordinator::group::{
 };
 
 record! {
-    /// Names each commit by its log index, so that a newer commit survives.
+    /// The offsets to expire. Each carries the log index of its commit, so an offset committed again since survives.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct ExpireOffsets {
         pub seen: Vec<ExpiredOffset>,
-        /// Set for expiry by age: a member that has joined since may need the offsets.
+        /// For expiry by age: the command is ignored if the group has changed, as a new member may need the offsets.
         pub unless_changed: Option<ExpectedState>,
     }
 
@@ -36,7 +36,7 @@ record! {
 
 impl ExpireOffsets {
     pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
-        // If the transaction aborts, the consumer goes back to the committed offset.
+        // Keep offsets that an open transaction would overwrite: if it aborts, the consumer resumes from them.
         let pending = if planted!(OffsetExpiresWhilePending) { Vec::new() } else { state.pending.of(group) };
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
         let as_seen = |group: &&mut ClassicGroup| {

@@ -93,7 +93,7 @@ impl Join {
             return Ok(Some(GroupReply::Joined(joined)));
         }
         if group.phase != Phase::PreparingRebalance {
-            // The leader may be assigning work to the old id at this moment.
+            // The group leader may be assigning partitions to the old member id right now, so restart the rebalance.
             group.prepare_rebalance(out);
             group.members.get_mut(&id).expect("it was just inserted").place = RebalanceStep::Joined(at.waiter);
         }

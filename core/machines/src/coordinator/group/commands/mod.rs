@@ -1,7 +1,7 @@
 //! The commands of the group coordinator: one file each, with its fields and its apply function.
 //!
-//! All commands that reach a coordinator in one turn form one entry, each with the token of its request. Their kinds
-//! and bytes are on every node's disk: after a release, a change needs a new feature level.
+//! All commands that reach a coordinator in one event loop turn form one entry, each with the token of its request.
+//! Their encoding is on every node's disk: after a release, a change needs a new feature level.
 
 mod commit_offsets;
 mod complete_join;
@@ -84,7 +84,7 @@ pub(super) struct ApplyContext {
 /// The immediate response; `Ok(None)` if the response is sent separately, perhaps by a later command.
 type Verdict = Result<Option<GroupReply>, Refusal>;
 
-/// Marks a user id before the action. No [`Action`] may have this tag.
+/// In an encoded command, this tag means that a user id precedes the action. No [`Action`] may use it.
 const USER_TAG: u8 = 13;
 
 impl Codec for GroupCommand {
@@ -166,7 +166,7 @@ impl GroupCommand {
 fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action: &Action) -> bool {
     let (growth, group_max) = match action {
         Action::Join(join) => (join.growth(state.get(name)), GROUP_MEMBERS_BYTES_MAX),
-        // A group at its size limit still gets its assignments, which fit into one request.
+        // Allow one request's size beyond the limit, so that a full group can still store its assignments.
         Action::Sync(sync) => (
             sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum(),
             GROUP_MEMBERS_BYTES_MAX + SMALL_FRAME_BYTES_MAX,

@@ -66,8 +66,8 @@ impl Coordinator {
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
         assert_eq!(GroupsState::restore_image(&image).as_ref(), Ok(&self.state));
-        // The image also holds a level, a count of groups, a time and two empty lists of transactions. The flag byte of
-        // a missing owner is not counted either.
+        // `bytes` excludes the snapshot's 21 fixed bytes (feature level, group count, time, two empty transaction
+        // lists) and one flag byte per group without an owner.
         let unowned = self.state.iter().filter(|(_, group)| group.owner.is_none());
         assert_eq!(self.state.bytes(), image.len() - 21 - unowned.count());
         self.index

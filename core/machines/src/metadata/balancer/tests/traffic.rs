@@ -145,7 +145,7 @@ proptest! {
         });
         let peak = |cluster: &Cluster| cluster.traffic().iter().zip(&capacities).map(|(rate, capacity)| rate * 200 / u64::from(*capacity)).max();
         let before = peak(&cluster);
-        // Each round outlasts all pauses.
+        // Rounds are eight days apart, longer than all of the balancer's cooldowns.
         for round in 1..=12 {
             cluster.settle();
             cluster.now = Wall(round * 8 * DAY_MS);

@@ -8,7 +8,8 @@ const FOLLOWER: ReplicaId = ReplicaId(2);
 const BATCHES: u64 = 2000;
 const ROUND_TRIP: Duration = Duration::from_millis(10);
 
-/// Runs a move; `follower` maps the leader's reply to its own. Returns the time and the requests to the leader.
+/// Runs a move, and returns its duration and the number of requests to the leader. `follower` turns the reply that the
+/// leader would give into the follower's reply.
 fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize) {
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
