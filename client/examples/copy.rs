@@ -46,7 +46,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
     const RECORDS: usize = 5000;
 
     #[tokio::test]
@@ -63,7 +63,7 @@ mod tests {
             let written = async { while uncommitted.next().await.unwrap().unwrap().text().unwrap() != stop_at {} };
             tokio::select! {
                 result = run(&copier, "in", "out", "copier-1") => panic!("the copier ended: {result:?}"),
-                result = timeout(PATIENCE, written) => result?,
+                result = timeout(WAIT_MAX, written) => result?,
             }
             if stop_at == "RECORD 1500" {
                 cluster.kill(cluster.leader("out", 0).await?);
@@ -79,7 +79,7 @@ mod tests {
         };
         tokio::select! {
             result = run(&kauri, "in", "out", "copier-1") => panic!("the copier ended: {result:?}"),
-            result = timeout(PATIENCE, read) => Ok(result?),
+            result = timeout(WAIT_MAX, read) => Ok(result?),
         }
     }
 }

@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
 
     /// Makes a statement fail until `DROP TRIGGER crash`, as if the process had ended there.
     fn crash_before(database: &Connection, statement: &str) -> Result<()> {
@@ -134,7 +134,7 @@ mod tests {
 
         let mut events = kauri.subscribe(TOPIC).await?;
         for (index, cents) in ["100", "100", "100", "100", "5"].into_iter().enumerate() {
-            let event = timeout(PATIENCE, events.next()).await?.unwrap()?;
+            let event = timeout(WAIT_MAX, events.next()).await?.unwrap()?;
             assert_eq!(event.text()?, cents);
             if index == 4 {
                 crash_before(&billing, "INSERT ON debts")?;

@@ -75,7 +75,7 @@ impl Caller {
         Ok((caller, receiving))
     }
 
-    async fn call(&self, request: &str, patience: Duration) -> Result<Record> {
+    async fn call(&self, request: &str, wait_max: Duration) -> Result<Record> {
         let id = Bytes::from(Uuid::new_v4().to_string());
         let (sender, reply) = oneshot::channel();
         // Register the call before sending: the reply may arrive before the request is acknowledged.
@@ -85,7 +85,7 @@ impl Caller {
             self.kauri.send(REQUESTS, request).header(ID, &id).await?;
             Ok(reply.await?)
         };
-        timeout(patience, exchange).await.map_err(|_| "no reply in time; the request may still be served")?
+        timeout(wait_max, exchange).await.map_err(|_| "no reply in time; the request may still be served")?
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn concurrent_calls_get_their_own_replies_while_a_node_dies() -> Result<()> {
@@ -112,12 +112,12 @@ mod tests {
         let connect = || kauri_client::connect(cluster.bootstrap());
         let callers = [Caller::start(connect().await?).await?.0, Caller::start(connect().await?).await?.0];
         tokio::spawn(serve(connect().await?));
-        assert_eq!(callers[0].call("first", PATIENCE).await?.text()?, "FIRST");
+        assert_eq!(callers[0].call("first", WAIT_MAX).await?.text()?, "FIRST");
         let leader = cluster.leader(REPLIES, 0).await?;
 
         let call = |number: usize| {
             let caller = callers[number % 2].clone();
-            tokio::spawn(async move { caller.call(&format!("call {number}"), PATIENCE).await })
+            tokio::spawn(async move { caller.call(&format!("call {number}"), WAIT_MAX).await })
         };
         let calls: Vec<_> = (0..40).map(call).collect();
         for (number, call) in calls.into_iter().enumerate() {
@@ -136,7 +136,7 @@ mod tests {
         assert!(caller.waiting.lock().unwrap().is_empty());
 
         tokio::spawn(serve(kauri.clone()));
-        assert_eq!(caller.call("next", PATIENCE).await?.text()?, "NEXT");
+        assert_eq!(caller.call("next", WAIT_MAX).await?.text()?, "NEXT");
         assert_eq!(kauri.subscribe(REPLIES).await?.next().await.unwrap()?.text()?, "EARLY");
         Ok(())
     }

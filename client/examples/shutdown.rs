@@ -119,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
     /// An environment variable that is set only in the child process, to its grace period.
     const GRACE_VARIABLE: &str = "POD_GRACE_SECONDS";
 
@@ -134,7 +134,7 @@ mod tests {
             .stdout(Stdio::null())
             .kill_on_drop(true)
             .spawn()?;
-        let started = timeout(PATIENCE, kauri.subscribe("started").await?.next()).await?.unwrap()?;
+        let started = timeout(WAIT_MAX, kauri.subscribe("started").await?.next()).await?.unwrap()?;
         Ok((pod, started.text()?.to_owned()))
     }
 
@@ -183,13 +183,13 @@ mod tests {
         // As in a rolling update, the successor starts first.
         let mut successor = kauri.subscribe(TOPIC).group(GROUP).await?;
         terminate(&pod).await?;
-        timeout(PATIENCE, async { while probe(&address).await != "HTTP/1.1 503 Service Unavailable" {} }).await?;
+        timeout(WAIT_MAX, async { while probe(&address).await != "HTTP/1.1 503 Service Unavailable" {} }).await?;
         kauri.send("finish", "now").await?;
 
         assert!(timeout(GRACE, pod.wait()).await??.success());
-        assert_eq!(timeout(PATIENCE, kauri.subscribe("finished").await?.next()).await?.unwrap()?.text()?, "first");
+        assert_eq!(timeout(WAIT_MAX, kauri.subscribe("finished").await?.next()).await?.unwrap()?.text()?, "first");
         assert!(kauri.admin().describe_group(GROUP).await?.members.iter().all(|member| member.id != pod_member));
-        assert_eq!(timeout(PATIENCE, successor.next()).await?.unwrap()?.text()?, "second");
+        assert_eq!(timeout(WAIT_MAX, successor.next()).await?.unwrap()?.text()?, "second");
         Ok(())
     }
 

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     type TestResult = Result<(), Box<dyn std::error::Error>>;
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn a_loaded_table_holds_every_acknowledged_change_after_compaction_and_the_loss_of_a_node() -> TestResult {
@@ -97,7 +97,7 @@ mod tests {
             while kauri.subscribe(TOPIC).partitions([0]).await?.next().await.unwrap()?.offset == 0 {}
             Ok::<_, Error>(())
         };
-        timeout(PATIENCE, compacted).await??;
+        timeout(WAIT_MAX, compacted).await??;
 
         // This partition ends with a transaction marker, which consumers never see.
         let mut transactions = kauri.transactions("pricing").await?;
@@ -107,11 +107,11 @@ mod tests {
         expected.insert("apples".into(), "7".into());
 
         cluster.kill(cluster.leader(TOPIC, 0).await?);
-        let mut table = timeout(PATIENCE, Table::load(&kauri)).await??;
+        let mut table = timeout(WAIT_MAX, Table::load(&kauri)).await??;
         assert_eq!(table.rows, expected);
 
         kauri.send(TOPIC, Payload::NULL).key("apples").await?;
-        timeout(PATIENCE, table.apply_next()).await??;
+        timeout(WAIT_MAX, table.apply_next()).await??;
         assert_eq!(table.rows.get("apples".as_bytes()), None);
         Ok(())
     }
@@ -124,13 +124,13 @@ mod tests {
         let mut transactions = kauri.transactions("pricing").await?;
         let mut transaction = transactions.begin().await?;
         transaction.send(TOPIC, "0").key("pears").partition(0).await?;
-        timeout(PATIENCE, kauri.subscribe(TOPIC).read_uncommitted().await?.next()).await?;
+        timeout(WAIT_MAX, kauri.subscribe(TOPIC).read_uncommitted().await?.next()).await?;
         kauri.send(TOPIC, "7").key("apples").partition(0).await?;
 
         let mut loading = std::pin::pin!(Table::load(&kauri));
         assert!(timeout(Duration::from_millis(500), &mut loading).await.is_err(), "it is ready without the apples");
         transaction.abort().await?;
-        assert_eq!(timeout(PATIENCE, loading).await??.rows, [("apples".into(), "7".into())].into());
+        assert_eq!(timeout(WAIT_MAX, loading).await??.rows, [("apples".into(), "7".into())].into());
         Ok(())
     }
 }

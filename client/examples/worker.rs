@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     type TestResult = Result<(), Box<dyn std::error::Error>>;
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const WAIT_MAX: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn failed_jobs_are_retried_and_then_become_dead_letters_while_a_node_dies() -> TestResult {
@@ -111,7 +111,7 @@ mod tests {
         };
         tokio::select! {
             result = run(&kauri, work) => panic!("the worker ended: {result:?}"),
-            result = timeout(PATIENCE, read) => result?,
+            result = timeout(WAIT_MAX, read) => result?,
         }
         assert_eq!(attempts, [&["flaky"; 3][..], &["hopeless"; 5], &["good", "malformed"]].concat());
         Ok(())
@@ -125,7 +125,7 @@ mod tests {
         kauri.send_all(JOBS, [cluster.address(1), "malformed".to_owned(), cluster.address(1)]).await?;
 
         let worker = kauri_client::connect(cluster.bootstrap()).await?;
-        let error = timeout(PATIENCE, run(&worker, check_address)).await?.unwrap_err();
+        let error = timeout(WAIT_MAX, run(&worker, check_address)).await?.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidRecord);
         worker.close().await?;
         assert_eq!(kauri.admin().group_offsets(GROUP).await?, [((JOBS.into(), 0), 1)].into());

@@ -153,15 +153,15 @@ impl Connection {
         (version >= ours.min && version >= theirs.min).then_some(version)
     }
 
-    /// Encodes a request. `expects_answer` is false for Produce with `acks=0`, which has no response.
-    pub fn send(&mut self, call: CallId, request: &Request, expects_answer: bool) -> Result<Vec<Bytes>, SendError> {
+    /// Encodes a request. `expects_response` is false for Produce with `acks=0`, which has no response.
+    pub fn send(&mut self, call: CallId, request: &Request, expects_response: bool) -> Result<Vec<Bytes>, SendError> {
         let api = request.api_key();
         let version = self.version(api).ok_or(SendError::Unsupported(api))?;
         let older = older_form(request, version);
         let request = older.as_ref().unwrap_or(request);
         let frame =
             self.encode(request, version, Some(call)).map_err(|error| SendError::Inexpressible(error.to_string()))?;
-        if !expects_answer {
+        if !expects_response {
             self.waiting.pop_back();
         }
         Ok(frame)

@@ -114,15 +114,15 @@ impl Node {
 impl Topic {
     fn new(topic: MetadataResponseTopic, before: Option<Self>) -> Self {
         let mut partitions = before.map(|before| before.partitions).unwrap_or_default();
-        for answer in topic.partitions {
+        for response in topic.partitions {
             let partition = Partition {
-                leader: Some(answer.leader_id).filter(|id| *id >= 0),
-                leader_epoch: answer.leader_epoch,
-                replicas: answer.replica_nodes,
-                in_sync: answer.isr_nodes,
+                leader: Some(response.leader_id).filter(|id| *id >= 0),
+                leader_epoch: response.leader_epoch,
+                replicas: response.replica_nodes,
+                in_sync: response.isr_nodes,
             };
-            let known = partitions.entry(answer.partition_index).or_insert_with(|| partition.clone());
-            if answer.leader_epoch < 0 || answer.leader_epoch >= known.leader_epoch {
+            let known = partitions.entry(response.partition_index).or_insert_with(|| partition.clone());
+            if response.leader_epoch < 0 || response.leader_epoch >= known.leader_epoch {
                 *known = partition;
             }
         }

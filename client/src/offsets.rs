@@ -240,16 +240,16 @@ impl Offsets {
     }
 
     fn take_response(&mut self, now: Now, cluster: &mut Cluster, ids: &[SearchId], response: ListOffsetsResponse) {
-        let mut answers: BTreeMap<(Str, i32), ListOffsetsPartitionResponse> = BTreeMap::new();
+        let mut responses: BTreeMap<(Str, i32), ListOffsetsPartitionResponse> = BTreeMap::new();
         for topic in response.topics {
             for partition in topic.partitions {
-                answers.insert((topic.name.clone(), partition.partition_index), partition);
+                responses.insert((topic.name.clone(), partition.partition_index), partition);
             }
         }
         for &id in ids {
             // The search may have been cancelled or timed out.
             let Some(search) = self.searches.get(&id) else { continue };
-            let Some(answer) = answers.get(&(search.topic.clone(), search.partition)) else {
+            let Some(answer) = responses.get(&(search.topic.clone(), search.partition)) else {
                 self.try_again(now, id, "the broker left the partition out".to_owned());
                 continue;
             };

@@ -103,7 +103,7 @@ pub enum AccessError {
 
 impl AccessError {
     /// Whether the error is inferred from a closed connection, which a broker restart also causes. See
-    /// [`ClusterConfig::hang_up_patience`](crate::cluster::ClusterConfig::hang_up_patience).
+    /// [`ClusterConfig::hang_up_timeout`](crate::cluster::ClusterConfig::hang_up_patience).
     pub fn is_guess(&self) -> bool {
         matches!(self, Self::MayExpectTls | Self::MayExpectLogin | Self::MayExpectPlaintext)
     }

@@ -22,7 +22,7 @@ use kauri_protocol::{
     },
 };
 
-use crate::patience::until;
+use crate::polling::until;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -54,9 +54,9 @@ impl Connection {
         let mut reader = Reader::new(self.read_frame()?);
         let header = ResponseHeader::decode(&mut reader, M::API.key, version).map_err(io::Error::other)?;
         assert_eq!(header.correlation_id, self.correlation, "answers come in the order of requests");
-        let answer = M::Response::decode(&mut reader, version).map_err(io::Error::other)?;
+        let response = M::Response::decode(&mut reader, version).map_err(io::Error::other)?;
         reader.finish().map_err(io::Error::other)?;
-        Ok(answer)
+        Ok(response)
     }
 
     /// The next frame, without its length.
@@ -85,15 +85,15 @@ pub fn metadata(connection: &mut Connection, topics: &[&str]) -> io::Result<Meta
 #[derive(Debug)]
 pub struct Client {
     bootstrap: Vec<String>,
-    patience: Duration,
+    wait_max: Duration,
     connections: BTreeMap<String, Connection>,
     leaders: BTreeMap<(String, i32), String>,
 }
 
 impl Client {
-    pub fn new(bootstrap: &str, patience: Duration) -> Self {
+    pub fn new(bootstrap: &str, wait_max: Duration) -> Self {
         let bootstrap = bootstrap.split(',').map(str::to_owned).collect();
-        Self { bootstrap, patience, connections: BTreeMap::new(), leaders: BTreeMap::new() }
+        Self { bootstrap, wait_max, connections: BTreeMap::new(), leaders: BTreeMap::new() }
     }
 
     /// Creates a topic and waits until every partition has a leader.
@@ -116,12 +116,12 @@ impl Client {
             }],
             ..CreateTopicsRequest::default()
         };
-        until(&format!("topic {topic} created"), self.patience, || {
+        until(&format!("topic {topic} created"), self.wait_max, || {
             let controller = self.any(|connection| metadata(connection, &[]))?;
             let address = controller.brokers.iter().find(|broker| broker.node_id == controller.controller_id)?;
             let address = format!("{}:{}", address.host, address.port);
-            let answer = self.at(&address, |connection| connection.call(&request, 7))?;
-            let code = answer.topics.first()?.error_code;
+            let response = self.at(&address, |connection| connection.call(&request, 7))?;
+            let code = response.topics.first()?.error_code;
             (code == ErrorCode::None || code == ErrorCode::TopicAlreadyExists).then_some(())
         });
         for partition in 0..partitions {
@@ -131,7 +131,7 @@ impl Client {
 
     /// The partition's leader, from fresh metadata.
     pub fn leader_id(&mut self, topic: &str, partition: i32) -> i32 {
-        until(&format!("a leader of {topic}-{partition}"), self.patience, || {
+        until(&format!("a leader of {topic}-{partition}"), self.wait_max, || {
             let metadata = self.any(|connection| metadata(connection, &[topic]))?;
             let found = metadata.topics.first()?.partitions.iter().find(|found| found.partition_index == partition)?;
             (found.leader_id >= 0).then_some(found.leader_id)
@@ -141,9 +141,9 @@ impl Client {
     /// The group's coordinator, from a new FindCoordinator request.
     pub fn coordinator_id(&mut self, group: &str) -> i32 {
         let request = FindCoordinatorRequest { coordinator_keys: vec![group.into()], ..Default::default() };
-        until(&format!("a coordinator of {group}"), self.patience, || {
-            let answer = self.any(|connection| connection.call(&request, 4))?;
-            answer.coordinators.first().filter(|it| it.error_code.is_ok()).map(|it| it.node_id)
+        until(&format!("a coordinator of {group}"), self.wait_max, || {
+            let response = self.any(|connection| connection.call(&request, 4))?;
+            response.coordinators.first().filter(|it| it.error_code.is_ok()).map(|it| it.node_id)
         })
     }
 
@@ -162,11 +162,11 @@ impl Client {
             topic_data: vec![TopicProduceData { name: topic.into(), partition_data: vec![data], ..Default::default() }],
             ..ProduceRequest::default()
         };
-        until(&format!("a batch in {topic}-{partition}"), self.patience, || {
-            let answer = self.at_leader(topic, partition, |connection| connection.call(&request, 9))?;
-            let answer = &answer.responses.first()?.partition_responses.first()?;
-            match answer.error_code {
-                ErrorCode::None => Some(Ok(answer.base_offset)),
+        until(&format!("a batch in {topic}-{partition}"), self.wait_max, || {
+            let response = self.at_leader(topic, partition, |connection| connection.call(&request, 9))?;
+            let response = &response.responses.first()?.partition_responses.first()?;
+            match response.error_code {
+                ErrorCode::None => Some(Ok(response.base_offset)),
                 code if code.is_retriable() => {
                     self.leaders.remove(&(topic.to_owned(), partition));
                     None
@@ -188,11 +188,13 @@ impl Client {
             }],
             ..FetchRequest::default()
         };
-        until(&format!("an answer about {topic}-{partition}"), self.patience, || {
-            let answer = self.at_leader(topic, partition, |connection| connection.call(&request, 12))?;
-            let answer = &answer.responses.first()?.partitions.first()?;
-            match answer.error_code {
-                ErrorCode::None => Some(answer.records.as_ref().map_or_else(Bytes::new, |records| records.to_bytes())),
+        until(&format!("an answer about {topic}-{partition}"), self.wait_max, || {
+            let response = self.at_leader(topic, partition, |connection| connection.call(&request, 12))?;
+            let response = &response.responses.first()?.partitions.first()?;
+            match response.error_code {
+                ErrorCode::None => {
+                    Some(response.records.as_ref().map_or_else(Bytes::new, |records| records.to_bytes()))
+                }
                 code if code.is_retriable() => {
                     self.leaders.remove(&(topic.to_owned(), partition));
                     None
@@ -210,19 +212,19 @@ impl Client {
             topics: vec![ListOffsetsTopic { name: topic.into(), partitions: vec![asked] }],
             ..ListOffsetsRequest::default()
         };
-        until(&format!("the end of {topic}-{partition}"), self.patience, || {
-            let answer = self.at_leader(topic, partition, |connection| connection.call(&request, 6))?;
-            let answer = &answer.topics.first()?.partitions.first()?;
-            if answer.error_code != ErrorCode::None {
+        until(&format!("the end of {topic}-{partition}"), self.wait_max, || {
+            let response = self.at_leader(topic, partition, |connection| connection.call(&request, 6))?;
+            let response = &response.topics.first()?.partitions.first()?;
+            if response.error_code != ErrorCode::None {
                 assert!(
-                    answer.error_code.is_retriable(),
+                    response.error_code.is_retriable(),
                     "no end of {topic}-{partition}: {}",
-                    answer.error_code.name()
+                    response.error_code.name()
                 );
                 self.leaders.remove(&(topic.to_owned(), partition));
                 return None;
             }
-            Some(answer.offset)
+            Some(response.offset)
         })
     }
 
@@ -231,7 +233,7 @@ impl Client {
         if let Some(address) = self.leaders.get(&known) {
             return address.clone();
         }
-        until(&format!("a leader of {topic}-{partition}"), self.patience, || {
+        until(&format!("a leader of {topic}-{partition}"), self.wait_max, || {
             let metadata = self.any(|connection| metadata(connection, &[topic]))?;
             // Cache the leaders of all partitions. An entry is refreshed only when it turns out to be stale.
             for found in &metadata.topics.first()?.partitions {
@@ -251,11 +253,11 @@ impl Client {
         call: impl FnOnce(&mut Connection) -> io::Result<T>,
     ) -> Option<T> {
         let address = self.leader(topic, partition);
-        let answer = self.at(&address, call);
-        if answer.is_none() {
+        let response = self.at(&address, call);
+        if response.is_none() {
             self.leaders.remove(&(topic.to_owned(), partition));
         }
-        answer
+        response
     }
 
     /// Tries the bootstrap nodes in turn until one responds.
@@ -269,8 +271,8 @@ impl Client {
             Some(connection) => connection,
             None => Connection::open(address).ok()?,
         };
-        let answer = call(&mut connection).ok()?;
+        let response = call(&mut connection).ok()?;
         self.connections.insert(address.to_owned(), connection);
-        Some(answer)
+        Some(response)
     }
 }

@@ -7,7 +7,7 @@
 
 pub mod cluster;
 pub mod kafka;
-pub mod patience;
+pub mod polling;
 mod process;
 pub mod rate;
 pub mod scenario;

@@ -96,10 +96,14 @@ impl Call {
         self.redirect = Some(node);
     }
 
-    /// Fails with a hint if `error` is `of_repeat`, the code for a duplicate, and an earlier attempt may have
-    /// succeeded.
-    pub(super) fn check_repeat(&self, error: ErrorCode, of_repeat: ErrorCode, effect: &str) -> Result<(), Failure> {
-        if self.is_uncertain && error == of_repeat {
+    /// Fails with a hint if `error` equals `duplicate_error` and an earlier attempt may have succeeded.
+    pub(super) fn check_repeat(
+        &self,
+        error: ErrorCode,
+        duplicate_error: ErrorCode,
+        effect: &str,
+    ) -> Result<(), Failure> {
+        if self.is_uncertain && error == duplicate_error {
             let message = Some(format!("an earlier attempt of this call may have {effect}").into());
             return Err(Failure::Final(AdminError::Refused { error, message }));
         }

@@ -119,7 +119,7 @@ impl Dispatcher {
     }
 
     fn take_responses(&mut self, now: Now) {
-        while let Some((call, outcome)) = self.cluster.next_answer() {
+        while let Some((call, outcome)) = self.cluster.next_response() {
             if let Some(reply) = self.sent.remove(&call) {
                 drop(reply.send(Ok((call, outcome))));
             } else if let Some(outcome) = self.offsets.take_answer(now, &mut self.cluster, call, outcome) {

@@ -160,7 +160,7 @@ impl Cluster {
         self.lose(now, id, &error.to_string());
         if error.is_guess() {
             let waited = now.monotonic.since(*self.first_hang_up.get_or_insert(now.monotonic));
-            if self.was_answered || self.config.hang_up_patience.is_none_or(|patience| waited < patience) {
+            if self.was_answered || self.config.hang_up_timeout.is_none_or(|wait_max| waited < wait_max) {
                 return;
             }
         }

@@ -90,7 +90,7 @@ pub struct ClusterConfig {
     /// How long brokers may keep closing all connections before calls fail with [the likely
     /// cause](AccessError::is_guess), missing TLS or login. A stopping broker closes connections too, hence the wait.
     /// With `None`, calls run into their timeouts, whose errors name that cause.
-    pub hang_up_patience: Option<Duration>,
+    pub hang_up_timeout: Option<Duration>,
 }
 
 impl ClusterConfig {
@@ -106,7 +106,7 @@ impl ClusterConfig {
             metadata_pause: Duration::from_millis(50),
             tls: None,
             login: None,
-            hang_up_patience: None,
+            hang_up_timeout: None,
         }
     }
 }
@@ -172,7 +172,7 @@ struct Call {
 
 #[derive(Debug)]
 enum CallState {
-    Queued { route: Route, request: Box<Request>, expects_answer: bool },
+    Queued { route: Route, request: Box<Request>, expects_response: bool },
     Sent(ConnectionId),
 }
 
@@ -363,7 +363,7 @@ impl Cluster {
         self.metadata.learn_nodes(&[endpoint]);
     }
 
-    /// Whether [`Cluster::next_answer`] would return an outcome.
+    /// Whether [`Cluster::next_response`] would return an outcome.
     pub(crate) fn has_answers(&self) -> bool {
         !self.answers.is_empty()
     }
@@ -383,19 +383,19 @@ impl Cluster {
     }
 
     fn enqueue(&mut self, now: Now, route: Route, request: Request, timeout: Duration) -> CallId {
-        let expects_answer = !matches!(&request, Request::Produce(produce) if produce.acks == 0);
+        let expects_response = !matches!(&request, Request::Produce(produce) if produce.acks == 0);
         let id = CallId(self.next_call);
         self.next_call += 1;
         let deadline = now.monotonic + timeout;
         let request = Box::new(request);
-        self.calls.insert(id, Call { deadline, state: CallState::Queued { route, request, expects_answer } });
+        self.calls.insert(id, Call { deadline, state: CallState::Queued { route, request, expects_response } });
         self.deadlines.insert((deadline, id));
         self.queued.push_back(id);
         id
     }
 
     /// The next finished call, in completion order. Omits Produce requests that were sent with `acks=0`.
-    pub fn next_answer(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
+    pub fn next_response(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
         self.answers.pop_front()
     }
 
@@ -670,17 +670,17 @@ impl Cluster {
                 continue;
             };
             let call = self.calls.get_mut(&id).expect("a queued call is not answered");
-            let CallState::Queued { request, expects_answer, .. } =
+            let CallState::Queued { request, expects_response, .. } =
                 std::mem::replace(&mut call.state, CallState::Sent(connection))
             else {
                 unreachable!("a sent call is not queued")
             };
             let link = self.links.get_mut(&connection).expect("it was just found");
             link.before_request(now.monotonic);
-            match link.connection.send(id, &request, expects_answer) {
+            match link.connection.send(id, &request, expects_response) {
                 Ok(slices) => {
                     effects.sends.push(Send { connection, slices });
-                    if !expects_answer {
+                    if !expects_response {
                         let call = self.calls.remove(&id).expect("it was just sent");
                         self.deadlines.remove(&(call.deadline, id));
                     }

@@ -32,9 +32,9 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    pub(crate) fn new(now: Now, config: ClusterConfig, patience: Duration) -> Self {
+    pub(crate) fn new(now: Now, config: ClusterConfig, wait_max: Duration) -> Self {
         let attempts = u32::try_from(config.bootstrap.len() + 2).unwrap_or(u32::MAX);
-        let retry_until = now.monotonic + patience;
+        let retry_until = now.monotonic + wait_max;
         let deadline = retry_until + config.connect_timeout.saturating_mul(attempts);
         Self { cluster: Cluster::new(config), retry_until, deadline, result: None }
     }

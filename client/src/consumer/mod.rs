@@ -5,10 +5,10 @@
 //! committed; [`group`](crate::group) does both.
 
 mod config;
+mod fetch_size;
 mod followers;
 mod partition;
 mod record;
-mod restraint;
 mod session;
 
 use std::{
@@ -27,9 +27,9 @@ pub use self::{
     record::{ConsumeError, ConsumedBatch, ConsumedRecord, Failing, PartitionError},
 };
 use self::{
+    fetch_size::FetchSizeLimit,
     followers::Followers,
     partition::{Next, Partition, State},
-    restraint::FetchSizeLimit,
     session::{FetchParameters, FetchSession, TopicPartition},
 };
 use crate::{
@@ -144,7 +144,7 @@ impl Consumer {
     }
 
     /// The next outcome of a call made through `cluster_mut`.
-    pub(crate) fn next_answer(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
+    pub(crate) fn next_response(&mut self) -> Option<(CallId, Result<Response, CallError>)> {
         self.others.pop_front()
     }
 
@@ -340,13 +340,13 @@ impl Consumer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
-        self.take_answers(now);
+        self.take_responses(now);
         self.report_missing();
         self.search_starts(now);
         self.offsets.poll(now, &mut self.cluster);
         self.fetch(now);
         self.cluster.poll(now, effects);
-        self.take_answers(now);
+        self.take_responses(now);
         self.changed = false;
     }
 
@@ -569,8 +569,8 @@ impl Consumer {
         }
     }
 
-    fn take_answers(&mut self, now: Now) {
-        while let Some((call, answer)) = self.cluster.next_answer() {
+    fn take_responses(&mut self, now: Now) {
+        while let Some((call, answer)) = self.cluster.next_response() {
             let Some(answer) = self.offsets.take_answer(now, &mut self.cluster, call, answer) else { continue };
             let mut brokers = self.brokers.values_mut();
             let asked = brokers.find(|broker| broker.fetch.as_ref().is_some_and(|fetch| fetch.call == call));
@@ -674,22 +674,22 @@ impl Consumer {
         }
     }
 
-    fn take_partition(&mut self, now: Now, place: &TopicPartition, answer: FetchPartitionData, is_follower: bool) {
+    fn take_partition(&mut self, now: Now, place: &TopicPartition, response: FetchPartitionData, is_follower: bool) {
         let partition = self.partitions.get_mut(place).expect("the caller looked");
-        if answer.error_code.is_error() {
+        if response.error_code.is_error() {
             self.followers.leave(place);
         }
-        match answer.error_code {
+        match response.error_code {
             ErrorCode::None => {
                 partition.succeeded();
-                partition.take_ends(&answer, &self.config);
-                if answer.preferred_read_replica >= 0
+                partition.take_ends(&response, &self.config);
+                if response.preferred_read_replica >= 0
                     && let Some(leading) = self.cluster.metadata().leading(&place.0, place.1)
                 {
-                    self.followers.redirect(now.monotonic, place, leading, answer.preferred_read_replica);
+                    self.followers.redirect(now.monotonic, place, leading, response.preferred_read_replica);
                 }
-                let records = answer.records.unwrap_or_default().to_bytes();
-                match partition.push(records, answer.aborted_transactions.unwrap_or_default()) {
+                let records = response.records.unwrap_or_default().to_bytes();
+                match partition.push(records, response.aborted_transactions.unwrap_or_default()) {
                     Ok(true) => self.arrivals.push_back((place.clone(), partition.generation)),
                     Ok(false) => {}
                     Err(error) => self.stop(place, error),
@@ -714,7 +714,7 @@ impl Consumer {
             }
             error if error.is_retriable() => {
                 partition.failed(now, error.to_string());
-                let hint = &answer.current_leader;
+                let hint = &response.current_leader;
                 if !self.cluster.learn_leader(&place.0, place.1, hint, &[]) {
                     partition.back_off(now, &self.config);
                     self.cluster.refresh_metadata();

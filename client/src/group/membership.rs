@@ -267,21 +267,21 @@ impl Membership {
         let reach =
             if step == Step::Leave || self.identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
         let Some(target) = reach(coordinator, now, cluster) else { return Ok(()) };
-        let patience = cluster.config().request_timeout;
+        let wait_max = cluster.config().request_timeout;
         let (request, timeout) = match step {
             Step::Join => {
                 let request = self.join(config, owned.expect("it may join")()).map_err(inexpressible)?;
                 self.topics.clone_from(&config.topics);
                 (self.identity.joins, self.repeats_join) = (true, false);
                 // Time out and rejoin before a long rebalance ends, or a dead connection would go unnoticed.
-                (request, patience.max(JOIN_TIMEOUT_MIN))
+                (request, wait_max.max(JOIN_TIMEOUT_MIN))
             }
             Step::Sync => match self.sync(now, cluster)? {
-                Some(request) => (request, patience),
+                Some(request) => (request, wait_max),
                 None => return Ok(()),
             },
-            Step::Heartbeat => (self.heartbeat(), patience.min(config.session_timeout)),
-            Step::Leave => (self.leaving(), patience.min(config.session_timeout)),
+            Step::Heartbeat => (self.heartbeat(), wait_max.min(config.session_timeout)),
+            Step::Leave => (self.leaving(), wait_max.min(config.session_timeout)),
         };
         self.check_at = now.monotonic + SILENCE_CHECK;
         let id = cluster.call_within(now, target, request, timeout);

@@ -422,7 +422,7 @@ impl GroupConsumer {
         self.changed = false;
         loop {
             self.consumer.poll(now, effects);
-            self.take_answers(now);
+            self.take_responses(now);
             self.advance(now);
             self.consumer.cluster_mut().poll(now, effects);
             // Calls that cannot be sent fail at once and need another iteration.
@@ -516,24 +516,24 @@ impl GroupConsumer {
         self.reading.iter().filter_map(position).collect()
     }
 
-    fn take_answers(&mut self, now: Now) {
-        while let Some((call, answer)) = self.consumer.next_answer() {
+    fn take_responses(&mut self, now: Now) {
+        while let Some((call, response)) = self.consumer.next_response() {
             let cluster = self.consumer.cluster_mut();
             let coordinator = &mut self.coordinator;
             let result = if coordinator.awaits(call) {
-                coordinator.take_answer(now, cluster, answer).map(|()| None)
+                coordinator.take_answer(now, cluster, response).map(|()| None)
             } else if self.membership.awaits(call) {
-                self.membership.take_answer(now, cluster, coordinator, &self.config, answer)
+                self.membership.take_answer(now, cluster, coordinator, &self.config, response)
             } else if self.commits.awaits(call) {
                 let known = self.membership.identity().filter(|_| !self.membership.is_joining());
                 let generation = known.map(|identity| identity.generation);
-                match self.commits.take_answer(now, coordinator, generation, answer) {
+                match self.commits.take_answer(now, coordinator, generation, response) {
                     MemberStatus::Member => Ok(None),
                     MemberStatus::Gone(ErrorCode::FencedInstanceId) => Err(GroupError::Fenced),
                     MemberStatus::Gone(error) => Ok(Some(self.membership.lose(error))),
                 }
             } else if self.starts.awaits(call) {
-                self.starts.take_answer(now, coordinator, answer).map(|offsets| {
+                self.starts.take_answer(now, coordinator, response).map(|offsets| {
                     self.start(offsets);
                     None
                 })

@@ -130,7 +130,7 @@ impl Builder {
         self
     }
 
-    /// Changes any setting of fetching, for all subscriptions.
+    /// Edits the consumer configuration of all subscriptions.
     pub fn consumer_config(mut self, change: impl FnOnce(&mut ConsumerConfig)) -> Self {
         change(&mut self.settings.consumer);
         self

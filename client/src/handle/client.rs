@@ -148,7 +148,7 @@ impl Client {
         StartTransactions::new(Arc::clone(&self.inner), id)
     }
 
-    /// Creates and describes topics, consumer groups and the rest of the cluster.
+    /// Administers topics, consumer groups and the cluster.
     pub fn admin(&self) -> Admin {
         self.inner.admin().clone()
     }

@@ -262,7 +262,7 @@ impl Producer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.polled = now.monotonic;
         self.cluster.poll(now, effects);
-        self.take_answers(now);
+        self.take_responses(now);
         while let Some(&(at, slot)) = self.timers.first()
             && at <= now.monotonic
         {
@@ -280,7 +280,7 @@ impl Producer {
                 any = true;
             }
             self.cluster.poll(now, effects);
-            self.take_answers(now);
+            self.take_responses(now);
             if self.config.acks == Acks::None {
                 self.settle_silent(now);
             }
@@ -556,8 +556,8 @@ impl Producer {
         }
     }
 
-    fn take_answers(&mut self, now: Now) {
-        while let Some((call, answer)) = self.cluster.next_answer() {
+    fn take_responses(&mut self, now: Now) {
+        while let Some((call, answer)) = self.cluster.next_response() {
             if self.identity.awaits(call) {
                 if let Some(reason) = self.identity.answer(now, &self.config, answer) {
                     self.fail_unsent(now, &reason);

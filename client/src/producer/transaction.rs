@@ -238,8 +238,8 @@ impl TransactionalProducer {
     pub fn poll(&mut self, now: Now, effects: &mut Effects) {
         loop {
             self.producer.poll(now, effects);
-            while let Some((call, answer)) = self.producer.other_answers.pop_front() {
-                if let Err(error) = self.take_answer(now, call, answer) {
+            while let Some((call, response)) = self.producer.other_answers.pop_front() {
+                if let Err(error) = self.take_answer(now, call, response) {
                     self.fail(error);
                 }
             }

@@ -20,14 +20,14 @@ fn call(world: &World, cluster: &mut Cluster, target: Target) -> CallId {
 }
 
 fn finish(world: &mut World, cluster: &mut Cluster, id: CallId) -> Result<Response, CallError> {
-    let mut answer = None;
+    let mut response = None;
     world.run_until(cluster, MINUTE, |cluster, _| {
-        answer = cluster.next_answer();
-        answer.is_some()
+        response = cluster.next_response();
+        response.is_some()
     });
-    let (of, answer) = answer.unwrap();
+    let (of, response) = response.unwrap();
     assert_eq!(of, id);
-    answer
+    response
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn a_connection_failure_names_its_address_and_reason() {
     cluster.handle(now, Input::Unreachable(dialled, "Name or service not known".to_owned()));
     cluster.poll(Now { monotonic: now.monotonic + MINUTE, ..now }, &mut effects);
     let reason = "nowhere.invalid:9092: Name or service not known".to_owned();
-    let answers: Vec<_> = std::iter::from_fn(|| cluster.next_answer()).collect();
-    assert_eq!(answers, [(id, Err(CallError::Unreachable(reason)))]);
+    let responses: Vec<_> = std::iter::from_fn(|| cluster.next_response()).collect();
+    assert_eq!(responses, [(id, Err(CallError::Unreachable(reason)))]);
 }
 
 #[test]

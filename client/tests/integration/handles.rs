@@ -402,11 +402,11 @@ fn dropped_reads_lose_no_record() {
             if round % 100 == 0 && round < 2000 {
                 fill(&mut stage.world(), 0, 2, 5);
             }
-            let patience = Duration::from_micros(round % 7 * 300);
+            let wait_max = Duration::from_micros(round % 7 * 300);
             let taken = match round % 3 {
-                0 => stage.timeout(patience, records.next()).await.map(|it| vec![it.unwrap().unwrap()]),
-                1 => stage.timeout(patience, records.next_batch(3)).await.map(|it| it.unwrap().unwrap()),
-                _ => stage.timeout(patience, records.next_event()).await.map(|it| match it.unwrap().unwrap() {
+                0 => stage.timeout(wait_max, records.next()).await.map(|it| vec![it.unwrap().unwrap()]),
+                1 => stage.timeout(wait_max, records.next_batch(3)).await.map(|it| it.unwrap().unwrap()),
+                _ => stage.timeout(wait_max, records.next_event()).await.map(|it| match it.unwrap().unwrap() {
                     Event::Record(record) => vec![record],
                     Event::Rebalance(_) => Vec::new(),
                 }),

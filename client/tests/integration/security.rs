@@ -236,14 +236,13 @@ fn a_throttled_producer_waits_before_its_next_request() {
 
 #[test]
 fn repeated_disconnects_are_reported_as_missing_tls() {
-    let mut cluster =
-        Cluster::new(ClusterConfig { hang_up_patience: Some(Duration::from_secs(3)), ..cluster_config() });
+    let mut cluster = Cluster::new(ClusterConfig { hang_up_timeout: Some(Duration::from_secs(3)), ..cluster_config() });
     let mut now = Now::default();
     cluster.call(now, Target::Any, DescribeClusterRequest::default());
     let result = loop {
         let mut effects = Effects::default();
         cluster.poll(now, &mut effects);
-        if let Some((_, result)) = cluster.next_answer() {
+        if let Some((_, result)) = cluster.next_response() {
             break result;
         }
         for dial in effects.dials {

@@ -160,7 +160,7 @@ sites! {
 }
 
 sites! {
-    /// A branch that is hardly ever taken, and may be taken at any time.
+    /// A branch that is rare in production but always safe, so the simulator may force it.
     RareSites of Rare {
         /// An abort marker moves a short list of aborted transactions into the log.
         ShortAbortedPage = "short-aborted-page",

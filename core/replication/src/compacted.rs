@@ -13,11 +13,11 @@ use kauri_log::segment::Offer;
 
 use crate::rpc::{self, offset};
 
-pub type PeerRequest = rpc::Request<Ask>;
+pub type PeerRequest = rpc::Request<RequestKind>;
 
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Ask where Self::check {
+    pub enum RequestKind where Self::check {
         /// Asks the peer to offer a compacted file with all surviving records before this offset.
         Before(Offset) = 1,
         /// Requests bytes of a file, starting at byte position `place`.
@@ -40,7 +40,7 @@ pub enum Reply {
     Busy,
 }
 
-impl Ask {
+impl RequestKind {
     fn check(&self) -> Result<(), &'static str> {
         match *self {
             Self::Before(offset) => rpc::check_offset(offset),
@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: Ask) -> PeerRequest {
+    fn question(ask: RequestKind) -> PeerRequest {
         PeerRequest { group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3), number: 4, ask }
     }
 
@@ -114,7 +114,7 @@ mod tests {
     fn golden_bytes() {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let head = "010000000000000001000000000000000200000000000000030000000000000004";
-        assert_eq!(hex(&question(Ask::Before(Offset(7))).encode()), format!("{head}010000000000000007"));
+        assert_eq!(hex(&question(RequestKind::Before(Offset(7))).encode()), format!("{head}010000000000000007"));
         let head = "010000000000000001000000000000000300000000000000020000000000000004";
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
         let bytes = answer(Reply::Offer(offer)).encode().concat();
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        for ask in [Ask::Before(Offset(9)), Ask::Bytes { file: 1, place: 2, bytes_max: 3 }] {
+        for ask in [RequestKind::Before(Offset(9)), RequestKind::Bytes { file: 1, place: 2, bytes_max: 3 }] {
             assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
         let offer = Offer { number: 1, until: Offset(2), data_bytes: 3 };
@@ -138,11 +138,11 @@ mod tests {
         #[test]
         fn arbitrary_bytes_are_rejected_or_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
-            if let Ok(question) = PeerRequest::decode(&bytes) {
-                prop_assert_eq!(question.encode(), bytes.clone());
+            if let Ok(request) = PeerRequest::decode(&bytes) {
+                prop_assert_eq!(request.encode(), bytes.clone());
             }
-            if let Ok(answer) = PeerResponse::decode(&bytes) {
-                prop_assert_eq!(answer.encode().concat(), bytes.to_vec());
+            if let Ok(response) = PeerResponse::decode(&bytes) {
+                prop_assert_eq!(response.encode().concat(), bytes.to_vec());
             }
         }
     }

@@ -17,13 +17,13 @@ record! {
     /// A request about a byte range of a partition.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct RangeAsk where Self::check {
-        pub kind: Ask,
+        pub kind: RequestKind,
         pub position: u64,
         pub bytes: u64,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Ask {
+    pub enum RequestKind {
         /// The bytes of the range, or a prefix of them.
         Bytes = 1,
         /// The bytes of the range even if they are damaged. Used when no replica has an intact copy.
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
 
-    fn question(ask: Ask) -> PeerRequest {
+    fn question(ask: RequestKind) -> PeerRequest {
         let (from, to) = (ReplicaId(2), ReplicaId(3));
         PeerRequest {
             group: GroupId(1),
@@ -131,7 +131,7 @@ mod tests {
         let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let head = "01000000000000000100000000000000020000000000000003000000000000000401";
         let place = "00000000000100000000000000020000";
-        assert_eq!(hex(&question(Ask::Bytes).encode()), format!("{head}{place}"));
+        assert_eq!(hex(&question(RequestKind::Bytes).encode()), format!("{head}{place}"));
         let bytes = answer(Reply::Digest(0x0102_0304)).encode().concat();
         let head = "0100000000000000010000000000000003000000000000000200000000000000040201020304";
         assert_eq!(hex(&bytes), head);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        for ask in [Ask::Bytes, Ask::Digest, Ask::UnverifiedBytes] {
+        for ask in [RequestKind::Bytes, RequestKind::Digest, RequestKind::UnverifiedBytes] {
             assert_eq!(PeerRequest::decode(&question(ask).encode()), Ok(question(ask)));
         }
         let bytes = Reply::Bytes(vec![Bytes::from_static(b"chunk")]);
@@ -149,8 +149,10 @@ mod tests {
             assert_eq!(PeerResponse::decode(&encoded), Ok(answer(reply)));
         }
         assert!(PeerResponse::decode(&Bytes::from(answer(Reply::Bytes(Vec::new())).encode().concat())).is_err());
-        let endless =
-            PeerRequest { ask: RangeAsk { position: u64::MAX, bytes: 1, kind: Ask::Bytes }, ..question(Ask::Bytes) };
+        let endless = PeerRequest {
+            ask: RangeAsk { position: u64::MAX, bytes: 1, kind: RequestKind::Bytes },
+            ..question(RequestKind::Bytes)
+        };
         assert!(PeerRequest::decode(&endless.encode()).is_err());
     }
 
@@ -158,11 +160,11 @@ mod tests {
         #[test]
         fn arbitrary_bytes_are_rejected_or_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
             let bytes = Bytes::from(bytes);
-            if let Ok(question) = PeerRequest::decode(&bytes) {
-                prop_assert_eq!(question.encode(), bytes.clone());
+            if let Ok(request) = PeerRequest::decode(&bytes) {
+                prop_assert_eq!(request.encode(), bytes.clone());
             }
-            if let Ok(answer) = PeerResponse::decode(&bytes) {
-                prop_assert_eq!(answer.encode().concat(), bytes.to_vec());
+            if let Ok(response) = PeerResponse::decode(&bytes) {
+                prop_assert_eq!(response.encode().concat(), bytes.to_vec());
             }
         }
     }

@@ -61,28 +61,33 @@ impl AbortedTransactions {
 
     /// Fills each partition's list of aborted transactions. Returns `false` if an index page must first be read from
     /// disk; pass the result of that read to [`Self::page_read`].
-    pub(super) fn fill(&mut self, broker: &mut Broker, request: RequestId, answers: &mut [FetchPartitionData]) -> bool {
+    pub(super) fn fill(
+        &mut self,
+        broker: &mut Broker,
+        request: RequestId,
+        responses: &mut [FetchPartitionData],
+    ) -> bool {
         while let Some(Part { part, view, offsets, pages }) = self.parts.last_mut() {
-            let answer = &mut answers[*part as usize];
+            let response = &mut responses[*part as usize];
             if offsets.is_empty() {
                 self.parts.pop();
                 continue;
             }
             if self.listed >= ABORTED_LISTED_MAX {
-                self.give_up(answers, ErrorCode::None);
+                self.give_up(responses, ErrorCode::None);
                 continue;
             }
             if pages.is_none() {
                 let state = views::state_of_view(broker, *view);
                 let Some((rows, found)) = state.and_then(|state| state.aborted().find(offsets)) else {
-                    self.give_up(answers, ErrorCode::None);
+                    self.give_up(responses, ErrorCode::None);
                     continue;
                 };
-                list(answer, rows);
+                list(response, rows);
                 *pages = Some(found);
             }
             let Some(&from) = pages.iter().flatten().next_back() else {
-                let list = answer.aborted_transactions.get_or_insert_default();
+                let list = response.aborted_transactions.get_or_insert_default();
                 list.sort_by_key(|aborted| aborted.first_offset);
                 self.listed += list.len();
                 self.parts.pop();
@@ -93,37 +98,39 @@ impl AbortedTransactions {
             let waiter = Waiter { request, part: *part };
             match broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter)) {
                 ReadStart::Waiting { .. } => return false,
-                ReadStart::Ready(batches) => self.page_read(answers, ReadOutcome::Records(batches)),
-                ReadStart::Empty | ReadStart::OutOfRange => self.give_up(answers, ErrorCode::None),
-                ReadStart::Failed(error) => self.give_up(answers, error),
+                ReadStart::Ready(batches) => self.page_read(responses, ReadOutcome::Records(batches)),
+                ReadStart::Empty | ReadStart::OutOfRange => self.give_up(responses, ErrorCode::None),
+                ReadStart::Failed(error) => self.give_up(responses, error),
             }
         }
         true
     }
 
-    pub(super) fn page_read(&mut self, answers: &mut [FetchPartitionData], outcome: ReadOutcome) {
+    pub(super) fn page_read(&mut self, responses: &mut [FetchPartitionData], outcome: ReadOutcome) {
         let Part { part, offsets, pages, .. } = self.parts.last_mut().expect("a page was being read");
         let page = pages.as_mut().and_then(Vec::pop).expect("a page was being read");
         match outcome {
             ReadOutcome::Records(batches) => match Aborted::read_page(batches.slices.concat().into(), page) {
-                Some(rows) => list(&mut answers[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets))),
-                None => self.give_up(answers, ErrorCode::None),
+                Some(rows) => {
+                    list(&mut responses[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets)))
+                }
+                None => self.give_up(responses, ErrorCode::None),
             },
-            ReadOutcome::Failed(error) => self.give_up(answers, error),
+            ReadOutcome::Failed(error) => self.give_up(responses, error),
             ReadOutcome::Found(_) => unreachable!("a fetch does not search"),
         }
     }
 
     /// Drops the last part's records from the response and sets its error.
-    fn give_up(&mut self, answers: &mut [FetchPartitionData], error: ErrorCode) {
-        let answer = &mut answers[self.parts.pop().expect("the caller works on one").part as usize];
-        (answer.error_code, answer.records, answer.aborted_transactions) =
+    fn give_up(&mut self, responses: &mut [FetchPartitionData], error: ErrorCode) {
+        let response = &mut responses[self.parts.pop().expect("the caller works on one").part as usize];
+        (response.error_code, response.records, response.aborted_transactions) =
             (error, Some(Records::new()), Some(Vec::new()));
     }
 }
 
-fn list(answer: &mut FetchPartitionData, rows: impl IntoIterator<Item = Aborted>) {
+fn list(response: &mut FetchPartitionData, rows: impl IntoIterator<Item = Aborted>) {
     let listed =
         rows.into_iter().map(|row| AbortedTransaction { producer_id: row.producer.0, first_offset: row.first.0 });
-    answer.aborted_transactions.get_or_insert_default().extend(listed);
+    response.aborted_transactions.get_or_insert_default().extend(listed);
 }

@@ -87,9 +87,9 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     match event {
         Event::Appended { part, outcome } => {
             let (topic, partition) = pending.waiting[part as usize];
-            let answer = &mut pending.response.topics[topic].partitions[partition];
-            answer.error_code = outcome.err().unwrap_or(ErrorCode::None);
-            answer.low_watermark = outcome.map_or(-1, |outcome| outcome.log_start_offset.0);
+            let response = &mut pending.response.topics[topic].partitions[partition];
+            response.error_code = outcome.err().unwrap_or(ErrorCode::None);
+            response.low_watermark = outcome.map_or(-1, |outcome| outcome.log_start_offset.0);
             pending.open -= 1;
         }
         Event::Deadline => {

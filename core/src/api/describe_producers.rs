@@ -45,11 +45,11 @@ fn describe(
     partition_index: i32,
     listed: &mut usize,
 ) -> DescribeProducersPartitionResponse {
-    let mut answer = DescribeProducersPartitionResponse { partition_index, ..Default::default() };
+    let mut response = DescribeProducersPartitionResponse { partition_index, ..Default::default() };
     match views::local_group(broker, topic, partition_index).map(|group| broker.replicas.partition_state(group)) {
         Ok(Some(state)) if *listed + state.producers().len() > PRODUCERS_LISTED_MAX => {
-            answer.error_code = ErrorCode::PolicyViolation;
-            answer.error_message =
+            response.error_code = ErrorCode::PolicyViolation;
+            response.error_message =
                 Some(Str::from("there are too many producers for one answer: ask for fewer partitions"));
         }
         Ok(Some(state)) => {
@@ -66,12 +66,12 @@ fn describe(
                     current_txn_start_offset: state.transactions().get(producer.id).map_or(-1, |open| open.written.0),
                 }
             });
-            answer.active_producers = producers.collect();
+            response.active_producers = producers.collect();
         }
         // Report no producers for an internal topic, not an error: `kafka-transactions find-hanging` queries all
         // topics.
         Ok(None) => {}
-        Err(error) => answer.error_code = error,
+        Err(error) => response.error_code = error,
     }
-    answer
+    response
 }

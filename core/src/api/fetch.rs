@@ -237,8 +237,8 @@ struct Evaluated {
 }
 
 impl Evaluated {
-    fn count(&mut self, target: &mut Target, answer: &FetchPartitionData) {
-        match Failure::of(answer) {
+    fn count(&mut self, target: &mut Target, response: &FetchPartitionData) {
+        match Failure::of(response) {
             // A new leader starts serving shortly, and then wakes waiting fetches.
             None | Some(Failure { error: ErrorCode::OffsetNotAvailable, .. }) => {
                 self.readable += 1;
@@ -272,7 +272,7 @@ impl Pending {
         self.phase = Phase::Polling;
         // Drop the records and read them again later: no memory budget counts them during the wait, and the client
         // chooses how long that is.
-        self.answers.iter_mut().for_each(|answer| answer.records = None);
+        self.answers.iter_mut().for_each(|response| response.records = None);
         if !sum.room.at_least_one {
             broker.response_budget.starve(context.id);
         }
@@ -325,7 +325,7 @@ impl Pending {
                 request: context.id,
                 part: u32::try_from(part).expect("a frame holds fewer than 2^32 partitions"),
             };
-            let mut answer =
+            let mut response =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
             let routed = group
@@ -333,18 +333,18 @@ impl Pending {
             self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
             match routed {
                 Err(refusal) => {
-                    answer.error_code = refusal.error;
+                    response.error_code = refusal.error;
                     if let Some(leader) = refusal.leader.filter(|_| context.version >= 12) {
-                        answer.current_leader =
+                        response.current_leader =
                             LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
                     }
                 }
                 Ok((view, route)) => {
-                    answer.high_watermark = view.high_watermark.0;
-                    answer.last_stable_offset = view.last_stable_offset.0;
-                    answer.log_start_offset = view.log_start.0;
+                    response.high_watermark = view.high_watermark.0;
+                    response.last_stable_offset = view.last_stable_offset.0;
+                    response.log_start_offset = view.log_start.0;
                     if self.read_committed {
-                        answer.aborted_transactions = Some(Vec::new());
+                        response.aborted_transactions = Some(Vec::new());
                         self.aborted.begin(waiter.part, view, Offset(target.offset));
                     }
                     let left = limit.saturating_sub(sum.bytes);
@@ -361,7 +361,7 @@ impl Pending {
                             broker.with_storage(|storage, host| storage.read(host, view.group, read, waiter))
                         }
                         Route::Redirect(follower) => {
-                            answer.preferred_read_replica = follower.0;
+                            response.preferred_read_replica = follower.0;
                             sum.has_news = true;
                             ReadStart::Empty
                         }
@@ -376,14 +376,14 @@ impl Pending {
                         && let Some((batch, end)) = views::uncommitted_batch(broker, view)
                     {
                         sum.bytes += batch.len();
-                        (answer.records, answer.high_watermark) = (Some([batch].into_iter().collect()), end.0);
+                        (response.records, response.high_watermark) = (Some([batch].into_iter().collect()), end.0);
                     }
                     match started {
                         ReadStart::Ready(batches) => {
                             self.aborted.records_read(waiter.part, &batches);
                             sum.bytes += batches.bytes;
                             self.held_bytes += batches.held_bytes;
-                            answer.records = Some(batches.slices.into_iter().collect());
+                            response.records = Some(batches.slices.into_iter().collect());
                         }
                         ReadStart::Waiting { bytes, read_bytes } => {
                             sum.bytes += bytes;
@@ -394,26 +394,26 @@ impl Pending {
                         // The offset is valid, but this follower lacks it, because installing a snapshot moved the
                         // start of its log.
                         ReadStart::OutOfRange if route == Route::Follower && read.from >= view.log_start => {
-                            answer.error_code = ErrorCode::NotLeaderOrFollower;
+                            response.error_code = ErrorCode::NotLeaderOrFollower;
                         }
                         // A deposed leader may have a stale high watermark. Clients reset their position on
                         // OFFSET_OUT_OF_RANGE, so confirm leadership before rejecting an offset past the end.
                         ReadStart::OutOfRange if planted!(StaleLeaderDenies) => {
-                            answer.error_code = ErrorCode::OffsetOutOfRange;
+                            response.error_code = ErrorCode::OffsetOutOfRange;
                         }
                         ReadStart::OutOfRange if target.offset > view.high_watermark.0 => {
                             match broker.replicas.confirm(&mut broker.waits, view.group, waiter) {
                                 Ok(()) => sum.reads += 1,
-                                Err(error) => answer.error_code = error,
+                                Err(error) => response.error_code = error,
                             }
                         }
-                        ReadStart::OutOfRange => answer.error_code = ErrorCode::OffsetOutOfRange,
-                        ReadStart::Failed(error) => answer.error_code = error,
+                        ReadStart::OutOfRange => response.error_code = ErrorCode::OffsetOutOfRange,
+                        ReadStart::Failed(error) => response.error_code = error,
                     }
                 }
             }
-            sum.count(target, &answer);
-            self.answers.push(answer);
+            sum.count(target, &response);
+            self.answers.push(response);
         }
         sum
     }
@@ -431,8 +431,9 @@ impl Pending {
 
     /// Whether the response is empty, the memory budget is exhausted, and there is still time to wait for room.
     fn is_starved(&self, broker: &Broker, now: Now) -> bool {
-        let has_news = |answer: &FetchPartitionData| {
-            answer.error_code != ErrorCode::None || answer.records.as_ref().is_some_and(|records| !records.is_empty())
+        let has_news = |response: &FetchPartitionData| {
+            response.error_code != ErrorCode::None
+                || response.records.as_ref().is_some_and(|records| !records.is_empty())
         };
         now.monotonic < self.deadline
             && !views::response_room(broker).at_least_one
@@ -442,25 +443,25 @@ impl Pending {
     /// Handles the read index result for an offset that was past the high watermark.
     fn on_confirmed(&mut self, part: u32, high_watermark: Result<Offset, ErrorCode>) {
         let asked = self.targets[part as usize].offset;
-        let answer = &mut self.answers[part as usize];
+        let response = &mut self.answers[part as usize];
         match high_watermark {
-            Ok(high_watermark) if asked > high_watermark.0 => answer.error_code = ErrorCode::OffsetOutOfRange,
+            Ok(high_watermark) if asked > high_watermark.0 => response.error_code = ErrorCode::OffsetOutOfRange,
             // The offset has become valid meanwhile; the client's next fetch reads it.
-            Ok(high_watermark) => answer.high_watermark = high_watermark.0,
-            Err(error) => answer.error_code = error,
+            Ok(high_watermark) => response.high_watermark = high_watermark.0,
+            Err(error) => response.error_code = error,
         }
     }
 
     fn fill(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, outcome: ReadOutcome) {
-        let answer = &mut self.answers[part as usize];
+        let response = &mut self.answers[part as usize];
         match outcome {
             ReadOutcome::Records(batches) => {
                 self.aborted.records_read(part, &batches);
                 broker.response_budget.keep(context.id, batches.held_bytes);
                 self.held_bytes += batches.held_bytes;
-                answer.records = Some(batches.slices.into_iter().collect());
+                response.records = Some(batches.slices.into_iter().collect());
             }
-            ReadOutcome::Failed(error) => answer.error_code = error,
+            ReadOutcome::Failed(error) => response.error_code = error,
             ReadOutcome::Found(_) => unreachable!("a fetch reads to send, not to find"),
         }
     }

@@ -260,7 +260,7 @@ impl Lookups {
         match broker.with_storage(|storage, host| storage.search(host, group, query, waiter)) {
             SearchStart::Found(found) => self.searched(broker, context, part, found),
             SearchStart::Waiting => {}
-            SearchStart::Failed(error) => self.close(part, |answer| answer.error_code = error),
+            SearchStart::Failed(error) => self.close(part, |response| response.error_code = error),
         }
     }
 
@@ -277,11 +277,11 @@ impl Lookups {
             return self.search(broker, context, part, TimeQuery::AtLeast(Wall(goal)));
         }
         let found = found.filter(|found| found.offset < asked.end);
-        self.close(part, |answer| {
+        self.close(part, |response| {
             if let Some(found) = found {
-                answer.timestamp = found.timestamp.0;
-                answer.offset = found.offset.0;
-                answer.leader_epoch = found.leader_epoch.0;
+                response.timestamp = found.timestamp.0;
+                response.offset = found.offset.0;
+                response.leader_epoch = found.leader_epoch.0;
             }
         });
     }
@@ -292,8 +292,8 @@ impl Lookups {
             self.open -= 1;
             let topic = &mut self.response.topics[part.topic_place];
             debug_assert_eq!(topic.name, part.topic);
-            let answer = &mut topic.partitions[part.place];
-            fill(answer);
+            let response = &mut topic.partitions[part.place];
+            fill(response);
         }
     }
 }

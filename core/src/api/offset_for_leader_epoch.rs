@@ -93,13 +93,13 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     match event {
         Event::Confirmed { part, result } => {
             let Part { topic_place, place, group, current, asked } = pending.waiting[part as usize];
-            let answer = &mut pending.response.topics[topic_place].partitions[place];
+            let response = &mut pending.response.topics[topic_place].partitions[place];
             let end =
                 result.and_then(|_| views::epoch_end(broker, group, current, asked).map_err(|refusal| refusal.error));
-            answer.error_code = end.err().unwrap_or(ErrorCode::None);
+            response.error_code = end.err().unwrap_or(ErrorCode::None);
             if let Ok(Some((epoch, end))) = end {
-                answer.leader_epoch = epoch.0;
-                answer.end_offset = end.0;
+                response.leader_epoch = epoch.0;
+                response.end_offset = end.0;
             }
             pending.open -= 1;
         }

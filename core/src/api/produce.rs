@@ -149,11 +149,11 @@ impl Pending {
     fn name_this_leader(&mut self, broker: &Broker, context: &RequestContext, part: u32) {
         let Some((topic, partition)) = self.open[part as usize] else { return };
         let topic = &mut self.response.responses[topic];
-        let answer = &mut topic.partition_responses[partition];
-        if let Ok(view) = views::fetch_view(broker, &topic.name, answer.index, LeaderEpoch::UNKNOWN) {
+        let response = &mut topic.partition_responses[partition];
+        if let Ok(view) = views::fetch_view(broker, &topic.name, response.index, LeaderEpoch::UNKNOWN) {
             let leader = Some(Leader { node: broker.config.node, epoch: view.leader_epoch });
             let refusal = Refusal { leader, ..ErrorCode::NotLeaderOrFollower.into() };
-            fill_refusal(context, &mut self.response.node_endpoints, answer, broker, &refusal);
+            fill_refusal(context, &mut self.response.node_endpoints, response, broker, &refusal);
         }
     }
 
@@ -168,17 +168,17 @@ impl Pending {
     fn fill(&mut self, part: u32, outcome: Result<AppendOutcome, ErrorCode>) {
         let Some((topic, partition)) = self.open[part as usize].take() else { return };
         self.open_count -= 1;
-        let answer = &mut self.response.responses[topic].partition_responses[partition];
+        let response = &mut self.response.responses[topic].partition_responses[partition];
         match outcome {
             Ok(appended) => {
-                answer.base_offset = appended.base_offset.0;
-                answer.log_append_time_ms = appended.log_append_time.map_or(-1, |time| time.0);
-                answer.log_start_offset = appended.log_start_offset.0;
+                response.base_offset = appended.base_offset.0;
+                response.log_append_time_ms = appended.log_append_time.map_or(-1, |time| time.0);
+                response.log_start_offset = appended.log_start_offset.0;
             }
             Err(error) => {
                 self.failed = true;
                 let is_abortable = self.is_abortable && error == ErrorCode::InvalidTxnState;
-                answer.error_code = if is_abortable { ErrorCode::TransactionAbortable } else { error };
+                response.error_code = if is_abortable { ErrorCode::TransactionAbortable } else { error };
             }
         }
     }

@@ -99,7 +99,7 @@ impl Process {
         network.peers_mut().set_cluster(cluster);
     }
 
-    /// Records whether some group has no majority without this node.
+    /// Records whether any group needs this node for its quorum.
     pub(crate) fn set_needed(&mut self, is_needed: bool) {
         if is_needed != self.identity.is_needed {
             self.identity.is_needed = is_needed;

@@ -17,8 +17,8 @@ use crate::{
     replication::{
         group::{Copy, Damage, Payload},
         repair::{
-            asking::{Next, PayloadSearch},
             message::{PeerRequest, PeerResponse, Refusal, Reply},
+            payload_search::{Next, PayloadSearch},
         },
     },
     storage::PendingRepairRead,
@@ -128,7 +128,7 @@ impl Repair {
             let (group, last) = ((id, own), &mut self.repairs.last_request);
             match asking.poll(now.monotonic, group, entry, &others, last) {
                 Next::Wait => return,
-                Next::Ask(request) => {
+                Next::RequestKind(request) => {
                     let node = replica.node_of(request.to);
                     let sent = host.network.try_request(now, node, PeerMessage::EntryRequest, request.encode());
                     if !sent {

@@ -182,29 +182,29 @@ mod tests {
     #[test]
     fn partial_responses_count_until_their_request_ends() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = ResponseBudget::new(&Resources::REFERENCE);
-        let free = answers.room(0);
+        let mut responses = ResponseBudget::new(&Resources::REFERENCE);
+        let free = responses.room(0);
         assert_eq!(free, Room { bytes: BUDGET / 4, held_bytes: BUDGET, at_least_one: true });
-        answers.keep(request(1), 1000);
-        answers.keep(request(1), 200);
-        answers.keep(request(2), BUDGET / 2);
-        answers.serve(None, BUDGET / 2);
-        assert_eq!((answers.room(0).bytes, answers.room(0).at_least_one), (RESPONSE_SMALL_BYTES, false));
-        assert_eq!(answers.room(RESPONSE_RESERVE_BYTES).bytes, 0);
-        answers.remove(request(1));
-        answers.remove(request(2));
-        answers.serve(None, 0);
-        assert_eq!(answers.room(0), free);
+        responses.keep(request(1), 1000);
+        responses.keep(request(1), 200);
+        responses.keep(request(2), BUDGET / 2);
+        responses.serve(None, BUDGET / 2);
+        assert_eq!((responses.room(0).bytes, responses.room(0).at_least_one), (RESPONSE_SMALL_BYTES, false));
+        assert_eq!(responses.room(RESPONSE_RESERVE_BYTES).bytes, 0);
+        responses.remove(request(1));
+        responses.remove(request(2));
+        responses.serve(None, 0);
+        assert_eq!(responses.room(0), free);
     }
 
     #[test]
     fn a_finished_request_is_not_woken() {
         let request = |sequence| RequestId { connection: ConnectionId(1), sequence };
-        let mut answers = ResponseBudget::new(&Resources::REFERENCE);
-        answers.starve(request(1));
-        answers.starve(request(2));
-        answers.remove(request(1));
-        assert_eq!(answers.take_starved(0, |_| 0), [request(2)]);
-        assert!(answers.take_starved(0, |_| 0).is_empty());
+        let mut responses = ResponseBudget::new(&Resources::REFERENCE);
+        responses.starve(request(1));
+        responses.starve(request(2));
+        responses.remove(request(1));
+        assert_eq!(responses.take_starved(0, |_| 0), [request(2)]);
+        assert!(responses.take_starved(0, |_| 0).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use crate::{
     network::{Decoded, PeerMessage},
     replicas::is_moving,
     replication::{
-        compacted::{Ask, PeerRequest, PeerResponse, Reply},
+        compacted::{PeerRequest, PeerResponse, Reply, RequestKind},
         transfer::throttle::Throttle,
     },
     time::{Monotonic, Now, earliest},
@@ -177,7 +177,7 @@ impl Storage {
                 }
                 let bytes_max =
                     if is_move { budget.response_bytes(copies) } else { TRANSFER_RESPONSE_BYTES_MAX } as u32;
-                Some((source, Ask::Bytes { file: offer.number, place, bytes_max }))
+                Some((source, RequestKind::Bytes { file: offer.number, place, bytes_max }))
             }
             // The log abandoned the file, perhaps because the disk was full.
             Some(_) => {
@@ -213,7 +213,7 @@ impl Storage {
             members.into_iter().filter(|member| *member != own && !tried.contains(member)).collect();
         others.sort_by_key(|member| (Some(*member) != leader, *member < own, *member));
         for to in others {
-            if self.request_compacted(host, now, group, to, Ask::Before(before)) {
+            if self.request_compacted(host, now, group, to, RequestKind::Before(before)) {
                 return;
             }
         }
@@ -226,7 +226,14 @@ impl Storage {
         partition.expect("looked at above").log.forget_compacted_damage();
     }
 
-    fn request_compacted(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: Ask) -> bool {
+    fn request_compacted(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        group: GroupId,
+        to: ReplicaId,
+        ask: RequestKind,
+    ) -> bool {
         let replica = &host.replicas[&group];
         self.compacted_copies.last_number += 1;
         let number = self.compacted_copies.last_number;
@@ -329,14 +336,14 @@ impl Storage {
         let budget = &mut self.moves.serving;
         let Some(partition) = host.replicas.partition_mut(request.group) else { return Ok(()) };
         let reply = match request.ask {
-            Ask::Before(before) => match partition.log.offer(before) {
+            RequestKind::Before(before) => match partition.log.offer(before) {
                 _ if partition.state.log_start() >= before => Reply::Deleted,
                 Some(offer) if partition.log.lacks_before().is_none() => Reply::Offer(offer),
                 Some(_) | None => Reply::Unavailable,
             },
-            Ask::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
-            Ask::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
-            Ask::Bytes { file, place, bytes_max } => {
+            RequestKind::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
+            RequestKind::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
+            RequestKind::Bytes { file, place, bytes_max } => {
                 let most = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
                 match partition.log.plan_offered(now.monotonic, file, place, most.min(bytes_max as usize)) {
                     Some(plan) => {

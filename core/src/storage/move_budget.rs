@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn round_trips_do_not_lower_the_rate_and_it_grows_no_further_than_moves_can_use() {
-        // Round trips cap throughput at 50 MiB/s. At 48 MiB/s the limit barely delays requests, so it stops growing.
+        // Round trips cap throughput at 50 MiB/s. Without a limit, the adaptive rate stops growing at 48 MiB/s.
         for (limit, expected) in [(Some(10 * MIB), 10), (None, 48)] {
             let (mut budget, mut now) = (MoveBudget { limit, ..MoveBudget::default() }, Monotonic(0));
             while now.since(Monotonic(0)) < Duration::from_secs(1000) {

@@ -23,7 +23,7 @@ use crate::{
         segment::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
     },
     network::PeerMessage,
-    replication::segment_repair::{Ask, PeerRequest, RangeAsk, Reply},
+    replication::segment_repair::{PeerRequest, RangeAsk, Reply, RequestKind},
     time::{Monotonic, Now},
 };
 
@@ -254,8 +254,13 @@ impl Storage {
         let mut asked = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
-            let request =
-                PeerRequest { group, from: own, to, number, ask: RangeAsk { position, bytes, kind: Ask::Digest } };
+            let request = PeerRequest {
+                group,
+                from: own,
+                to,
+                number,
+                ask: RangeAsk { position, bytes, kind: RequestKind::Digest },
+            };
             let node = replica.node_of(to);
             if node.is_some_and(|node| {
                 host.network.try_send(now, node, PeerMessage::SegmentRequest, request.encode()).is_ok()

@@ -26,7 +26,7 @@ use crate::{
     log::segment::{ChunkRead, DamagedRange, ReadError, RepairOutcome, RepairStep, ServeMode, Serving},
     network::{Decoded, PeerMessage},
     replicas::Replica,
-    replication::segment_repair::{Ask, PeerRequest, PeerResponse, RangeAsk, Reply},
+    replication::segment_repair::{PeerRequest, PeerResponse, RangeAsk, Reply, RequestKind},
     time::{Monotonic, Now},
 };
 
@@ -384,7 +384,7 @@ impl Storage {
                 ask: RangeAsk {
                     position: fetching.want.position + fetching.got_bytes as u64,
                     bytes: (fetching.want.bytes - fetching.got_bytes) as u64,
-                    kind: if fetching.accepts_unverified { Ask::UnverifiedBytes } else { Ask::Bytes },
+                    kind: if fetching.accepts_unverified { RequestKind::UnverifiedBytes } else { RequestKind::Bytes },
                 },
             };
             let node = replica.node_of(to);
@@ -595,7 +595,7 @@ impl Storage {
             return Ok(());
         }
         // Reads of damaged data can be slow, and must not use up the slots for intact data.
-        let reads_max = if request.ask.kind == Ask::UnverifiedBytes { 1 } else { SEGMENT_REPAIR_READS_MAX };
+        let reads_max = if request.ask.kind == RequestKind::UnverifiedBytes { 1 } else { SEGMENT_REPAIR_READS_MAX };
         let is_busy = self.segment_repairs.reads >= reads_max;
         let membership = replica.group.membership();
         if membership.members().is_empty() {
@@ -607,17 +607,17 @@ impl Storage {
         let Some(partition) = host.replicas.partition_mut(request.group).filter(|_| is_member) else { return Ok(()) };
         let (offset, position) = partition.log.served_from();
         let serving = match request.ask.kind {
-            Ask::Bytes | Ask::UnverifiedBytes if request.ask.position < position => {
+            RequestKind::Bytes | RequestKind::UnverifiedBytes if request.ask.position < position => {
                 self.queue_segment_response(from, &request, Reply::Begins { offset, position });
                 return Ok(());
             }
-            Ask::Bytes | Ask::UnverifiedBytes => {
-                let care = if request.ask.kind == Ask::Bytes { ServeMode::Verified } else { ServeMode::AsItIs };
+            RequestKind::Bytes | RequestKind::UnverifiedBytes => {
+                let care = if request.ask.kind == RequestKind::Bytes { ServeMode::Verified } else { ServeMode::AsItIs };
                 let length =
                     usize::try_from(request.ask.bytes).unwrap_or(usize::MAX).min(SEGMENT_REPAIR_RESPONSE_BYTES_MAX);
                 partition.log.serve(request.ask.position, length, care)
             }
-            Ask::Digest => {
+            RequestKind::Digest => {
                 let digest = partition.log.digest(request.ask.position, request.ask.bytes);
                 self.queue_segment_response(from, &request, digest.map_or(Reply::Unavailable, Reply::Digest));
                 return Ok(());

@@ -55,8 +55,8 @@ impl Cluster {
         if bootstrap.is_empty() {
             bootstrap.push((DEFAULT_BOOTSTRAP.0.to_owned(), DEFAULT_BOOTSTRAP.1));
         }
-        let hang_up_patience = Some(HANG_UP_TIMEOUT);
-        let config = ClusterConfig { tls, login, hang_up_patience, ..ClusterConfig::new(bootstrap, "kauri") };
+        let hang_up_timeout = Some(HANG_UP_TIMEOUT);
+        let config = ClusterConfig { tls, login, hang_up_timeout, ..ClusterConfig::new(bootstrap, "kauri") };
         Ok(self.config.get_or_init(|| config).clone())
     }
 

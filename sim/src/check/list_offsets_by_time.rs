@@ -236,8 +236,8 @@ mod tests {
                 Some(Found { offset: Offset(offset), timestamp, leader_epoch: Some(epoch) }),
             )
         };
-        let searched = |answers: &[(SearchTarget, Option<Found>)]| {
-            answers.iter().fold(story(), |story, (sought, found)| story.searched_for(*sought, *found))
+        let searched = |responses: &[(SearchTarget, Option<Found>)]| {
+            responses.iter().fold(story(), |story, (sought, found)| story.searched_for(*sought, *found))
         };
         searched(&[found(2, 1, 5), found(0, 0, 4), found(2, 1, 5)]).passes(check);
         searched(&[found(2, 1, 5), found(0, 0, 6)])

@@ -129,7 +129,7 @@ mod tests {
         plan.agreed_time()
     }
 
-    /// The most years by which the cluster's time may be ahead, and the most by which it may jump forward.
+    /// The maximum lead and the maximum forward jump of the cluster's time, in years.
     fn years(time: &AgreedTime) -> (u64, u64) {
         let most = |may: &dyn Fn(Duration) -> bool| {
             (1..100).take_while(|years| may(Duration::from_secs(years * 365 * 86_400))).last().unwrap_or(0)

@@ -85,14 +85,14 @@ fn ask(bootstrap: &str) -> io::Result<Vec<((String, i32), SocketAddr)>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let length = usize::try_from(i32::from_be_bytes(length)).ok().filter(|length| *length <= RESPONSE_BYTES_MAX);
-    let mut answer = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
-    stream.read_exact(&mut answer)?;
-    let mut reader = Reader::new(Bytes::from(answer));
+    let mut response = vec![0; length.ok_or(io::ErrorKind::InvalidData)?];
+    stream.read_exact(&mut response)?;
+    let mut reader = Reader::new(Bytes::from(response));
     ResponseHeader::decode(&mut reader, kauri_protocol::ApiKey::Metadata, METADATA_VERSION)
         .map_err(io::Error::other)?;
-    let mut answer = MetadataResponse::decode(&mut reader, METADATA_VERSION).map_err(io::Error::other)?;
-    answer.brokers.sort_by_key(|broker| broker.node_id);
-    let named = answer.brokers.iter().map(|broker| {
+    let mut response = MetadataResponse::decode(&mut reader, METADATA_VERSION).map_err(io::Error::other)?;
+    response.brokers.sort_by_key(|broker| broker.node_id);
+    let named = response.brokers.iter().map(|broker| {
         let (host, port) = (broker.host.to_string(), broker.port);
         let address = resolve(&format!("{host}:{port}"))?;
         Ok(((host, port), address))

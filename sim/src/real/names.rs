@@ -34,20 +34,20 @@ impl Names {
     }
 
     /// Rewrites the hosts in a response. A malformed response passes unchanged.
-    pub(super) fn put_into(&self, answer: Bytes, api: ApiKey, version: i16) -> Bytes {
+    pub(super) fn put_into(&self, response: Bytes, api: ApiKey, version: i16) -> Bytes {
         let named = match api {
-            ApiKey::Metadata => self.named::<MetadataResponse>(answer.clone(), version),
-            ApiKey::FindCoordinator => self.named::<FindCoordinatorResponse>(answer.clone(), version),
-            ApiKey::Produce => self.named::<ProduceResponse>(answer.clone(), version),
-            ApiKey::Fetch => self.named::<FetchResponse>(answer.clone(), version),
+            ApiKey::Metadata => self.named::<MetadataResponse>(response.clone(), version),
+            ApiKey::FindCoordinator => self.named::<FindCoordinatorResponse>(response.clone(), version),
+            ApiKey::Produce => self.named::<ProduceResponse>(response.clone(), version),
+            ApiKey::Fetch => self.named::<FetchResponse>(response.clone(), version),
             _ => None,
         };
-        named.unwrap_or(answer)
+        named.unwrap_or(response)
     }
 
     /// Rewrites the hosts in a response of type `M`. `None` if nothing changes.
-    fn named<M: HasBrokerAddresses>(&self, answer: Bytes, version: i16) -> Option<Bytes> {
-        let mut reader = Reader::new(answer);
+    fn named<M: HasBrokerAddresses>(&self, response: Bytes, version: i16) -> Option<Bytes> {
+        let mut reader = Reader::new(response);
         let header = ResponseHeader::decode(&mut reader, M::API.key, version).ok()?;
         let mut body = M::decode(&mut reader, version).ok()?;
         let mut is_changed = false;
@@ -113,8 +113,8 @@ mod tests {
 
     /// The hosts that a client sees in a rewritten response.
     #[track_caller]
-    fn told<M: HasBrokerAddresses>(answer: &M, version: i16) -> Vec<String> {
-        let frame = Bytes::from(response_frame(answer, version, 5).unwrap().concat()).slice(4..);
+    fn told<M: HasBrokerAddresses>(response: &M, version: i16) -> Vec<String> {
+        let frame = Bytes::from(response_frame(response, version, 5).unwrap().concat()).slice(4..);
         let mut reader = Reader::new(names().put_into(frame, M::API.key, version));
         assert_eq!(ResponseHeader::decode(&mut reader, M::API.key, version).unwrap().correlation_id, 5);
         M::decode(&mut reader, version).unwrap().addresses().into_iter().map(|(host, _)| host.to_string()).collect()
@@ -123,9 +123,9 @@ mod tests {
     #[test]
     fn broker_hosts_are_rewritten() {
         let broker = |port| MetadataResponseBroker { host: "localhost".into(), port, ..Default::default() };
-        let answer = MetadataResponse { brokers: vec![broker(9093), broker(7)], ..Default::default() };
+        let response = MetadataResponse { brokers: vec![broker(9093), broker(7)], ..Default::default() };
         for version in [0, 12] {
-            assert_eq!(told(&answer, version), ["node-1", "localhost"]);
+            assert_eq!(told(&response, version), ["node-1", "localhost"]);
         }
         assert_eq!(names().address("node-1").map(|(node, _)| node), Some(1));
         assert_eq!(names().address("node-2"), None);

@@ -32,13 +32,13 @@ pub(super) struct Network {
     clock: Clock,
     nodes: usize,
     sites: usize,
-    ways: Vec<Way>,
+    ways: Vec<Direction>,
     fault_effects: Mutex<FaultEffects>,
     usual_loss: Chance,
 }
 
 /// One direction between two sites.
-struct Way {
+struct Direction {
     path: Mutex<Path>,
     /// Whether the path is neither cut nor clogged.
     open: watch::Sender<bool>,
@@ -60,7 +60,7 @@ impl Network {
     pub(super) fn new(plan: &Plan, clock: Clock) -> Self {
         let sites = plan.sites();
         let pairs = (0..sites).flat_map(|from| (0..sites).map(move |to| (from, to)));
-        let way = |(from, to)| Way {
+        let way = |(from, to)| Direction {
             path: Mutex::new(Path::new(plan.seed, from, to, plan.quality(from, to))),
             open: watch::Sender::new(true),
             resets: watch::Sender::new(0),
@@ -84,7 +84,7 @@ impl Network {
         self.nodes + client
     }
 
-    fn way(&self, from: usize, to: usize) -> &Way {
+    fn way(&self, from: usize, to: usize) -> &Direction {
         &self.ways[from * self.sites + to]
     }
 
@@ -165,7 +165,7 @@ impl Network {
 
     async fn carry(
         &self,
-        way: &Way,
+        way: &Direction,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
     ) -> std::io::Result<()> {

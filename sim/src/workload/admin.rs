@@ -65,8 +65,8 @@ impl Admin {
         !(self.missing.is_empty() && self.growing.is_empty())
     }
 
-    fn on_response(&mut self, answer: &CreateTopicsResponse) {
-        for topic in &answer.topics {
+    fn on_response(&mut self, response: &CreateTopicsResponse) {
+        for topic in &response.topics {
             match topic.error_code {
                 ErrorCode::None | ErrorCode::TopicAlreadyExists => {
                     let created = self.missing.extract_if(.., |missing| missing.name == topic.name.as_str());
@@ -77,8 +77,8 @@ impl Admin {
         }
     }
 
-    fn grew(&mut self, answer: &CreatePartitionsResponse) {
-        for topic in &answer.results {
+    fn grew(&mut self, response: &CreatePartitionsResponse) {
+        for topic in &response.results {
             match topic.error_code {
                 // An earlier request whose response was lost may have added the partitions.
                 ErrorCode::None | ErrorCode::InvalidPartitions => {
@@ -125,8 +125,8 @@ impl Client for Admin {
             self.ask_at = now + RETRY;
             let RequestResult::Response { what, version, mut body } = told else { continue };
             let read = match what {
-                RequestKind::Topics => wire::read(&mut body, version).map(|answer| self.on_response(&answer)),
-                RequestKind::Partitions => wire::read(&mut body, version).map(|answer| self.grew(&answer)),
+                RequestKind::Topics => wire::read(&mut body, version).map(|response| self.on_response(&response)),
+                RequestKind::Partitions => wire::read(&mut body, version).map(|response| self.grew(&response)),
             };
             if let Err(error) = read {
                 history.refuse(format!("admin: {error}"));

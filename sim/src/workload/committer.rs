@@ -19,9 +19,10 @@ use kauri_protocol::{
 use super::{
     ClientPlan, Tuning, WorkloadKind,
     plain::{
-        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, version},
-        requests, wire,
+        requests,
+        sequential::{SequentialClient, SequentialDriver},
+        wire,
     },
 };
 use crate::{
@@ -143,10 +144,10 @@ impl Committer {
         }
     }
 
-    fn told(&mut self, node: usize, answer: &OffsetFetchResponse) -> Result<(), String> {
-        let (error, topics) = match answer.groups.first() {
+    fn told(&mut self, node: usize, response: &OffsetFetchResponse) -> Result<(), String> {
+        let (error, topics) = match response.groups.first() {
             Some(group) => (group.error_code, &group.topics),
-            None => (answer.error_code, &answer.topics),
+            None => (response.error_code, &response.topics),
         };
         let told = topics.first().and_then(|topic| topic.partitions.first());
         let error = told.map(|told| told.error_code).filter(|_| error == ErrorCode::None).unwrap_or(error);
@@ -232,18 +233,18 @@ impl SequentialClient for Committer {
     fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Find => {
-                let answer: FindCoordinatorResponse = wire::read(body, version)?;
-                let (error, host) = match answer.coordinators.first() {
+                let response: FindCoordinatorResponse = wire::read(body, version)?;
+                let (error, host) = match response.coordinators.first() {
                     Some(coordinator) => (coordinator.error_code, coordinator.host.clone()),
-                    None => (answer.error_code, answer.host),
+                    None => (response.error_code, response.host),
                 };
                 self.coordinator = node_of(&host).filter(|_| error == ErrorCode::None);
                 self.coordinators.extend(self.coordinator);
                 if self.coordinator.is_none() { self.failed(error) } else { Ok(()) }
             }
             Step::Commit(number) => {
-                let answer: OffsetCommitResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                let response: OffsetCommitResponse = wire::read(body, version)?;
+                let told = response.topics.first().and_then(|topic| topic.partitions.first());
                 match told.ok_or("it names no partition")?.error_code {
                     ErrorCode::None => {
                         self.committed = number;

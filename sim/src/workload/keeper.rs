@@ -201,8 +201,8 @@ impl Keeper {
         let name = self.topic();
         match self.step {
             Step::Create => {
-                let answer: CreateTopicsResponse = wire::read(body, version)?;
-                let error = answer.topics.first().ok_or("it names no topic")?.error_code;
+                let response: CreateTopicsResponse = wire::read(body, version)?;
+                let error = response.topics.first().ok_or("it names no topic")?.error_code;
                 match error {
                     ErrorCode::None => {
                         self.step = Step::Find;
@@ -213,14 +213,14 @@ impl Keeper {
                 }
             }
             Step::Find => {
-                let answer: MetadataResponse = wire::read(body, version)?;
-                let topic = answer.topics.first().ok_or("it names no topic")?;
+                let response: MetadataResponse = wire::read(body, version)?;
+                let topic = response.topics.first().ok_or("it names no topic")?;
                 if topic.error_code == ErrorCode::UnknownTopicOrPartition {
                     return Err(format!("{name} is said not to exist, and does"));
                 }
                 let first = topic.partitions.iter().find(|partition| partition.partition_index == 0);
                 let leader =
-                    answer.brokers.iter().find(|broker| Some(broker.node_id) == first.map(|first| first.leader_id));
+                    response.brokers.iter().find(|broker| Some(broker.node_id) == first.map(|first| first.leader_id));
                 if let Some(leader) = leader.and_then(|leader| node_of(&leader.host)) {
                     self.step = Step::Write { leader };
                     return Ok(());
@@ -228,8 +228,8 @@ impl Keeper {
                 self.last_error = Some(topic.error_code);
             }
             Step::Write { .. } => {
-                let answer: ProduceResponse = wire::read(body, version)?;
-                let partition = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                let response: ProduceResponse = wire::read(body, version)?;
+                let partition = response.responses.first().and_then(|topic| topic.partition_responses.first());
                 let partition = partition.ok_or("it names no partition")?;
                 let is_fresh = std::mem::replace(&mut self.is_fresh, false);
                 if self.is_limited && partition.error_code == ErrorCode::MessageTooLarge {
@@ -260,8 +260,8 @@ impl Keeper {
                 }
             }
             Step::Limit => {
-                let answer: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                let error = answer.responses.first().ok_or("it names no topic")?.error_code;
+                let response: IncrementalAlterConfigsResponse = wire::read(body, version)?;
+                let error = response.responses.first().ok_or("it names no topic")?.error_code;
                 match error {
                     ErrorCode::None => {
                         self.is_limited = true;
@@ -278,8 +278,8 @@ impl Keeper {
                 }
             }
             Step::Delete => {
-                let answer: DeleteTopicsResponse = wire::read(body, version)?;
-                let error = answer.responses.first().ok_or("it names no topic")?.error_code;
+                let response: DeleteTopicsResponse = wire::read(body, version)?;
+                let error = response.responses.first().ok_or("it names no topic")?.error_code;
                 match error {
                     ErrorCode::None => {
                         self.healed |= self.counts;

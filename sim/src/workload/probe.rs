@@ -211,8 +211,8 @@ impl Prober {
 }
 
 fn read_end(body: &mut Reader, version: i16) -> Result<ListOffsetsPartitionResponse, String> {
-    let answer = wire::read::<ListOffsetsResponse>(body, version)?;
-    let told = answer.topics.into_iter().flat_map(|topic| topic.partitions).next();
+    let response = wire::read::<ListOffsetsResponse>(body, version)?;
+    let told = response.topics.into_iter().flat_map(|topic| topic.partitions).next();
     told.ok_or_else(|| "an answer to ListOffsets names no partition".to_owned())
 }
 
@@ -230,8 +230,8 @@ impl Client for Prober {
     fn poll(&mut self, now: Instant, effects: &mut ClientEffects, history: &mut History) {
         while let Some(told) = self.kafka.next(now, history) {
             self.asked = false;
-            if let RequestResult::Response { what: question, version, mut body } = told
-                && let Err(error) = self.on_response(now, question, version, &mut body, history)
+            if let RequestResult::Response { what: request, version, mut body } = told
+                && let Err(error) = self.on_response(now, request, version, &mut body, history)
             {
                 history.refuse(format!("{}: {error}", self.kafka.name));
             }

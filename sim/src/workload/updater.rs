@@ -24,9 +24,10 @@ use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     plain::{
-        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
-        requests, wire,
+        requests,
+        sequential::{SequentialClient, SequentialDriver},
+        wire,
     },
     racks::Racks,
 };
@@ -376,24 +377,24 @@ impl SequentialClient for Updater {
     fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
-                let answer: CreateTopicsResponse = wire::read(body, version)?;
-                let error = answer.topics.first().ok_or("it names no topic")?.error_code;
+                let response: CreateTopicsResponse = wire::read(body, version)?;
+                let error = response.topics.first().ok_or("it names no topic")?.error_code;
                 // An earlier attempt may have created the topic.
                 self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
                 if self.exists { Ok(()) } else { self.failed(error) }
             }
             Step::Find => {
-                let answer: MetadataResponse = wire::read(body, version)?;
-                let topic = answer.topics.first().ok_or("it names no topic")?;
+                let response: MetadataResponse = wire::read(body, version)?;
+                let topic = response.topics.first().ok_or("it names no topic")?;
                 let leader = topic.partitions.first().map(|partition| partition.leader_id);
-                let leader = answer.brokers.iter().find(|broker| Some(broker.node_id) == leader);
+                let leader = response.brokers.iter().find(|broker| Some(broker.node_id) == leader);
                 self.leader = leader.and_then(|leader| node_of(&leader.host));
                 self.topic_id = topic.topic_id;
                 if self.leader.is_none() { self.failed(topic.error_code) } else { Ok(()) }
             }
             Step::Write => {
-                let answer: ProduceResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                let response: ProduceResponse = wire::read(body, version)?;
+                let told = response.responses.first().and_then(|topic| topic.partition_responses.first());
                 let told = told.ok_or("it names no partition")?;
                 if told.error_code == ErrorCode::None {
                     self.written(told.base_offset)
@@ -402,8 +403,8 @@ impl SequentialClient for Updater {
                 }
             }
             Step::Read => {
-                let answer: FetchResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partitions.first());
+                let response: FetchResponse = wire::read(body, version)?;
+                let told = response.responses.first().and_then(|topic| topic.partitions.first());
                 self.read(told.ok_or("it names no partition")?)
             }
         }

@@ -26,7 +26,7 @@ const WARM_UP_RECORDS: usize = 30;
 /// Interval between records in the failover workload.
 const FAILOVER_INTERVAL: Duration = Duration::from_micros(500);
 /// A record that is not acknowledged or not received within this time counts as failed or missed.
-const FAILOVER_PATIENCE: Duration = Duration::from_secs(15);
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(15);
 
 pub type Figures = Vec<(&'static str, f64)>;
 
@@ -89,7 +89,7 @@ pub async fn latency<C: Client>(bootstrap: &str, topic: &str, records: usize) ->
 
 /// The timeline of one record in the failover workload.
 #[derive(Clone, Copy, Default)]
-struct Fate {
+struct Timeline {
     sent: Option<Instant>,
     acknowledged: Option<Instant>,
     received: Option<Instant>,
@@ -109,10 +109,10 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
     let leader = admin.describe_topic(topic).await?.partitions[&0].leader.ok_or("partition 0 has no leader")?;
     let victim = pids.get(leader as usize - 1).copied().and_then(Pid::from_raw).ok_or("the leader has no pid")?;
 
-    let fates = RefCell::new(vec![Fate::default(); records]);
+    let fates = RefCell::new(vec![Timeline::default(); records]);
     let send = async |number: usize| {
         fates.borrow_mut()[number].sent = Some(Instant::now());
-        if let Ok(Ok(())) = timeout(FAILOVER_PATIENCE, producer.send(partition_of(number), value(number))).await {
+        if let Ok(Ok(())) = timeout(FAILOVER_WAIT_MAX, producer.send(partition_of(number), value(number))).await {
             fates.borrow_mut()[number].acknowledged = Some(Instant::now());
         }
     };
@@ -132,8 +132,8 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
         }
         in_flight.count().await;
         let ended = Instant::now();
-        let is_awaited = |fate: &Fate| fate.acknowledged.is_some() && fate.received.is_none();
-        while fates.borrow().iter().any(is_awaited) && ended.elapsed() < FAILOVER_PATIENCE {
+        let is_awaited = |fate: &Timeline| fate.acknowledged.is_some() && fate.received.is_none();
+        while fates.borrow().iter().any(is_awaited) && ended.elapsed() < FAILOVER_WAIT_MAX {
             sleep(Duration::from_millis(10)).await;
         }
         Result::<()>::Ok(())
@@ -163,10 +163,10 @@ pub async fn failover<C: Client>(bootstrap: &str, topic: &str, records: usize, p
         }
     }
     let fates = fates.into_inner();
-    let count = |is_counted: fn(&Fate, usize) -> bool| {
+    let count = |is_counted: fn(&Timeline, usize) -> bool| {
         fates.iter().zip(&copies).filter(|(fate, copies)| is_counted(fate, **copies)).count() as f64
     };
-    let longest = |until: fn(&Fate) -> Option<Instant>| {
+    let longest = |until: fn(&Timeline) -> Option<Instant>| {
         milliseconds(fates.iter().filter_map(|fate| Some(until(fate)? - fate.sent?)).max().unwrap_or_default())
     };
     Ok(vec![

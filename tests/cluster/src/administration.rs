@@ -63,21 +63,21 @@ fn authorized_operations_are_returned_on_request() {
     for version in 8..=13 {
         let mut request = MetadataRequest { include_topic_authorized_operations: true, ..Default::default() };
         request.include_cluster_authorized_operations = version <= 10;
-        let answer = world.call(connection, &request, version);
-        assert_eq!(answer.topics[0].topic_authorized_operations, TOPIC_OPERATIONS);
+        let response = world.call(connection, &request, version);
+        assert_eq!(response.topics[0].topic_authorized_operations, TOPIC_OPERATIONS);
         let of_cluster = if version <= 10 { CLUSTER_OPERATIONS } else { OMITTED };
-        assert_eq!(answer.cluster_authorized_operations, of_cluster);
+        assert_eq!(response.cluster_authorized_operations, of_cluster);
     }
-    let answer = world.call(connection, &MetadataRequest::default(), 8);
-    let told = (answer.topics[0].topic_authorized_operations, answer.cluster_authorized_operations);
+    let response = world.call(connection, &MetadataRequest::default(), 8);
+    let told = (response.topics[0].topic_authorized_operations, response.cluster_authorized_operations);
     assert_eq!(told, (OMITTED, OMITTED));
     // DescribeTopicPartitions always includes the authorized operations.
-    let answer = world.call(
+    let response = world.call(
         connection,
         &DescribeTopicPartitionsRequest { response_partition_limit: 9, ..Default::default() },
         0,
     );
-    assert_eq!(answer.topics[0].topic_authorized_operations, TOPIC_OPERATIONS);
+    assert_eq!(response.topics[0].topic_authorized_operations, TOPIC_OPERATIONS);
 
     let find = FindCoordinatorRequest { key: Str::from("g"), ..Default::default() };
     while world.call(connection, &find, 3).error_code != ErrorCode::None {
@@ -129,9 +129,12 @@ fn topics_and_brokers_are_listed_as_configurable() {
     let connection = world.connect(NodeId(1));
     let mut list = |resource_types: &[i8], version| {
         let request = ListConfigResourcesRequest { resource_types: resource_types.to_vec() };
-        let answer = world.call(connection, &request, version);
-        let resources = answer.config_resources.into_iter();
-        (answer.error_code, resources.map(|one| (one.resource_type, one.resource_name.to_string())).collect::<Vec<_>>())
+        let response = world.call(connection, &request, version);
+        let resources = response.config_resources.into_iter();
+        (
+            response.error_code,
+            resources.map(|one| (one.resource_type, one.resource_name.to_string())).collect::<Vec<_>>(),
+        )
     };
     let of = |kind, names: &[&str]| names.iter().map(|name| (kind, (*name).to_owned())).collect::<Vec<_>>();
     let (brokers, topics) = (of(4, &["1", "2", "3"]), of(2, &[TOPIC]));

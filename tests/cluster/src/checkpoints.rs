@@ -108,8 +108,8 @@ fn wal_files_are_recycled() {
     for round in 0..150 {
         let value = format!("{round:06}").repeat(8_000);
         let producer = Producer { id: 5, epoch: 0, base_sequence: round };
-        let answer = world.produce(connection, batch_of(&[&value], 1_700_000_000_000, producer));
-        assert_eq!(answer.base_offset, i64::from(round));
+        let response = world.produce(connection, batch_of(&[&value], 1_700_000_000_000, producer));
+        assert_eq!(response.base_offset, i64::from(round));
         written.push(value);
         for node in world.nodes.values() {
             let wal = node.disk.sizes().filter(|(file, _)| matches!(file, FileName::Wal(_)));

@@ -36,8 +36,8 @@ impl World {
     /// Returns each topic's error code in the node's Metadata response.
     fn errors(&mut self, node: NodeId, names: &[&str]) -> Vec<ErrorCode> {
         let connection = self.ask(node, names);
-        let answer = self.wait::<MetadataRequest>(connection);
-        answer.topics.iter().map(|topic| topic.error_code).collect()
+        let response = self.wait::<MetadataRequest>(connection);
+        response.topics.iter().map(|topic| topic.error_code).collect()
     }
 }
 

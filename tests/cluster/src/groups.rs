@@ -65,12 +65,12 @@ fn coordinator(world: &mut World) -> NodeId {
     loop {
         let node = *world.nodes.keys().find(|node| world.nodes[node].shard.is_some()).unwrap();
         let connection = world.connect(node);
-        let answer = world.call(connection, &FindCoordinatorRequest { key: NAME, ..Default::default() }, 3);
+        let response = world.call(connection, &FindCoordinatorRequest { key: NAME, ..Default::default() }, 3);
         world.close(connection);
-        if answer.error_code == ErrorCode::None {
-            return NodeId(answer.node_id);
+        if response.error_code == ErrorCode::None {
+            return NodeId(response.node_id);
         }
-        assert_eq!(answer.error_code, ErrorCode::CoordinatorNotAvailable);
+        assert_eq!(response.error_code, ErrorCode::CoordinatorNotAvailable);
         world.run_for(Duration::from_millis(100));
     }
 }
@@ -127,9 +127,9 @@ fn commit(world: &mut World, alone: &SoleMember, offset: i64) -> ErrorCode {
 fn committed(world: &mut World, connection: ConnectionId) -> i64 {
     let topic = OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0], ..Default::default() };
     let request = OffsetFetchRequest { group_id: NAME, topics: Some(vec![topic]), ..Default::default() };
-    let answer = world.call(connection, &request, 7);
-    assert_eq!(answer.error_code, ErrorCode::None);
-    answer.topics[0].partitions[0].committed_offset
+    let response = world.call(connection, &request, 7);
+    assert_eq!(response.error_code, ErrorCode::None);
+    response.topics[0].partitions[0].committed_offset
 }
 
 /// Joins the consumer group and completes SyncGroup.
@@ -222,10 +222,10 @@ fn assert_offset_fetch_redirected(world: &mut World, connection: ConnectionId) {
                 ..Default::default()
             });
         }
-        let answer = world.call(connection, &request, version);
-        let (error, topics) = match answer.groups.first() {
+        let response = world.call(connection, &request, version);
+        let (error, topics) = match response.groups.first() {
             Some(group) => (group.error_code, &group.topics),
-            None => (answer.error_code, &answer.topics),
+            None => (response.error_code, &response.topics),
         };
         let partition = &topics[0].partitions[0];
         let known = if version < 7 { ErrorCode::NotCoordinator } else { ErrorCode::UnstableOffsetCommit };
@@ -485,8 +485,8 @@ fn consumer_offsets_topic_holds_no_records() {
     assert_eq!(only_part(world.call(connection, &produce, 9)).error_code, ErrorCode::InvalidTopicException);
     let mut fetch = fetch_request(0, 0, 0);
     fetch.topics[0].topic = Str::from("__consumer_offsets");
-    let answer = world.call(connection, &fetch, 12);
-    let data = &answer.responses[0].partitions[0];
+    let response = world.call(connection, &fetch, 12);
+    let data = &response.responses[0].partitions[0];
     assert_eq!((data.error_code, data.high_watermark), (ErrorCode::None, 0));
 }
 

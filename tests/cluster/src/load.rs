@@ -107,8 +107,8 @@ fn a_hundred_partitions_that_are_all_written_cost_a_few_syncs_per_second() {
     let mut syncs = Vec::new();
     for _ in 0..90 {
         let parts = (0..100).map(|partition| (partition, batch(&["a record"]))).collect();
-        let answer = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
-        assert!(answer.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
+        let response = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
+        assert!(response.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
         world.run_for(Duration::from_secs(1));
         syncs.push(std::mem::take(&mut world.nodes.get_mut(&node).unwrap().disk.partition_syncs));
     }
@@ -135,8 +135,8 @@ fn timestamps_roll_a_bounded_number_of_segments_per_node() {
         for round in 0..60 {
             let late = batch_of(&["a record"], round * WEEKS_MS, Default::default());
             let parts = (0..PARTITIONS as i32).map(|partition| (partition, late.clone())).collect();
-            let answer = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
-            assert!(answer.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
+            let response = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
+            assert!(response.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
         }
         if restarts {
             world.kill(node);
@@ -196,8 +196,8 @@ fn fetch_from_disk_fills_the_requested_byte_limits() {
         let mut request = fetch_request(0, 0, 0);
         request.max_bytes = max;
         request.topics[0].partitions[0].partition_max_bytes = partition_max;
-        let answer = only_data(world.call::<FetchRequest>(connection, &request, 12));
-        let bytes = answer.records.unwrap().len();
+        let response = only_data(world.call::<FetchRequest>(connection, &request, 12));
+        let bytes = response.records.unwrap().len();
         let limit = FETCH_BYTES_MAX.min(partition_max as usize).min(max as usize);
         assert!((limit - BATCH - 1000..=limit).contains(&bytes), "{bytes} of {limit} bytes");
     }

@@ -27,9 +27,9 @@ impl World {
     fn send_as(&mut self, connection: ConnectionId, id: i64, base_sequence: i32) -> PartitionProduceResponse {
         let record = batch_of(&["a record"], 1, Producer { id, epoch: 0, base_sequence });
         loop {
-            let answer = self.produce(connection, record.clone());
-            if answer.error_code != ErrorCode::NotLeaderOrFollower {
-                return answer;
+            let response = self.produce(connection, record.clone());
+            if response.error_code != ErrorCode::NotLeaderOrFollower {
+                return response;
             }
         }
     }
@@ -38,9 +38,9 @@ impl World {
     fn producers(&mut self, leader: NodeId, partitions: i32) -> Vec<Vec<i64>> {
         let connection = self.connect(leader);
         let indexes: Vec<i32> = (0..partitions).collect();
-        let mut answer = self.call(connection, &describe_producers_request(&indexes), 0);
+        let mut response = self.call(connection, &describe_producers_request(&indexes), 0);
         self.close(connection);
-        let partitions = answer.topics.remove(0).partitions.into_iter();
+        let partitions = response.topics.remove(0).partitions.into_iter();
         partitions.map(|partition| partition.active_producers.iter().map(|known| known.producer_id).collect()).collect()
     }
 }
@@ -100,8 +100,8 @@ fn producer_expiry_processes_partitions_in_batches() {
     let record = batch_of(&["a record"], 1, Producer { id: 7, epoch: 0, base_sequence: 0 });
     let parts = (0..PARTITIONS).map(|index| (index, record.clone())).collect();
     let connection = world.connect(leader);
-    let answer = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
-    assert!(answer.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
+    let response = world.call::<ProduceRequest>(connection, &produce_parts(-1, parts), 9);
+    assert!(response.responses[0].partition_responses.iter().all(|part| part.error_code == ErrorCode::None));
     let forgotten = |world: &mut World| {
         let producers = world.producers(leader, PARTITIONS);
         assert_eq!(producers.len(), PARTITIONS as usize);

@@ -118,9 +118,9 @@ fn replica_stays_quarantined_until_another_build_starts() {
         let mut world = World::formed_with(3, config);
         let leader = world.create_topic(3);
         assert_eq!(world.produce_to_leader(batch(&["a"])), ErrorCode::None);
-        let answer = world.produce_to_leader(batch(&[POISON]));
+        let response = world.produce_to_leader(batch(&[POISON]));
         // The entry commits, but if the leader itself fails to apply it, the producer gets no acknowledgement.
-        assert_eq!(answer, if leader == victim { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None });
+        assert_eq!(response, if leader == victim { ErrorCode::NotLeaderOrFollower } else { ErrorCode::None });
         world.run_until("it is held", |world| world.held(victim).is_some());
         world.run_until("another one leads", |world| world.leader(GROUP).is_some_and(|leader| leader != victim));
         assert_eq!(world.produce_to_leader(batch(&["c"])), ErrorCode::None);
@@ -171,8 +171,8 @@ fn fully_quarantined_partition_does_not_affect_others() {
     assert_eq!(world.leader(GROUP), None);
     for node in 1..=3 {
         let connection = world.connect(NodeId(node));
-        let answer = world.produce(connection, batch(&["b"]));
-        assert_eq!(answer.error_code, ErrorCode::NotLeaderOrFollower, "clients ask again");
+        let response = world.produce(connection, batch(&["b"]));
+        assert_eq!(response.error_code, ErrorCode::NotLeaderOrFollower, "clients ask again");
         let metadata = world.call(connection, &MetadataRequest::default(), 12);
         let story =
             metadata.topics.iter().find(|topic| topic.name.as_ref().is_some_and(|name| *name == TOPIC)).unwrap();

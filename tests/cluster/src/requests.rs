@@ -63,8 +63,8 @@ fn describe_producers_returns_producer_state() {
     }
     let ask = |world: &mut World, node, indexes: &[i32]| {
         let connection = world.connect(node);
-        let mut answer = world.call(connection, &describe_producers_request(indexes), 0);
-        answer.topics.remove(0).partitions
+        let mut response = world.call(connection, &describe_producers_request(indexes), 0);
+        response.topics.remove(0).partitions
     };
     let partitions = ask(&mut world, leader, &[0, 1, 0]);
     assert_eq!(partitions.len(), 2, "each is answered once");
@@ -107,24 +107,24 @@ fn fetch_by_topic_id_never_reads_a_recreated_topic() {
     let mut request = fetch_request(0, 0, 0);
     request.topics[0].topic = Str::default();
     request.topics[0].topic_id = id;
-    let answer = world.call(connection, &request, 16);
-    assert_eq!(answer.responses[0].topic_id, id);
-    assert_eq!(values_of(&answer.responses[0].partitions[0]), ["a"]);
+    let response = world.call(connection, &request, 16);
+    assert_eq!(response.responses[0].topic_id, id);
+    assert_eq!(values_of(&response.responses[0].partitions[0]), ["a"]);
 
     let other = *world.nodes.keys().find(|node| **node != leader).unwrap();
     let to_other = world.connect(other);
-    let answer = world.call(to_other, &request, 16);
-    let refused = &answer.responses[0].partitions[0];
+    let response = world.call(to_other, &request, 16);
+    let refused = &response.responses[0].partitions[0];
     assert_eq!(refused.error_code, ErrorCode::NotLeaderOrFollower);
     assert_eq!(refused.current_leader.leader_id, leader.0);
-    let told: Vec<i32> = answer.node_endpoints.iter().map(|endpoint| endpoint.node_id).collect();
+    let told: Vec<i32> = response.node_endpoints.iter().map(|endpoint| endpoint.node_id).collect();
     assert_eq!(told, [leader.0], "where the leader is, saves a request for metadata");
 
     assert_eq!(world.call(connection, &delete_request(), 6).responses[0].error_code, ErrorCode::None);
     let created = world.create_topics(leader, &[TOPIC], 1, 3);
     assert_eq!(created.topics[0].error_code, ErrorCode::None);
-    let answer = world.call(connection, &request, 16);
-    assert_eq!(answer.responses[0].partitions[0].error_code, ErrorCode::UnknownTopicId);
+    let response = world.call(connection, &request, 16);
+    assert_eq!(response.responses[0].partitions[0].error_code, ErrorCode::UnknownTopicId);
 }
 
 #[test]
@@ -192,8 +192,8 @@ fn list_offsets_waits_until_a_new_leader_serves() {
     world.step_until("another leads and does not serve yet", |world| nodes.iter().any(|node| is_new(world, *node)));
     let new = *nodes.iter().find(|node| is_new(&world, **node)).unwrap();
     let connection = world.connect(new);
-    let answer = world.call(connection, &list_offsets_request(LATEST_TIMESTAMP), 3);
-    let told = &answer.topics[0].partitions[0];
+    let response = world.call(connection, &list_offsets_request(LATEST_TIMESTAMP), 3);
+    let told = &response.topics[0].partitions[0];
     assert_eq!((told.error_code, told.offset), (ErrorCode::None, 1));
     world.assert_nothing_waits();
 }
@@ -307,8 +307,8 @@ fn only_api_versions_answers_an_unknown_version() {
     // ApiVersions (key 18) at version 99 gets a version 0 response with UNSUPPORTED_VERSION (35).
     world.send_frame(connection, Bytes::from_static(&[0, 18, 0, 99, 0, 0, 0, 7, 0xff, 0xff]));
     world.settle();
-    let answer = std::mem::take(&mut world.clients.get_mut(&connection).unwrap().received);
-    assert_eq!(answer[4..10], [0, 0, 0, 7, 0, 35]);
+    let response = std::mem::take(&mut world.clients.get_mut(&connection).unwrap().received);
+    assert_eq!(response[4..10], [0, 0, 0, 7, 0, 35]);
     world.send_frame(connection, Bytes::from_static(&[0, 3, 0, 99, 0, 0, 0, 8, 0xff, 0xff]));
     world.settle();
     assert!(world.clients[&connection].closed);
@@ -380,7 +380,7 @@ fn epoch_end_offset_covers_all_records_read_in_that_epoch() {
     let connection = world.connect(old);
     assert_eq!(world.produce(connection, batch(&["a", "b"])).error_code, ErrorCode::None);
     let first = world.list_offset(old, LATEST_TIMESTAMP).leader_epoch;
-    let end = |answer: EpochEndOffset| (answer.error_code, answer.leader_epoch, answer.end_offset);
+    let end = |response: EpochEndOffset| (response.error_code, response.leader_epoch, response.end_offset);
     assert_eq!(end(world.epoch_end(old, first, first)), (ErrorCode::None, first, 2));
 
     world.isolate(old);
@@ -445,10 +445,10 @@ fn fetch_with(other: &str, session: i32, epoch: i32, wait_ms: i32) -> FetchReque
 /// Sends a fetch. Returns its latency in milliseconds, the session id, and each topic's error code.
 fn timed(world: &mut World, connection: ConnectionId, request: &FetchRequest) -> (u128, i32, Vec<(String, ErrorCode)>) {
     let asked = world.now;
-    let answer = world.call(connection, request, 12);
-    let topics = answer.responses.iter();
+    let response = world.call(connection, request, 12);
+    let topics = response.responses.iter();
     let told = topics.map(|topic| (topic.topic.to_string(), topic.partitions[0].error_code)).collect();
-    (world.now.since(asked).as_millis(), answer.session_id, told)
+    (world.now.since(asked).as_millis(), response.session_id, told)
 }
 
 /// The Java consumer refetches a deleted topic without backoff: over 1,000 times a second if responses are immediate.
@@ -538,7 +538,7 @@ fn not_leader_error_is_immediate_then_repeated_every_100_ms() {
     world.run_until("another leads", |world| world.leader(GROUP).is_some());
     request.session_epoch = 4;
     let asked = world.now;
-    let answer = world.call(reader, &request, 12);
+    let response = world.call(reader, &request, 12);
     let leads = world.leader(GROUP) == Some(others[0]);
-    assert!(leads || world.now == asked && answer.responses[0].partitions[0].current_leader.leader_id == others[1].0);
+    assert!(leads || world.now == asked && response.responses[0].partitions[0].current_leader.leader_id == others[1].0);
 }

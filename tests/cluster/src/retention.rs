@@ -177,9 +177,9 @@ fn leader_rejects_batches_when_a_majority_of_disks_is_full() {
     let connection = world.connect(leader);
     let mut written = 0;
     let refused = loop {
-        let answer = world.produce(connection, batch_of_bytes(900_000, 1));
-        if answer.error_code != ErrorCode::None {
-            break answer;
+        let response = world.produce(connection, batch_of_bytes(900_000, 1));
+        if response.error_code != ErrorCode::None {
+            break response;
         }
         written += 1;
         assert!(written < 300, "the others have room for less than two files of the log");

@@ -29,8 +29,8 @@ fn new_topic_has_leaders_when_creation_returns() {
     let mut world = World::formed(3);
     for (round, node) in [1, 2, 3].into_iter().map(NodeId).enumerate() {
         let name = format!("{TOPIC}{round}");
-        let answer = world.create_topics(node, &[&name], 3, 3);
-        assert_eq!(answer.topics[0].error_code, ErrorCode::None);
+        let response = world.create_topics(node, &[&name], 3, 3);
+        assert_eq!(response.topics[0].error_code, ErrorCode::None);
         let metadata = world.metadata(node, &[&name]);
         for partition in &metadata.topics[0].partitions {
             assert_eq!(partition.error_code, ErrorCode::None);
@@ -68,9 +68,9 @@ fn described(world: &mut World, node: NodeId, name: &str) -> (String, bool) {
         DescribeConfigsResource { resource_type: 2, resource_name: Str::from(TOPIC), configuration_keys: None };
     let connection = world.connect(node);
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-    let answer = world.call(connection, &request, 4);
+    let response = world.call(connection, &request, 4);
     world.close(connection);
-    let config = answer.results[0].configs.iter().find(|config| config.name == name).unwrap();
+    let config = response.results[0].configs.iter().find(|config| config.name == name).unwrap();
     (config.value.as_ref().unwrap().to_string(), config.config_source == 1)
 }
 
@@ -83,9 +83,9 @@ fn change(world: &mut World, node: NodeId, changes: &[(&'static str, i8, Option<
     let resource = ChangedResource { resource_type: 2, resource_name: Str::from(TOPIC), configs: configs.collect() };
     let connection = world.connect(node);
     let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-    let answer = world.call(connection, &request, 1);
+    let response = world.call(connection, &request, 1);
     world.close(connection);
-    answer.responses[0].error_code
+    response.responses[0].error_code
 }
 
 #[test]
@@ -214,8 +214,8 @@ fn topics_that_are_created_together_are_spread() {
     let mut world = World::formed(3);
     let names: Vec<String> = (0..30).map(|number| format!("t{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let answer = world.create_topics(NodeId(2), &names, 1, 1);
-    assert!(answer.topics.iter().all(|topic| topic.error_code == ErrorCode::None), "{answer:?}");
+    let response = world.create_topics(NodeId(2), &names, 1, 1);
+    assert!(response.topics.iter().all(|topic| topic.error_code == ErrorCode::None), "{response:?}");
     let metadata = world.metadata(NodeId(1), &names);
     for node in 1..=3 {
         let led = metadata.topics.iter().filter(|topic| topic.partitions[0].leader_id == node).count();
@@ -227,8 +227,8 @@ fn topics_that_are_created_together_are_spread() {
 #[test]
 fn partitions_per_create_request_are_limited() {
     let mut world = World::formed(1);
-    let answer = world.create_topics(NodeId(1), &["a", "b"], 6000, 1);
-    let errors: Vec<ErrorCode> = answer.topics.iter().map(|topic| topic.error_code).collect();
+    let response = world.create_topics(NodeId(1), &["a", "b"], 6000, 1);
+    let errors: Vec<ErrorCode> = response.topics.iter().map(|topic| topic.error_code).collect();
     assert_eq!(errors, [ErrorCode::None, ErrorCode::InvalidPartitions]);
     world.assert_nothing_waits();
 }
@@ -263,13 +263,13 @@ fn create_topics_on_an_isolated_controller_reports_its_true_outcome() {
     world.settle();
     let other = NodeId(if leader == NodeId(1) { 2 } else { 1 });
     world.run_until("others elect a leader", |world| world.leader(GroupId::METADATA) != Some(leader));
-    let answer = world.create_topics(other, &["together"], 1, 1);
-    assert_eq!(answer.topics[0].error_code, ErrorCode::None);
+    let response = world.create_topics(other, &["together"], 1, 1);
+    assert_eq!(response.topics[0].error_code, ErrorCode::None);
     world.cuts.clear();
     world.run_for(A_WHILE * 3);
-    let answer = world.wait::<CreateTopicsRequest>(connection);
+    let response = world.wait::<CreateTopicsRequest>(connection);
     let there = world.metadata(other, &[]).topics.len();
-    assert_eq!(there, 1 + usize::from(answer.topics[0].error_code == ErrorCode::None));
+    assert_eq!(there, 1 + usize::from(response.topics[0].error_code == ErrorCode::None));
     world.assert_nothing_waits();
 }
 
@@ -280,8 +280,8 @@ fn a_topic_named_twice_is_not_deleted() {
     let connection = world.connect(leader);
     let topic_names = vec![Str::from(TOPIC), Str::from("other"), Str::from(TOPIC)];
     let request = DeleteTopicsRequest { topic_names, timeout_ms: 30_000, ..Default::default() };
-    let answer = world.call(connection, &request, 3);
-    let told: Vec<_> = answer.responses.iter().map(|one| (one.name.as_deref(), one.error_code)).collect();
+    let response = world.call(connection, &request, 3);
+    let told: Vec<_> = response.responses.iter().map(|one| (one.name.as_deref(), one.error_code)).collect();
     let expected = [(Some(TOPIC), ErrorCode::InvalidRequest), (Some("other"), ErrorCode::UnknownTopicOrPartition)];
     assert_eq!(told, expected);
     assert_eq!(world.metadata(leader, &[TOPIC]).topics[0].error_code, ErrorCode::None, "it is there");
@@ -312,10 +312,10 @@ fn find_coordinator_limits_error_messages_per_response() {
     let connection = world.connect(NodeId(1));
     let coordinator_keys = (0..1000).map(|key| Str::from(key.to_string().as_str())).collect();
     let request = FindCoordinatorRequest { coordinator_keys, key_type: 2, ..Default::default() };
-    let answer = world.call(connection, &request, 4);
-    assert_eq!(answer.coordinators.len(), 1000);
-    assert!(answer.coordinators.iter().all(|one| one.error_code == ErrorCode::InvalidRequest));
-    let explained = answer.coordinators.iter().filter(|one| one.error_message.is_some()).count();
+    let response = world.call(connection, &request, 4);
+    assert_eq!(response.coordinators.len(), 1000);
+    assert!(response.coordinators.iter().all(|one| one.error_code == ErrorCode::InvalidRequest));
+    let explained = response.coordinators.iter().filter(|one| one.error_message.is_some()).count();
     assert_eq!(explained, 100, "a small request does not make a large answer");
 }
 
@@ -326,9 +326,9 @@ fn a_topic_gets_more_partitions_that_can_be_written_at_once() {
     for node in [1, 2, 3].map(NodeId) {
         let connection = world.connect(node);
         let count = 2 + 3 * node.0;
-        let answer = world.call(connection, &more_partitions_request(&[(TOPIC, count), ("nowhere", 9)]), 3);
-        let errors: Vec<ErrorCode> = answer.results.iter().map(|result| result.error_code).collect();
-        assert_eq!(errors, [ErrorCode::None, ErrorCode::UnknownTopicOrPartition], "{answer:?}");
+        let response = world.call(connection, &more_partitions_request(&[(TOPIC, count), ("nowhere", 9)]), 3);
+        let errors: Vec<ErrorCode> = response.results.iter().map(|result| result.error_code).collect();
+        assert_eq!(errors, [ErrorCode::None, ErrorCode::UnknownTopicOrPartition], "{response:?}");
         let metadata = world.metadata(node, &[TOPIC]);
         let partitions = &metadata.topics[0].partitions;
         assert_eq!(partitions.len(), count as usize);
@@ -360,8 +360,8 @@ fn elect_leaders_elects_the_preferred_leader() {
     let other = *world.nodes.keys().find(|node| **node != preferred).unwrap();
     let ask = |world: &mut World, partitions: Option<&[i32]>| {
         let connection = world.connect(other);
-        let answer = world.call(connection, &elect_request(partitions), 2);
-        let results = answer.replica_election_results.into_iter().flat_map(|topic| topic.partition_result);
+        let response = world.call(connection, &elect_request(partitions), 2);
+        let results = response.replica_election_results.into_iter().flat_map(|topic| topic.partition_result);
         results.map(|result| (result.partition_id, result.error_code)).collect::<Vec<_>>()
     };
     world.run_for(A_WHILE);
@@ -385,13 +385,13 @@ fn topics_are_described_in_pages() {
     let mut request = DescribeTopicPartitionsRequest { response_partition_limit: 5, ..Default::default() };
     let mut pages = Vec::new();
     loop {
-        let answer = world.call(connection, &request, 0);
-        let page = answer.topics.iter().flat_map(|topic| {
+        let response = world.call(connection, &request, 0);
+        let page = response.topics.iter().flat_map(|topic| {
             let name = topic.name.as_ref().unwrap();
             topic.partitions.iter().map(move |partition| format!("{name}{}", partition.partition_index))
         });
         pages.push(page.collect::<Vec<_>>().join(" "));
-        request.cursor = answer.next_cursor;
+        request.cursor = response.next_cursor;
         if request.cursor.is_none() {
             break;
         }
@@ -408,12 +408,12 @@ fn any_node_describes_the_metadata_group() {
     let leader = world.run_until_led(GroupId::METADATA);
     for node in [1, 2, 3].map(NodeId) {
         let connection = world.connect(node);
-        let answer = world.call(connection, &quorum_request("__cluster_metadata"), 2);
-        let partition = &answer.topics[0].partitions[0];
+        let response = world.call(connection, &quorum_request("__cluster_metadata"), 2);
+        let partition = &response.topics[0].partitions[0];
         assert_eq!(partition.leader_id, leader.0);
         let ends: Vec<i64> = partition.current_voters.iter().map(|voter| voter.log_end_offset).collect();
         assert!(ends.len() == 3 && ends.iter().all(|end| *end == partition.high_watermark), "{partition:?}");
-        assert_eq!(answer.nodes.len(), 3);
+        assert_eq!(response.nodes.len(), 3);
         assert_eq!(world.call(connection, &quorum_request("other"), 2).error_code, ErrorCode::InvalidRequest);
     }
     world.assert_nothing_waits();
@@ -450,8 +450,8 @@ fn forwarded_topic_creation_succeeds_with_full_send_windows() {
     world.fakes_full_windows = true;
     kauri_core::marks::begin(RareSites::default().with(Rare::WindowFull));
     for round in 0..100 {
-        let answer = world.call(connection, &create_request(&[&format!("{TOPIC}{round}")], 1 + round % 7, 3), 7);
-        assert_eq!(answer.topics[0].error_code, ErrorCode::None, "round {round}: {answer:?}");
+        let response = world.call(connection, &create_request(&[&format!("{TOPIC}{round}")], 1 + round % 7, 3), 7);
+        assert_eq!(response.topics[0].error_code, ErrorCode::None, "round {round}: {response:?}");
     }
     kauri_core::marks::begin(RareSites::default());
 }

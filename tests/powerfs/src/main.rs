@@ -30,7 +30,7 @@ use signal_hook::{
 
 use self::{
     control::Server,
-    disk::{Disk, DiskError, Likeness},
+    disk::{Disk, DiskError, FileSystemModel},
     filesystem::{PowerFs, Shared},
 };
 
@@ -59,7 +59,7 @@ const THREADS: usize = 8;
 struct Arguments {
     words: Vec<String>,
     control: Option<PathBuf>,
-    like: Option<Likeness>,
+    like: Option<FileSystemModel>,
     sync_delay: Duration,
     commit: Option<Duration>,
     write_back: Option<Duration>,
@@ -111,8 +111,8 @@ fn parse(words: impl Iterator<Item = String>) -> Result<Arguments, String> {
             "--control" => arguments.control = Some(value()?.into()),
             "--like" => {
                 arguments.like = match value()?.as_str() {
-                    "posix" => Some(Likeness::Posix),
-                    "ext4" => Some(Likeness::Ext4),
+                    "posix" => Some(FileSystemModel::Posix),
+                    "ext4" => Some(FileSystemModel::Ext4),
                     other => return Err(format!("--like is posix or ext4, not {other}")),
                 }
             }
@@ -140,7 +140,7 @@ fn mount(backing: &Path, mountpoint: &Path, socket: &Path, arguments: &Arguments
     if !Path::new("/dev/fuse").exists() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "this machine has no /dev/fuse"));
     }
-    let like = arguments.like.unwrap_or(Likeness::Posix);
+    let like = arguments.like.unwrap_or(FileSystemModel::Posix);
     let shared = Shared::new(Disk::open(backing.clone(), like)?);
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     let filesystem = PowerFs::new(Arc::clone(&shared), backing, arguments.sync_delay);

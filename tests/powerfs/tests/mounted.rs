@@ -17,7 +17,7 @@ use std::{
 
 use rustix::fs::{FallocateFlags, OFlags};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// A running powerfs, mounted at `path`.
 struct Mount {
@@ -48,7 +48,7 @@ impl Mount {
         while UnixStream::connect(&socket).is_err() {
             let ended = process.try_wait().unwrap();
             assert!(ended.is_none(), "powerfs cannot mount here: {ended:?}");
-            assert!(start.elapsed() < PATIENCE, "powerfs does not mount");
+            assert!(start.elapsed() < WAIT_MAX, "powerfs does not mount");
             std::thread::yield_now();
         }
         Self { path, socket, process, directory }
@@ -295,7 +295,7 @@ fn old_data_is_written_back_if_asked_for() {
     mount.file("file").write_all(b"data").unwrap();
     let start = Instant::now();
     while mount.command("status") != "file_changes=0 bytes=0 entry_changes=0" {
-        assert!(start.elapsed() < PATIENCE, "nothing is written back");
+        assert!(start.elapsed() < WAIT_MAX, "nothing is written back");
         std::thread::yield_now();
     }
     mount.cut();

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use super::{READY_TIMEOUT, free_ports};
 use crate::{
     kafka::{self, Connection},
-    patience::until,
+    polling::until,
     process::Process,
 };
 

@@ -24,7 +24,7 @@ pub use self::{
 };
 use crate::{
     kafka::{self, Connection},
-    patience::until,
+    polling::until,
 };
 
 /// Timeout for a cluster to start. It is generous because the machine may be busy.

@@ -10,7 +10,7 @@ use std::{
 use rustix::process::Signal;
 
 use super::{Setup, power::PowerDisk};
-use crate::{kafka::Connection, patience::until, process::Process};
+use crate::{kafka::Connection, polling::until, process::Process};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use crate::patience::until;
+use crate::polling::until;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 

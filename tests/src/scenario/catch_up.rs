@@ -20,7 +20,7 @@ use super::Extent;
 use crate::{
     cluster::Cluster,
     kafka::{Client, metadata},
-    patience::until,
+    polling::until,
     rate::Rate,
 };
 
@@ -158,17 +158,17 @@ fn batch(topic: &str) -> Bytes {
 /// `Some` once every partition is led by its preferred replica.
 fn leaders_settled(cluster: &Cluster, topics: &[String]) -> Option<()> {
     let names: Vec<&str> = topics.iter().map(String::as_str).collect();
-    let answer = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
-    let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
+    let response = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
+    let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
     partitions.all(|found| found.replica_nodes.first() == Some(&found.leader_id)).then_some(())
 }
 
 /// The leader epochs of these topics' partitions.
 fn terms(cluster: &Cluster, topics: &[String]) -> Option<BTreeMap<String, i32>> {
     let names: Vec<&str> = topics.iter().map(String::as_str).collect();
-    let answer = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
+    let response = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
     let of_topic = |topic: &String| {
-        let found = answer.topics.iter().find(|found| found.name.as_deref() == Some(topic))?.partitions.first()?;
+        let found = response.topics.iter().find(|found| found.name.as_deref() == Some(topic))?.partitions.first()?;
         (found.leader_epoch >= 0).then(|| (topic.clone(), found.leader_epoch))
     };
     topics.iter().map(of_topic).collect()
@@ -176,8 +176,8 @@ fn terms(cluster: &Cluster, topics: &[String]) -> Option<BTreeMap<String, i32>> 
 
 fn all_in_sync(cluster: &Cluster, topics: &[String]) -> Option<()> {
     let names: Vec<&str> = topics.iter().map(String::as_str).collect();
-    let answer = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
-    let mut partitions = answer.topics.iter().flat_map(|topic| &topic.partitions);
+    let response = metadata(&mut cluster.nodes[0].connect(), &names).ok()?;
+    let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
     partitions.all(|found| found.isr_nodes.len() == 3).then_some(())
 }
 

@@ -17,7 +17,7 @@ use std::{
 use kauri_protocol::records::{BatchBuilder, Batches, Compression, NO_PRODUCER};
 
 use super::Extent;
-use crate::{cluster::Cluster, kafka::Client, patience::until, rate::Rate};
+use crate::{cluster::Cluster, kafka::Client, polling::until, rate::Rate};
 
 const TOPIC: &str = "table";
 const TIMEOUT: Duration = Duration::from_secs(120);

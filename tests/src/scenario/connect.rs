@@ -23,7 +23,7 @@ use kauri_sim::real::free_ports;
 use serde_json::json;
 
 use super::Extent;
-use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
+use crate::{cluster::Cluster, kafka::Client, polling::until, process::Process};
 
 const TOPIC: &str = "lines";
 const GROUP: &str = "connect";
@@ -131,9 +131,9 @@ impl Worker {
             }
             let mut stream = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
             stream.write_all(request.as_bytes()).ok()?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).ok()?;
-            answer.split(' ').nth(1)?.starts_with('2').then_some(())
+            let mut response = String::new();
+            stream.read_to_string(&mut response).ok()?;
+            response.split(' ').nth(1)?.starts_with('2').then_some(())
         });
     }
 }

@@ -18,7 +18,7 @@ use super::proxy::Proxy;
 use crate::{
     cluster::{Cluster, Setup, binary, with_parent},
     kafka::Client,
-    patience::until,
+    polling::until,
     process::Process,
 };
 

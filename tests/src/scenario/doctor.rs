@@ -8,7 +8,7 @@ use std::{
 use crate::{
     cluster::{Cluster, binary},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);

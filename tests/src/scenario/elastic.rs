@@ -24,7 +24,7 @@ use super::{
 use crate::{
     cluster::{self, Cluster, Setup},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "elastic";

@@ -16,7 +16,7 @@ use super::Extent;
 use crate::{
     cluster::{self, Cluster, Node},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "flipped";

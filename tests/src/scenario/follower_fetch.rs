@@ -21,7 +21,7 @@ use super::{
 use crate::{
     cluster::{Cluster, Node, Setup},
     kafka::{Client, Connection},
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "racked";

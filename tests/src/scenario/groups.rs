@@ -18,7 +18,7 @@ use super::{
     kill::summary,
     members::ProcessedRecords,
 };
-use crate::{cluster::Cluster, kafka::Client, patience::until};
+use crate::{cluster::Cluster, kafka::Client, polling::until};
 
 const TOPIC: &str = "shared";
 const GROUP: &str = "workers";

@@ -32,7 +32,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     kafka::{Client, Connection},
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "hostile";
@@ -183,9 +183,9 @@ fn header(key: i16, version: i16) -> Vec<u8> {
 }
 
 /// A deterministic random number generator.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         // xorshift64*
         self.0 ^= self.0 >> 12;
@@ -268,16 +268,16 @@ fn truncated(target: &Target, scale: usize) {
 }
 
 fn random(target: &Target, scale: usize) {
-    let mut dice = Dice(0x6b61_7572_6921);
+    let mut rng = Rng(0x6b61_7572_6921);
     for _ in 0..1_000 * scale {
-        let length = dice.below(300);
-        let noise = dice.bytes(length);
-        let bytes = match dice.below(3) {
+        let length = rng.below(300);
+        let noise = rng.bytes(length);
+        let bytes = match rng.below(3) {
             0 => noise,
             1 => frame(&[&noise]),
             _ => {
-                let key = [0, 1, 2, 3, 10, 18, 19, 20, 22, 32, 60][dice.below(11)];
-                frame(&[&header(key, dice.below(14) as i16), &noise])
+                let key = [0, 1, 2, 3, 10, 18, 19, 20, 22, 32, 60][rng.below(11)];
+                frame(&[&header(key, rng.below(14) as i16), &noise])
             }
         };
         let mut stream = target.open();
@@ -305,11 +305,11 @@ fn damaged_batches(target: &Target, scale: usize) {
         builder.append(number, None, Some(b"value"), &[]).expect("a small record fits");
     }
     let batch = builder.build(NO_PRODUCER).expect("a small batch fits");
-    let mut dice = Dice(0x6b61_7572_6922);
+    let mut rng = Rng(0x6b61_7572_6922);
     for _ in 0..scale {
         for position in 0..batch.len() {
             let mut bytes = batch.to_vec();
-            bytes[position] ^= 1 + dice.below(255) as u8;
+            bytes[position] ^= 1 + rng.below(255) as u8;
             let mut connection = target.connect();
             connection.stream.write_all(&produce_frame(Bytes::from(bytes))).expect("a node reads a frame");
             connection.read_frame().expect("a damaged batch is answered");

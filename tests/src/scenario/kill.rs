@@ -9,7 +9,7 @@ use super::{Extent, writer::Writer};
 use crate::{
     cluster::{Cluster, Node},
     kafka::{Client, Connection, metadata},
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "killed";
@@ -105,8 +105,8 @@ fn start() -> (Cluster, Writer) {
 pub(super) fn settle(cluster: &Cluster, writer: &mut Writer, topic: &str, partitions: i32) {
     for node in &cluster.nodes {
         until("partitions in sync", TIMEOUT, || {
-            let answer = metadata(&mut Connection::open(&node.address).ok()?, &[topic]).ok()?;
-            let found = &answer.topics.first()?.partitions;
+            let response = metadata(&mut Connection::open(&node.address).ok()?, &[topic]).ok()?;
+            let found = &response.topics.first()?.partitions;
             let in_sync = found.iter().filter(|partition| partition.leader_id >= 0 && partition.isr_nodes.len() == 3);
             (in_sync.count() == partitions as usize).then_some(())
         });
@@ -116,8 +116,8 @@ pub(super) fn settle(cluster: &Cluster, writer: &mut Writer, topic: &str, partit
 
 /// Whether a node names a leader other than the one that was killed.
 fn other_leader(connection: &mut Connection, partition: i32, killed: i32) -> Option<()> {
-    let answer = metadata(connection, &[TOPIC]).expect("a node that runs answers");
-    let found = answer.topics.first()?.partitions.iter().find(|found| found.partition_index == partition)?;
+    let response = metadata(connection, &[TOPIC]).expect("a node that runs answers");
+    let found = response.topics.first()?.partitions.iter().find(|found| found.partition_index == partition)?;
     (found.leader_id >= 0 && found.leader_id != killed).then_some(())
 }
 

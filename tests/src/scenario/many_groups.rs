@@ -30,7 +30,7 @@ use super::{Extent, feed::runtime};
 use crate::{
     cluster::{Cluster, Node},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const MEMBERS: usize = 10;

@@ -25,7 +25,7 @@ use super::{
 use crate::{
     cluster::Cluster,
     kafka::{Client, Connection},
-    patience::until,
+    polling::until,
     process::Process,
 };
 

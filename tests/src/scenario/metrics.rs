@@ -14,7 +14,7 @@ use super::feed::{runtime, sdk_client};
 use crate::{
     cluster::{Cluster, Node},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "measured";
@@ -109,9 +109,9 @@ fn get(node: &Node, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(&node.metrics).expect("a node that runs tells how it is");
     stream.set_read_timeout(Some(TIMEOUT)).expect("a socket has a timeout");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", node.metrics).expect("it reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("the answer is text");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("an answer has a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("the answer is text");
+    let (head, body) = response.split_once("\r\n\r\n").expect("an answer has a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("an answer has a status");
     (status, body.to_owned())
 }

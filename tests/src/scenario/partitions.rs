@@ -20,7 +20,7 @@ use super::Extent;
 use crate::{
     cluster::{Cluster, Node},
     kafka::{Client, Connection, metadata},
-    patience::until,
+    polling::until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -128,8 +128,8 @@ fn ends(node: &Node, topics: BTreeMap<String, Vec<i32>>) -> Option<Vec<(String, 
         partitions: indexes.into_iter().map(asked).collect(),
     });
     let request = ListOffsetsRequest { topics: topics.collect(), ..Default::default() };
-    let answer = Connection::open(&node.address).ok()?.call(&request, 6).ok()?;
-    let told = answer.topics.iter().flat_map(|topic| {
+    let response = Connection::open(&node.address).ok()?.call(&request, 6).ok()?;
+    let told = response.topics.iter().flat_map(|topic| {
         let led = topic.partitions.iter().filter(|partition| partition.error_code == ErrorCode::None);
         led.map(|partition| (topic.name.to_string(), partition.partition_index))
     });

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     cluster::{Cluster, Node},
     kafka::Client,
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "recovered";

@@ -25,7 +25,7 @@ use super::Extent;
 use crate::{
     cluster::{Cluster, Node},
     kafka::{Client, Connection, metadata},
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "replicas";
@@ -141,8 +141,8 @@ fn restarts(what: &str, node: &mut Node, partitions: i32, end: i64) {
         let started = Instant::now();
         node.start();
         until("a node that answers", TIMEOUT, || {
-            let answer = metadata(&mut Connection::open(&node.address).ok()?, &[]).ok()?;
-            (answer.controller_id >= 0).then_some(())
+            let response = metadata(&mut Connection::open(&node.address).ok()?, &[]).ok()?;
+            (response.controller_id >= 0).then_some(())
         });
         let answered = started.elapsed();
         ends(node, partitions, end);
@@ -179,9 +179,9 @@ fn write(node: &Node, partitions: i32) {
                 }],
                 ..ProduceRequest::default()
             };
-            let answer = connection.call(&request, 9).expect("a node that runs answers");
+            let response = connection.call(&request, 9).expect("a node that runs answers");
             missing.clear();
-            for partition in &answer.responses.first()?.partition_responses {
+            for partition in &response.responses.first()?.partition_responses {
                 match partition.error_code {
                     ErrorCode::None => {}
                     code if code.is_retriable() => missing.push(partition.index),
@@ -207,9 +207,9 @@ fn ends(node: &Node, partitions: i32, end: i64) {
             topics: vec![ListOffsetsTopic { name: TOPIC.into(), partitions: asked.collect() }],
             ..ListOffsetsRequest::default()
         };
-        let answer = connection.call(&request, 6).expect("a node that runs answers");
+        let response = connection.call(&request, 6).expect("a node that runs answers");
         missing.clear();
-        for partition in &answer.topics.first()?.partitions {
+        for partition in &response.topics.first()?.partitions {
             match partition.error_code {
                 ErrorCode::None => assert_eq!(partition.offset, end, "{TOPIC}-{}", partition.partition_index),
                 code if code.is_retriable() => missing.push(partition.partition_index),

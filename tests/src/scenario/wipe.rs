@@ -21,7 +21,7 @@ use super::{
 use crate::{
     cluster::{self, Cluster},
     kafka::{Client, Connection, metadata},
-    patience::until,
+    polling::until,
 };
 
 const TOPIC: &str = "wiped";
@@ -84,8 +84,8 @@ pub(super) fn run(extent: Extent) {
 /// Like `leaders`, but `None` until all preferred replicas lead. After that no leadership transfer is due.
 fn preferred_leaders(address: &str) -> Option<BTreeMap<i32, (i32, i32)>> {
     let mut connection = Connection::open(address).expect("a node that runs takes connections");
-    let answer = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
-    let partitions = &answer.topics.first().expect("it was asked for").partitions;
+    let response = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
+    let partitions = &response.topics.first().expect("it was asked for").partitions;
     let is_preferred = partitions.iter().all(|found| found.replica_nodes.first() == Some(&found.leader_id));
     is_preferred.then(|| leaders(address))
 }
@@ -93,8 +93,8 @@ fn preferred_leaders(address: &str) -> Option<BTreeMap<i32, (i32, i32)>> {
 /// The leader and leader epoch of each partition, from one node's metadata.
 fn leaders(address: &str) -> BTreeMap<i32, (i32, i32)> {
     let mut connection = Connection::open(address).expect("a node that runs takes connections");
-    let answer = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
-    let partitions = &answer.topics.first().expect("it was asked for").partitions;
+    let response = metadata(&mut connection, &[TOPIC]).expect("a node that runs answers");
+    let partitions = &response.topics.first().expect("it was asked for").partitions;
     partitions.iter().map(|found| (found.partition_index, (found.leader_id, found.leader_epoch))).collect()
 }
 

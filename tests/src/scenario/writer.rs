@@ -11,7 +11,7 @@ use std::{
 
 use kauri_protocol::records::{BatchHeader, BatchView};
 
-use crate::{cluster::Cluster, kafka::Client, patience::until, process::Process};
+use crate::{cluster::Cluster, kafka::Client, polling::until, process::Process};
 
 #[derive(Debug)]
 pub(super) struct Writer {
@@ -121,10 +121,10 @@ impl Writer {
     }
 
     /// Waits for `records` more acks per partition. Returns each partition's longest ack gap since the last report.
-    pub(super) fn wait_for(&mut self, records: u64, patience: Duration) -> Vec<Duration> {
+    pub(super) fn wait_for(&mut self, records: u64, wait_max: Duration) -> Vec<Duration> {
         let first = self.report();
         let mut gaps: Vec<Duration> = first.iter().map(|partition| partition.longest_gap).collect();
-        until("acknowledgements", patience, || {
+        until("acknowledgements", wait_max, || {
             let now = self.report();
             gaps.iter_mut().zip(&now).for_each(|(gap, partition)| *gap = partition.longest_gap.max(*gap));
             let done = first.iter().zip(&now).all(|(first, now)| now.acknowledged >= first.acknowledged + records);

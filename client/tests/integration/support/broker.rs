@@ -594,24 +594,24 @@ impl Brokers {
         partition_index: i32,
         timestamp: i64,
     ) -> ListOffsetsPartitionResponse {
-        let mut answer = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
+        let mut response = ListOffsetsPartitionResponse { partition_index, ..Default::default() };
         let known = self.topics.get(topic).and_then(|partitions| partitions.get(partition_index as usize));
         let Some(partition) = known.filter(|partition| partition.leader == node) else {
-            answer.error_code = ErrorCode::NotLeaderOrFollower;
-            return answer;
+            response.error_code = ErrorCode::NotLeaderOrFollower;
+            return response;
         };
-        answer.leader_epoch = partition.epoch;
+        response.leader_epoch = partition.epoch;
         match timestamp {
-            -1 => answer.offset = partition.end(),
-            -2 => answer.offset = partition.start,
+            -1 => response.offset = partition.end(),
+            -2 => response.offset = partition.start,
             timestamp => {
                 if let Some(record) = partition.records().into_iter().find(|record| record.timestamp >= timestamp) {
-                    answer.offset = record.offset;
-                    answer.timestamp = record.timestamp;
+                    response.offset = record.offset;
+                    response.timestamp = record.timestamp;
                 }
             }
         }
-        answer
+        response
     }
 }
 

@@ -48,7 +48,7 @@ pub struct Disk {
     names: Names,
     durable_names: Names,
     unsynced_names: Vec<NameChange>,
-    /// Each directory, with its creation time until the creation is durable.
+    /// The creation time of each directory, or `None` once it is durable.
     directories: BTreeMap<Directory, Option<u64>>,
     /// Queued operations, each with the time when it was issued.
     queue: Vec<(DiskOperation, u64)>,

@@ -253,8 +253,8 @@ impl Formation {
         let own = self.directory;
         match (message, &mut self.state) {
             (Message::Ask { configuration, directory }, State::Formed(_)) if planted!(FormedCallsItselfEmpty) => {
-                let answer = Message::Empty { configuration, directory: own, to: directory };
-                self.steps.push(Step::Send { to: from, bytes: answer.encode() });
+                let response = Message::Empty { configuration, directory: own, to: directory };
+                self.steps.push(Step::Send { to: from, bytes: response.encode() });
             }
             (Message::Ask { .. }, State::Formed(record)) => {
                 let bytes = Message::Formed { by: own, record: record.clone() }.encode();
@@ -263,8 +263,8 @@ impl Formation {
             (Message::Ask { configuration, directory }, State::Empty { promised, .. }) => {
                 if configuration == self.configuration && Some(from) == minter {
                     *promised = Some(directory);
-                    let answer = Message::Empty { configuration, directory: own, to: directory };
-                    self.steps.push(Step::Send { to: from, bytes: answer.encode() });
+                    let response = Message::Empty { configuration, directory: own, to: directory };
+                    self.steps.push(Step::Send { to: from, bytes: response.encode() });
                 }
             }
             (Message::Empty { configuration, directory, to }, State::Empty { answers, .. }) => {

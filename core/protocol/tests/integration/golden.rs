@@ -103,7 +103,7 @@ fn check_response<M: Message + std::fmt::Debug + PartialEq>(message: &M, version
 
 #[test]
 fn response_to_an_unknown_version_of_api_versions() {
-    let answer = ApiVersionsResponse {
+    let response = ApiVersionsResponse {
         error_code: ErrorCode::UnsupportedVersion,
         api_keys: vec![ApiVersion { api_key: 18, min_version: 0, max_version: 4 }],
         ..ApiVersionsResponse::default()
@@ -112,12 +112,12 @@ fn response_to_an_unknown_version_of_api_versions() {
         00000010 00000007 | length, correlation id
         0023              | UNSUPPORTED_VERSION
         00000001 0012 0000 0004";
-    check_response(&answer, 0, golden);
+    check_response(&response, 0, golden);
 }
 
 #[test]
 fn response_with_tagged_fields() {
-    let answer = ApiVersionsResponse {
+    let response = ApiVersionsResponse {
         api_keys: vec![ApiVersion { api_key: 0, min_version: 0, max_version: 11 }],
         supported_features: vec![SupportedFeatureKey { name: "a".into(), min_version: 0, max_version: 1 }],
         finalized_features_epoch: 5,
@@ -131,10 +131,10 @@ fn response_with_tagged_fields() {
         02                          | two tagged fields
         00 08 02 02 61 0000 0001 00 | tag 0, eight bytes: one feature
         01 08 0000000000000005      | tag 1, eight bytes: the epoch";
-    check_response(&answer, 4, golden);
+    check_response(&response, 4, golden);
 }
 
-fn metadata_answer() -> MetadataResponse {
+fn metadata_response() -> MetadataResponse {
     MetadataResponse {
         brokers: vec![MetadataResponseBroker { node_id: 1, host: "h".into(), port: 9092, rack: None }],
         controller_id: 1,
@@ -161,12 +161,12 @@ fn metadata_response_in_old_and_new_versions() {
         00000001 0000 0001 74 00                     | topic t, not internal
         00000001 0000 00000000 00000001              | partition 0, leader 1
         00000002 00000001 00000002 00000001 00000001 | replicas, in sync";
-    check_response(&metadata_answer(), 1, old);
+    check_response(&metadata_response(), 1, old);
 
-    let mut answer = metadata_answer();
-    answer.cluster_id = Some("c".into());
-    answer.topics[0].topic_id = Uuid([9; 16]);
-    answer.topics[0].partitions[0].leader_epoch = 4;
+    let mut response = metadata_response();
+    response.cluster_id = Some("c".into());
+    response.topics[0].topic_id = Uuid([9; 16]);
+    response.topics[0].partitions[0].leader_epoch = 4;
     let new = "
         00000057 00000007 00                  | the header has tags
         00000000                              | throttle time
@@ -180,7 +180,7 @@ fn metadata_response_in_old_and_new_versions() {
         00                                    | tags of the partition
         80000000 00                           | operations not asked for, tags of the topic
         00                                    | tags of the answer";
-    check_response(&answer, 12, new);
+    check_response(&response, 12, new);
 }
 
 #[test]

@@ -3,5 +3,5 @@
 //!
 //! [`message`] owns the encoding and [`asking`] the request order. [`super::group::Group::repair`] verifies payloads.
 
-pub mod asking;
 pub mod message;
+pub mod payload_search;

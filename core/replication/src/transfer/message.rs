@@ -42,11 +42,11 @@ record! {
     pub struct SnapshotNumber(pub u64);
 }
 
-pub type PeerRequest = rpc::Request<Ask>;
+pub type PeerRequest = rpc::Request<RequestKind>;
 
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Ask where Self::check {
+    pub enum RequestKind where Self::check {
         /// Requests whole applied batches from `from` up to `upper`: about `bytes_max` bytes, but at least one, if any.
         Batches { from: Offset, upper: Offset, bytes_max: u32 } = 1,
         /// Requests a snapshot of the current state. It replaces any earlier snapshot kept for the same receiver.
@@ -79,7 +79,7 @@ pub enum Reply {
     },
     /// The requested batches are deleted. The first remaining batch begins at this boundary.
     Begins(LogEnd, BatchOrigin),
-    /// Acknowledges [`Ask::Installed`] or [`Ask::GaveUp`].
+    /// Acknowledges [`RequestKind::Installed`] or [`RequestKind::GaveUp`].
     Noted,
     Refused(Refusal),
 }
@@ -160,7 +160,7 @@ impl Codec for SnapshotPosition {
     }
 }
 
-impl Ask {
+impl RequestKind {
     fn check(&self) -> Result<(), &'static str> {
         match *self {
             Self::Batches { from, upper, .. } => rpc::check_offset(from.min(upper)),

@@ -20,7 +20,7 @@ use kauri_base::{
 use kauri_log::record::BatchOrigin;
 
 use super::{
-    message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead},
+    message::{LogEnd, PeerRequest, PeerResponse, Refusal, Reply, RequestKind, SnapshotHead},
     source_choice::{Source, SourceChoice},
     throttle::Throttle,
 };
@@ -124,7 +124,7 @@ pub enum Taken {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum TransferStatus {
     UnderWay,
     /// The whole snapshot is fetched. The caller switches to it when possible.
     Complete,
@@ -193,18 +193,18 @@ impl Receiver {
         let leader = local.source?;
         let mut ask = self.ask(local)?;
         let at = match ask {
-            Ask::Batches { .. } | Ask::Image { .. } => self.pause_until.max(self.throttle.ready_at()),
-            Ask::Snapshot | Ask::Installed { .. } | Ask::GaveUp => self.pause_until,
+            RequestKind::Batches { .. } | RequestKind::Image { .. } => self.pause_until.max(self.throttle.ready_at()),
+            RequestKind::Snapshot | RequestKind::Installed { .. } | RequestKind::GaveUp => self.pause_until,
         };
         if at > now {
             self.wake = Some(at);
             return None;
         }
-        let is_behind = matches!((&self.stage, ask), (Stage::Behind, Ask::Batches { .. }));
+        let is_behind = matches!((&self.stage, ask), (Stage::Behind, RequestKind::Batches { .. }));
         let follower = local.moving.and_then(|moving| moving.follower).filter(|_| is_behind);
         let source = follower.map_or(Source::Leader, |_| self.choice.next(now));
         let to = follower.filter(|_| source == Source::Follower).unwrap_or(leader);
-        if let (Ask::Batches { bytes_max, .. }, Some(moving)) = (&mut ask, local.moving) {
+        if let (RequestKind::Batches { bytes_max, .. }, Some(moving)) = (&mut ask, local.moving) {
             let most =
                 if source == Source::Keepalive { TRANSFER_RESPONSE_BYTES_MIN } else { moving.response_bytes_max };
             *bytes_max = self.answer_bytes_max.min(most) as u32;
@@ -236,19 +236,19 @@ impl Receiver {
         }
     }
 
-    fn ask(&self, local: &Local) -> Option<Ask> {
+    fn ask(&self, local: &Local) -> Option<RequestKind> {
         let batches = |log: LogEnd, upper| {
             let bytes_max = self.answer_bytes_max as u32;
-            local.room.then_some(Ask::Batches { from: log.next_offset, upper, bytes_max })
+            local.room.then_some(RequestKind::Batches { from: log.next_offset, upper, bytes_max })
         };
         match &self.stage {
             Stage::Behind => match local.log {
                 Some(log) => batches(log, Offset(i64::MAX)),
-                None => Some(Ask::Snapshot),
+                None => Some(RequestKind::Snapshot),
             },
-            Stage::Snapshot => Some(Ask::Snapshot),
+            Stage::Snapshot => Some(RequestKind::Snapshot),
             Stage::Delta(delta) => match local.log {
-                _ if !delta.has_image() => Some(Ask::Image {
+                _ if !delta.has_image() => Some(RequestKind::Image {
                     snapshot: delta.head.snapshot,
                     offset: delta.image.len() as u64,
                     bytes_max: self.answer_bytes_max as u32,
@@ -257,7 +257,7 @@ impl Receiver {
                 Some(_) | None => None,
             },
             Stage::Switching => None,
-            Stage::Reporting { position, .. } => Some(Ask::Installed { position: *position }),
+            Stage::Reporting { position, .. } => Some(RequestKind::Installed { position: *position }),
         }
     }
 
@@ -267,7 +267,7 @@ impl Receiver {
         // A single large batch cannot be requested in parts, and may time out on every try. So a late response that
         // carries such a batch is accepted as the response to the retry.
         let is_large_and_next = match (&answer.reply, asked) {
-            (Reply::Batches { from, batches, .. }, Some(Ask::Batches { from: next, .. })) => {
+            (Reply::Batches { from, batches, .. }, Some(RequestKind::Batches { from: next, .. })) => {
                 *from == next && batches.iter().map(Bytes::len).sum::<usize>() > TRANSFER_RESPONSE_BYTES_MAX
             }
             _ => false,
@@ -278,9 +278,10 @@ impl Receiver {
         })?;
         self.answer_bytes_max = (self.answer_bytes_max + TRANSFER_RESPONSE_BYTES_MIN).min(TRANSFER_RESPONSE_BYTES_MAX);
         match (answer.reply, asked) {
-            (Reply::Batches { from, end, origin, batches }, Some(Ask::Batches { from: asked, bytes_max, .. }))
-                if from == asked =>
-            {
+            (
+                Reply::Batches { from, end, origin, batches },
+                Some(RequestKind::Batches { from: asked, bytes_max, .. }),
+            ) if from == asked => {
                 let batches = match <[Bytes; 1]>::try_from(batches) {
                     Ok([batches]) => batches,
                     Err(slices) => Bytes::from(slices.concat()),
@@ -296,21 +297,22 @@ impl Receiver {
                 self.follower_declined(now, &reply);
                 Some(Taken::Nothing)
             }
-            (Reply::Snapshot(head), Some(Ask::Snapshot)) => {
+            (Reply::Snapshot(head), Some(RequestKind::Snapshot)) => {
                 self.snapshot(now, local, open.to, *head);
                 Some(Taken::Nothing)
             }
-            (Reply::Image { snapshot, offset, bytes }, Some(Ask::Image { snapshot: of, offset: at, bytes_max }))
-                if snapshot == of && offset == at && bytes.len() <= bytes_max as usize =>
-            {
+            (
+                Reply::Image { snapshot, offset, bytes },
+                Some(RequestKind::Image { snapshot: of, offset: at, bytes_max }),
+            ) if snapshot == of && offset == at && bytes.len() <= bytes_max as usize => {
                 self.image(now, &bytes);
                 Some(Taken::Nothing)
             }
-            (Reply::Noted, Some(Ask::Installed { position })) => {
+            (Reply::Noted, Some(RequestKind::Installed { position })) => {
                 self.stage = Stage::Reporting { position, until: now };
                 Some(Taken::Nothing)
             }
-            (Reply::Begins(at, origin), Some(Ask::Batches { from: asked, .. })) if at.next_offset > asked => {
+            (Reply::Begins(at, origin), Some(RequestKind::Batches { from: asked, .. })) if at.next_offset > asked => {
                 // Drop any snapshot that is being fetched: the batches that it needs may have been deleted too.
                 self.stage = Stage::Behind;
                 // The caller resets the log only if it is idle, so this response may be needed again. Send the next
@@ -445,19 +447,25 @@ impl Receiver {
         self.pause_until = now + TRANSFER_PAUSE;
     }
 
-    pub fn standing(&self, now: Monotonic, local: &Local) -> Standing {
+    pub fn status(&self, now: Monotonic, local: &Local) -> TransferStatus {
         match &self.stage {
             Stage::Reporting { position, until } => {
                 // A commit index beyond the snapshot shows that the leader already knows that the snapshot is
                 // installed.
-                if *until <= now || local.commit > position.index { Standing::Reported } else { Standing::UnderWay }
+                if *until <= now || local.commit > position.index {
+                    TransferStatus::Reported
+                } else {
+                    TransferStatus::UnderWay
+                }
             }
-            Stage::Behind | Stage::Snapshot | Stage::Delta(_) if local.commit >= self.target => Standing::Needless,
+            Stage::Behind | Stage::Snapshot | Stage::Delta(_) if local.commit >= self.target => {
+                TransferStatus::Needless
+            }
             Stage::Behind | Stage::Snapshot | Stage::Delta(_) if now.since(self.progressed) >= TRANSFER_STUCK => {
-                Standing::Stuck
+                TransferStatus::Stuck
             }
-            Stage::Delta(delta) if delta.has_image() && delta.has_batches(local.log) => Standing::Complete,
-            Stage::Behind | Stage::Snapshot | Stage::Delta(_) | Stage::Switching => Standing::UnderWay,
+            Stage::Delta(delta) if delta.has_image() && delta.has_batches(local.log) => TransferStatus::Complete,
+            Stage::Behind | Stage::Snapshot | Stage::Delta(_) | Stage::Switching => TransferStatus::UnderWay,
         }
     }
 
@@ -509,7 +517,7 @@ impl Receiver {
     /// The request that tells the leader that this transfer is abandoned.
     pub fn give_up(&self, to: ReplicaId, number: &mut u64) -> PeerRequest {
         *number += 1;
-        PeerRequest { group: self.group, from: self.replica, to, number: *number, ask: Ask::GaveUp }
+        PeerRequest { group: self.group, from: self.replica, to, number: *number, ask: RequestKind::GaveUp }
     }
 
     /// When to poll if nothing else happens. Set by [`Receiver::poll`].

@@ -17,7 +17,7 @@ use crate::{
         group::SnapshotOffer,
         transfer::{
             message::{Announcement, LogEnd, PeerRequest, PeerResponse},
-            receiver::{Local, Move, Receiver, Standing, Taken},
+            receiver::{Local, Move, Receiver, Taken, TransferStatus},
         },
     },
     time::{Monotonic, Now},
@@ -119,16 +119,16 @@ impl Repair {
                 continue;
             }
             let receiver = self.transfers.receivers.get_mut(&id).expect("its key was just listed");
-            match receiver.standing(now.monotonic, &local) {
-                Standing::UnderWay => {}
-                Standing::Complete => self.try_switch(host, now, id),
-                Standing::Reported => {
+            match receiver.status(now.monotonic, &local) {
+                TransferStatus::UnderWay => {}
+                TransferStatus::Complete => self.try_switch(host, now, id),
+                TransferStatus::Reported => {
                     self.transfers.receivers.remove(&id);
                     continue;
                 }
-                standing @ (Standing::Needless | Standing::Stuck) => {
+                status @ (TransferStatus::Needless | TransferStatus::Stuck) => {
                     sometimes!(TransferAbandoned);
-                    info!(host.logger, "a snapshot transfer was abandoned"; "group" => id.0, "why" => ?standing,
+                    info!(host.logger, "a snapshot transfer was abandoned"; "group" => id.0, "why" => ?status,
                         "at" => receiver.describe(), "log" => ?local.log, "room" => local.room,
                         "from" => ?local.source);
                     let receiver = self.transfers.receivers.remove(&id).expect("looked at above");

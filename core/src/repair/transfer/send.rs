@@ -15,7 +15,7 @@ use crate::{
     replication::{
         group::SnapshotPosition,
         transfer::{
-            message::{Ask, LogEnd, PeerRequest, PeerResponse, Refusal, Reply, SnapshotHead, SnapshotNumber},
+            message::{LogEnd, PeerRequest, PeerResponse, Refusal, Reply, RequestKind, SnapshotHead, SnapshotNumber},
             sender::Ended,
         },
     },
@@ -64,7 +64,7 @@ impl Repair {
             // Check the requester against the metadata: this follower may not have applied the change that adds it yet.
             let is_intact =
                 !replica.suspended && replica.group.is_history_confirmed() && !self.is_receiving(request.group);
-            if let Ask::Batches { from: offset, upper, bytes_max } = request.ask
+            if let RequestKind::Batches { from: offset, upper, bytes_max } = request.ask
                 && is_intact
                 && self.is_for_move(host, request.group, request.from)
             {
@@ -94,15 +94,15 @@ impl Repair {
         let (id, asking) = (request.group, request.from);
         let sender = self.transfers.senders.entry(id).or_default();
         match request.ask {
-            Ask::Batches { from, upper, bytes_max } => {
+            RequestKind::Batches { from, upper, bytes_max } => {
                 sender.asked(now, asking);
                 self.batches_for(host, now, node, request, from..upper, bytes_max)
             }
-            Ask::Snapshot => {
+            RequestKind::Snapshot => {
                 sender.asked(now, asking);
                 Some(self.snapshot_for(host, now, id, asking))
             }
-            Ask::Image { snapshot, offset, bytes_max } => {
+            RequestKind::Image { snapshot, offset, bytes_max } => {
                 sender.asked(now, asking);
                 let bytes_max = TRANSFER_RESPONSE_BYTES_MAX.min(bytes_max as usize);
                 Some(match sender.image(asking, snapshot, offset, bytes_max) {
@@ -110,12 +110,12 @@ impl Repair {
                     None => Reply::Refused(Refusal::Gone),
                 })
             }
-            Ask::Installed { position } => {
+            RequestKind::Installed { position } => {
                 info!(host.logger, "a replica caught up from a snapshot"; "group" => id.0, "replica" => asking.0,
                     "index" => position.index.0);
                 Some(self.transfer_ended(host.replicas, id, asking, Ended::Installed(position)))
             }
-            Ask::GaveUp => Some(self.transfer_ended(host.replicas, id, asking, Ended::Failed)),
+            RequestKind::GaveUp => Some(self.transfer_ended(host.replicas, id, asking, Ended::Failed)),
         }
     }
 

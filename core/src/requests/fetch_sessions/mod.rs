@@ -50,8 +50,11 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn of(answer: &FetchPartitionData) -> Option<Self> {
-        answer.error_code.is_error().then(|| Self { error: answer.error_code, leader: answer.current_leader.clone() })
+    pub(crate) fn of(response: &FetchPartitionData) -> Option<Self> {
+        response
+            .error_code
+            .is_error()
+            .then(|| Self { error: response.error_code, leader: response.current_leader.clone() })
     }
 }
 

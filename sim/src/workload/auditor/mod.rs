@@ -53,7 +53,7 @@ impl ClientPlan for AuditorPlan {
         WorkloadKind::named("auditor")
     }
 
-    /// A quarter of all seeds have security on, and an auditor.
+    /// About a quarter of all seeds have security on, and an auditor.
     fn draw(seed: u64, _: &mut Rng) -> Vec<Self> {
         let mut rng = Rng::new(seed, "plan security", 0, 0);
         (rng.below(7) < 2).then(|| Self { pause: Span::milliseconds(*rng.pick(&[300, 1_000])) }).into_iter().collect()

@@ -161,11 +161,12 @@ impl Reader {
         }
     }
 
-    fn on_response(&mut self, now: Instant, asked: &SentRequest, answer: &FetchResponse, history: &mut History) {
-        if answer.error_code != ErrorCode::None {
-            history.refuse(format!("{}: a fetch without session was refused: {}", self.kafka.name, answer.error_code));
+    fn on_response(&mut self, now: Instant, asked: &SentRequest, response: &FetchResponse, history: &mut History) {
+        if response.error_code != ErrorCode::None {
+            history
+                .refuse(format!("{}: a fetch without session was refused: {}", self.kafka.name, response.error_code));
         }
-        for topic in &answer.responses {
+        for topic in &response.responses {
             for told in &topic.partitions {
                 let name = self.kafka.topic(&topic.topic, topic.topic_id);
                 match name.and_then(|name| self.kafka.partitions.find(name, told.partition_index)) {
@@ -296,12 +297,12 @@ impl Client for Reader {
                     self.nodes.insert(node, Some(now + Span::milliseconds(1)));
                     self.bytes.insert(node, self.bytes_of(node).saturating_mul(2).min(self.bytes_max));
                     match wire::read::<FetchResponse>(&mut body, version) {
-                        Ok(answer) => {
-                            let errors = answer.responses.iter().flat_map(|topic| &topic.partitions);
+                        Ok(response) => {
+                            let errors = response.responses.iter().flat_map(|topic| &topic.partitions);
                             if errors.into_iter().any(|told| told.error_code != ErrorCode::None) {
                                 self.nodes.insert(node, Some(now + RETRY));
                             }
-                            self.on_response(now, &asked, &answer, history);
+                            self.on_response(now, &asked, &response, history);
                         }
                         Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                     }

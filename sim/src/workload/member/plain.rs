@@ -273,10 +273,10 @@ impl Member {
     ) -> Result<(), String> {
         match self.step {
             Step::Find => {
-                let answer: FindCoordinatorResponse = wire::read(body, version)?;
-                let (error, host) = match answer.coordinators.first() {
+                let response: FindCoordinatorResponse = wire::read(body, version)?;
+                let (error, host) = match response.coordinators.first() {
                     Some(coordinator) => (coordinator.error_code, coordinator.host.clone()),
-                    None => (answer.error_code, answer.host),
+                    None => (response.error_code, response.host),
                 };
                 match node_of(&host).filter(|_| error == ErrorCode::None) {
                     Some(node) => {
@@ -287,29 +287,29 @@ impl Member {
                 }
             }
             Step::Join => {
-                let answer: JoinGroupResponse = wire::read(body, version)?;
-                match answer.error_code {
+                let response: JoinGroupResponse = wire::read(body, version)?;
+                match response.error_code {
                     ErrorCode::None => {
-                        let is_later = self.id == answer.member_id && self.generation < answer.generation_id;
+                        let is_later = self.id == response.member_id && self.generation < response.generation_id;
                         self.generation_before = Some(self.generation).filter(|before| is_later && *before > 0);
-                        self.id = answer.member_id;
-                        self.generation = answer.generation_id;
-                        let leads = answer.leader == self.id;
-                        self.members = answer.members.into_iter().map(|member| member.member_id).collect();
+                        self.id = response.member_id;
+                        self.generation = response.generation_id;
+                        let leads = response.leader == self.id;
+                        self.members = response.members.into_iter().map(|member| member.member_id).collect();
                         if leads != self.members.contains(&self.id) {
                             return Err("a leader is told of all members, and nobody else".to_owned());
                         }
                         self.step = Step::Sync;
                     }
-                    ErrorCode::MemberIdRequired => self.id = answer.member_id,
+                    ErrorCode::MemberIdRequired => self.id = response.member_id,
                     error => self.refused(now, error)?,
                 }
             }
             Step::Sync => {
-                let answer: SyncGroupResponse = wire::read(body, version)?;
-                match answer.error_code {
+                let response: SyncGroupResponse = wire::read(body, version)?;
+                match response.error_code {
                     ErrorCode::None => {
-                        let partitions = answer.assignment.chunks_exact(4);
+                        let partitions = response.assignment.chunks_exact(4);
                         let partition = |bytes: &[u8]| Partition(u32::from_be_bytes(bytes.try_into().expect("four")));
                         self.owned = partitions.map(|bytes| (partition(bytes), -1)).collect();
                         history.own(&self.group, self.generation, &self.id, self.owned.keys().copied(), now);
@@ -338,8 +338,8 @@ impl Member {
                 }
             }
             Step::Beat => {
-                let answer: HeartbeatResponse = wire::read(body, version)?;
-                match answer.error_code {
+                let response: HeartbeatResponse = wire::read(body, version)?;
+                match response.error_code {
                     ErrorCode::None => {
                         self.step = if self.owned.is_empty() { Step::Beat } else { Step::Commit };
                         self.act_at = now + self.kafka.rng.exponential(self.pause);
@@ -350,8 +350,8 @@ impl Member {
                 }
             }
             Step::Leave => {
-                let answer: LeaveGroupResponse = wire::read(body, version)?;
-                let error = answer.members.first().map_or(answer.error_code, |member| member.error_code);
+                let response: LeaveGroupResponse = wire::read(body, version)?;
+                let error = response.members.first().map_or(response.error_code, |member| member.error_code);
                 match error {
                     ErrorCode::None => self.restart_as_new_member(now),
                     error => self.refused(now, error)?,
@@ -362,10 +362,10 @@ impl Member {
     }
 
     fn fetched(&mut self, now: Instant, version: i16, body: &mut Reader, history: &mut History) -> Result<(), String> {
-        let answer: OffsetFetchResponse = wire::read(body, version)?;
-        let (error, topics) = match answer.groups.into_iter().next() {
+        let response: OffsetFetchResponse = wire::read(body, version)?;
+        let (error, topics) = match response.groups.into_iter().next() {
             Some(group) => (group.error_code, group.topics),
-            None => (answer.error_code, answer.topics),
+            None => (response.error_code, response.topics),
         };
         let error = [error].into_iter().chain(topics.iter().flat_map(|t| &t.partitions).map(|p| p.error_code));
         if let Some(error) = error.into_iter().find(|error| *error != ErrorCode::None) {
@@ -418,8 +418,8 @@ impl Member {
 }
 
 /// The first partition error in a response.
-fn commit_error(answer: &OffsetCommitResponse) -> Option<ErrorCode> {
-    let errors = answer.topics.iter().flat_map(|topic| &topic.partitions);
+fn commit_error(response: &OffsetCommitResponse) -> Option<ErrorCode> {
+    let errors = response.topics.iter().flat_map(|topic| &topic.partitions);
     errors.map(|partition| partition.error_code).find(|error| *error != ErrorCode::None)
 }
 

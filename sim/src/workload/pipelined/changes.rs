@@ -340,20 +340,20 @@ impl Changes {
     ) -> Result<(), String> {
         let (name, error) = match &step {
             Step::Create { name } => {
-                let answer: CreateTopicsResponse = wire::read(&mut body, version)?;
-                (name, answer.topics.first().ok_or("an answer names no topic")?.error_code)
+                let response: CreateTopicsResponse = wire::read(&mut body, version)?;
+                (name, response.topics.first().ok_or("an answer names no topic")?.error_code)
             }
             Step::Alter { name } => {
-                let answer: IncrementalAlterConfigsResponse = wire::read(&mut body, version)?;
-                (name, answer.responses.first().ok_or("an answer names no topic")?.error_code)
+                let response: IncrementalAlterConfigsResponse = wire::read(&mut body, version)?;
+                (name, response.responses.first().ok_or("an answer names no topic")?.error_code)
             }
             Step::Grow { name, .. } => {
-                let answer: CreatePartitionsResponse = wire::read(&mut body, version)?;
-                (name, answer.results.first().ok_or("an answer names no topic")?.error_code)
+                let response: CreatePartitionsResponse = wire::read(&mut body, version)?;
+                (name, response.results.first().ok_or("an answer names no topic")?.error_code)
             }
             Step::Delete { name, .. } => {
-                let answer: DeleteTopicsResponse = wire::read(&mut body, version)?;
-                (name, answer.responses.first().ok_or("an answer names no topic")?.error_code)
+                let response: DeleteTopicsResponse = wire::read(&mut body, version)?;
+                (name, response.responses.first().ok_or("an answer names no topic")?.error_code)
             }
             Step::Look { name } => {
                 let metadata = wire::read(&mut body, version)?;

@@ -402,9 +402,9 @@ impl PipelinedProducer {
         self.metadata_at = self.metadata_at.min(now + self.backoff);
     }
 
-    fn learn(&mut self, now: Instant, answer: &MetadataResponse, history: &mut History) {
+    fn learn(&mut self, now: Instant, response: &MetadataResponse, history: &mut History) {
         self.metadata_at = now + REFRESH;
-        for news in self.topics.learn(now, answer) {
+        for news in self.topics.learn(now, response) {
             match news {
                 TopicUpdate::Recreated(partitions) => {
                     for partition in partitions {

@@ -121,12 +121,12 @@ impl Topics {
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() }
     }
 
-    pub(super) fn learn(&mut self, now: Instant, answer: &MetadataResponse) -> Vec<TopicUpdate> {
+    pub(super) fn learn(&mut self, now: Instant, response: &MetadataResponse) -> Vec<TopicUpdate> {
         let mut news = Vec::new();
-        for told in &answer.topics {
+        for told in &response.topics {
             let is_there = |name: &&Str| told.error_code == ErrorCode::None && !self.gone.contains(*name);
             if let Some(name) = told.name.as_ref().filter(is_there) {
-                self.learn_topic(now, name, told, answer, &mut news);
+                self.learn_topic(now, name, told, response, &mut news);
             }
         }
         news

@@ -127,8 +127,8 @@ impl<T> Kafka<T> {
                 RequestResult::Lost { what: RequestKind::Metadata } => self.routes.lost(now),
                 RequestResult::Response { what: RequestKind::Metadata, version, mut body } => {
                     match wire::read::<MetadataResponse>(&mut body, version) {
-                        Ok(answer) => {
-                            if let Err(error) = self.routes.learn(now, &self.partitions, &answer) {
+                        Ok(response) => {
+                            if let Err(error) = self.routes.learn(now, &self.partitions, &response) {
                                 history.refuse(format!("{}: {error}", self.name));
                             }
                         }

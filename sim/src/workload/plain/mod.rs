@@ -1,7 +1,7 @@
 //! Clients that speak Kafka's protocol directly, in random API versions, including old ones that the SDK never sends.
 
-pub(super) mod errands;
 pub(super) mod kafka;
 pub(super) mod requests;
 pub(super) mod routes;
+pub(super) mod sequential;
 pub(super) mod wire;

@@ -192,8 +192,8 @@ impl<T> Wire<T> {
 
 /// Decodes a whole response body.
 pub(crate) fn read<M: Message>(body: &mut Reader, version: i16) -> Result<M, String> {
-    let answer =
+    let response =
         M::decode(body, version).map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;
     body.finish().map_err(|error| format!("an answer to {} is malformed: {error}", M::API.name))?;
-    Ok(answer)
+    Ok(response)
 }

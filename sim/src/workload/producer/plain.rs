@@ -295,23 +295,23 @@ impl Writer {
             RequestResult::Response { what: RequestKind::Identity, version, mut body } => {
                 self.identity_asked = false;
                 match wire::read::<InitProducerIdResponse>(&mut body, version) {
-                    Ok(answer) if answer.error_code == ErrorCode::None => {
-                        let (id, epoch) = (answer.producer_id, answer.producer_epoch);
+                    Ok(response) if response.error_code == ErrorCode::None => {
+                        let (id, epoch) = (response.producer_id, response.producer_epoch);
                         self.identity = Some(Identity { id, epoch, base_sequence: 0 });
                     }
-                    Ok(answer) => {
-                        if !answer.error_code.is_retriable() {
-                            history.refuse(format!("{}: no producer id: {}", self.kafka.name, answer.error_code));
+                    Ok(response) => {
+                        if !response.error_code.is_retriable() {
+                            history.refuse(format!("{}: no producer id: {}", self.kafka.name, response.error_code));
                         }
                     }
                     Err(error) => history.refuse(format!("{}: {error}", self.kafka.name)),
                 }
             }
             RequestResult::Response { what: RequestKind::Batch { partition, base_sequence }, version, mut body } => {
-                let answer = wire::read::<ProduceResponse>(&mut body, version).and_then(|answer| {
+                let response = wire::read::<ProduceResponse>(&mut body, version).and_then(|response| {
                     let (asked, _) = self.kafka.partitions.name(partition);
                     // Accept an unknown topic id: if the topic was recreated, the client has forgotten the old id.
-                    let topic = answer
+                    let topic = response
                         .responses
                         .first()
                         .filter(|topic| self.kafka.topic(&topic.name, topic.topic_id).is_none_or(|name| name == asked));
@@ -319,10 +319,10 @@ impl Writer {
                     told.map(|told| (told.error_code, told.base_offset))
                         .ok_or_else(|| "an answer to Produce names no partition".to_owned())
                 });
-                if let Err(error) = &answer {
+                if let Err(error) = &response {
                     history.refuse(format!("{}: {error}", self.kafka.name));
                 }
-                self.on_batch_response(now, (partition, base_sequence), answer.ok(), history);
+                self.on_batch_response(now, (partition, base_sequence), response.ok(), history);
             }
         }
     }

@@ -5,7 +5,7 @@ mod plain;
 mod sdk;
 mod sdk_ledger;
 
-use super::{ClientPlan, Tuning, WorkloadKind, plain::errands::SequentialDriver};
+use super::{ClientPlan, Tuning, WorkloadKind, plain::sequential::SequentialDriver};
 use crate::{
     client::Client,
     plan::{

@@ -31,7 +31,7 @@ use crate::{
     rng::Rng,
     time::{Instant, Span},
     workload::{
-        plain::{errands::SequentialClient, kafka::Kafka, requests, wire},
+        plain::{kafka::Kafka, requests, sequential::SequentialClient, wire},
         racks::{RACK_VERSION, Racks},
     },
 };

@@ -29,9 +29,10 @@ use super::{
     ClientPlan, Tuning, WorkloadKind,
     consumer::plain::BY_NAME_MAX,
     plain::{
-        errands::{SequentialClient, SequentialDriver},
         kafka::{Kafka, PRODUCE_BY_NAME, version},
-        requests, wire,
+        requests,
+        sequential::{SequentialClient, SequentialDriver},
+        wire,
     },
 };
 use crate::{
@@ -427,24 +428,24 @@ impl SequentialClient for Trimmer {
     fn on_response(&mut self, _: Instant, step: Step, version: i16, body: &mut Reader) -> Result<(), String> {
         match step {
             Step::Create => {
-                let answer: CreateTopicsResponse = wire::read(body, version)?;
-                let error = answer.topics.first().ok_or("it names no topic")?.error_code;
+                let response: CreateTopicsResponse = wire::read(body, version)?;
+                let error = response.topics.first().ok_or("it names no topic")?.error_code;
                 // An earlier attempt may have created the topic.
                 self.exists = matches!(error, ErrorCode::None | ErrorCode::TopicAlreadyExists);
                 self.exists.then_some(()).map_or_else(|| self.failed(error), Ok)
             }
             Step::Find => {
-                let answer: MetadataResponse = wire::read(body, version)?;
-                let topic = answer.topics.first().ok_or("it names no topic")?;
+                let response: MetadataResponse = wire::read(body, version)?;
+                let topic = response.topics.first().ok_or("it names no topic")?;
                 let leader = topic.partitions.first().map(|partition| partition.leader_id);
-                let leader = answer.brokers.iter().find(|broker| Some(broker.node_id) == leader);
+                let leader = response.brokers.iter().find(|broker| Some(broker.node_id) == leader);
                 self.leader = leader.and_then(|leader| node_of(&leader.host));
                 self.topic_id = topic.topic_id;
                 if self.leader.is_none() { self.failed(topic.error_code) } else { Ok(()) }
             }
             Step::Write { first, records } => {
-                let answer: ProduceResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partition_responses.first());
+                let response: ProduceResponse = wire::read(body, version)?;
+                let told = response.responses.first().and_then(|topic| topic.partition_responses.first());
                 let told = told.ok_or("it names no partition")?;
                 if told.error_code != ErrorCode::None {
                     return self.failed(told.error_code);
@@ -458,8 +459,8 @@ impl SequentialClient for Trimmer {
                 Ok(())
             }
             Step::Delete { to } => {
-                let answer: DeleteRecordsResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                let response: DeleteRecordsResponse = wire::read(body, version)?;
+                let told = response.topics.first().and_then(|topic| topic.partitions.first());
                 let told = told.ok_or("it names no partition")?;
                 if told.error_code != ErrorCode::None {
                     return self.failed(told.error_code);
@@ -475,8 +476,8 @@ impl SequentialClient for Trimmer {
                 Ok(())
             }
             Step::Start => {
-                let answer: ListOffsetsResponse = wire::read(body, version)?;
-                let told = answer.topics.first().and_then(|topic| topic.partitions.first());
+                let response: ListOffsetsResponse = wire::read(body, version)?;
+                let told = response.topics.first().and_then(|topic| topic.partitions.first());
                 let told = told.ok_or("it names no partition")?;
                 if told.error_code != ErrorCode::None {
                     return self.failed(told.error_code);
@@ -489,13 +490,13 @@ impl SequentialClient for Trimmer {
                 Ok(())
             }
             Step::Read => {
-                let answer: FetchResponse = wire::read(body, version)?;
-                let told = answer.responses.first().and_then(|topic| topic.partitions.first());
+                let response: FetchResponse = wire::read(body, version)?;
+                let told = response.responses.first().and_then(|topic| topic.partitions.first());
                 self.read(told.ok_or("it names no partition")?)
             }
             Step::EndSegments { .. } => {
-                let answer: IncrementalAlterConfigsResponse = wire::read(body, version)?;
-                let error = answer.responses.first().ok_or("it names no topic")?.error_code;
+                let response: IncrementalAlterConfigsResponse = wire::read(body, version)?;
+                let error = response.responses.first().ok_or("it names no topic")?.error_code;
                 if error == ErrorCode::None { Ok(()) } else { self.failed(error) }
             }
         }

@@ -24,7 +24,7 @@ static START_MS: LazyLock<i64> = LazyLock::new(|| {
     i64::try_from(now.as_millis()).expect("a date") - 3_600_000
 });
 const STEP_MS: i64 = 1_000;
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 struct Way {
     name: &'static str,
@@ -86,7 +86,7 @@ async fn main() {
     let started = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is after 1970");
     let topic = format!("rdkafka-{}", started.as_nanos());
     let admin: AdminClient<DefaultClientContext> = config(&bootstrap).create().expect("an admin client");
-    let options = AdminOptions::new().request_timeout(Some(PATIENCE));
+    let options = AdminOptions::new().request_timeout(Some(WAIT_MAX));
     let new_topic = NewTopic::new(&topic, PARTITIONS, TopicReplication::Fixed(3));
     let created = admin.create_topics([&new_topic], &options).await.expect("an answer");
     assert_eq!(created, [Ok(topic.clone())]);
@@ -116,13 +116,13 @@ async fn main() {
             let time = Offset::Offset(*START_MS + wanted * STEP_MS - STEP_MS / 2);
             times.add_partition_offset(&topic, partition, time).expect("a time");
         }
-        for found in consumer.offsets_for_times(times, PATIENCE).expect("offsets of times").elements() {
+        for found in consumer.offsets_for_times(times, WAIT_MAX).expect("offsets of times").elements() {
             assert_eq!(found.offset(), Offset::Offset(wanted));
         }
     }
-    assert_eq!(consumer.fetch_watermarks(&topic, 2, PATIENCE).expect("watermarks"), (0, total));
+    assert_eq!(consumer.fetch_watermarks(&topic, 2, WAIT_MAX).expect("watermarks"), (0, total));
 
-    let metadata = consumer.fetch_metadata(Some(&topic), PATIENCE).expect("metadata");
+    let metadata = consumer.fetch_metadata(Some(&topic), WAIT_MAX).expect("metadata");
     assert_eq!(metadata.brokers().len(), 3);
     let described = &metadata.topics()[0];
     assert_eq!(described.partitions().len(), PARTITIONS as usize);
@@ -132,9 +132,9 @@ async fn main() {
 
     assert_eq!(admin.delete_topics(&[&topic], &options).await.expect("an answer"), [Ok(topic.clone())]);
     let start = Instant::now();
-    while consumer.fetch_metadata(None, PATIENCE).expect("metadata").topics().iter().any(|found| found.name() == topic)
+    while consumer.fetch_metadata(None, WAIT_MAX).expect("metadata").topics().iter().any(|found| found.name() == topic)
     {
-        assert!(start.elapsed() < PATIENCE, "the topic is still listed");
+        assert!(start.elapsed() < WAIT_MAX, "the topic is still listed");
     }
     println!("did: create topics, describe topics, list topics, delete topics, describe configs, describe cluster");
     println!(
@@ -176,7 +176,7 @@ async fn produce(bootstrap: &str, topic: &str, number: usize) {
             sent.push(producer.send_result(message).map_err(|(error, _)| error).expect("room in the queue"));
         }
     }
-    producer.flush(Timeout::After(PATIENCE)).expect("everything is delivered");
+    producer.flush(Timeout::After(WAIT_MAX)).expect("everything is delivered");
     for delivery in sent {
         delivery.await.expect("an outcome").map_err(|(error, _)| error).expect(way.name);
     }
@@ -199,7 +199,7 @@ fn read(bootstrap: &str, topic: &str, partition: i32, from: Offset) -> Vec<(i64,
     consumer.assign(&assignment).expect("an assignment");
     let mut found = Vec::new();
     loop {
-        match consumer.poll(PATIENCE).expect("a message in time") {
+        match consumer.poll(WAIT_MAX).expect("a message in time") {
             Ok(message) => found.push((message.offset(), record(&message))),
             Err(KafkaError::PartitionEOF(_)) => return found,
             Err(error) => panic!("{error}"),

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, ffi::OsStr, mem, time::SystemTime};
 
-use super::{Content, Disk, DiskError, Home, Kind, LIMBO, Likeness, Names, Node, NodeId, NodeKind, Place};
+use super::{Content, Disk, DiskError, FileSystemModel, Home, Kind, LIMBO, Names, Node, NodeId, NodeKind, Place};
 
 /// A change to directory entries. `replaced` is the inode that a rename overwrote.
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ impl Disk {
         }
         self.note(EntryChange::Move { node, from, to, replaced });
         let replaces_file = replaced.is_some() && matches!(self.node(node)?.kind, Kind::File(_));
-        if replaces_file && self.like == Likeness::Ext4 {
+        if replaces_file && self.like == FileSystemModel::Ext4 {
             self.sync_content(node)?;
         }
         Ok(())

@@ -95,7 +95,7 @@ pub(crate) enum DiskError {
 
 /// The file system whose durability guarantees are modelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Likeness {
+pub(crate) enum FileSystemModel {
     /// Only the POSIX guarantees: an entry is durable after a sync of its directory, and data after a sync of its file.
     Posix,
     /// ext4's extra guarantees: any sync persists all directory entries. A file's data is also persisted when it is
@@ -139,7 +139,7 @@ enum Home {
 #[derive(Debug)]
 pub(crate) struct Disk {
     backing: PathBuf,
-    like: Likeness,
+    like: FileSystemModel,
     /// Without power, no request succeeds.
     powered: bool,
     nodes: BTreeMap<NodeId, Node>,
@@ -160,7 +160,7 @@ pub(crate) struct Unsynced {
 
 impl Disk {
     /// Loads a disk from its backing directory.
-    pub(crate) fn open(backing: PathBuf, like: Likeness) -> io::Result<Self> {
+    pub(crate) fn open(backing: PathBuf, like: FileSystemModel) -> io::Result<Self> {
         let mut disk = Self {
             backing,
             like,
@@ -333,8 +333,8 @@ impl Disk {
             Kind::Directory { .. } => self.sync_entries(id)?,
         }
         match self.like {
-            Likeness::Posix => Ok(()),
-            Likeness::Ext4 => self.sync_all_entries(),
+            FileSystemModel::Posix => Ok(()),
+            FileSystemModel::Ext4 => self.sync_all_entries(),
         }
     }
 
@@ -355,7 +355,7 @@ impl Disk {
     /// Notes that a file was closed.
     pub(crate) fn close(&mut self, id: NodeId) -> Result<(), DiskError> {
         let was_emptied = matches!(&self.node(id)?.kind, Kind::File(content) if content.was_emptied());
-        if was_emptied && self.like == Likeness::Ext4 { self.sync_content(id) } else { Ok(()) }
+        if was_emptied && self.like == FileSystemModel::Ext4 { self.sync_content(id) } else { Ok(()) }
     }
 
     fn sync_content(&mut self, id: NodeId) -> Result<(), DiskError> {

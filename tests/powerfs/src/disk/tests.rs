@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ffi::OsStr, path::Path};
 
 use bytes::Bytes;
 
-use super::{Disk, DiskError, Keep, LIMBO, Likeness, NodeId, NodeKind, Unsynced};
+use super::{Disk, DiskError, FileSystemModel, Keep, LIMBO, NodeId, NodeKind, Unsynced};
 use crate::random::Random;
 
 const ROOT: NodeId = NodeId::ROOT;
@@ -16,10 +16,10 @@ struct Fixture {
 
 impl Fixture {
     fn new() -> Self {
-        Self::with(Likeness::Posix)
+        Self::with(FileSystemModel::Posix)
     }
 
-    fn with(like: Likeness) -> Self {
+    fn with(like: FileSystemModel) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let disk = Disk::open(directory.path().to_owned(), like).unwrap();
         Self { directory, disk }
@@ -222,7 +222,7 @@ fn file_length_is_persisted_with_the_data() {
 
 #[test]
 fn ext4_mode_persists_all_names_on_any_sync() {
-    let mut fixture = Fixture::with(Likeness::Ext4);
+    let mut fixture = Fixture::with(FileSystemModel::Ext4);
     let synced = fixture.file(ROOT, "synced", b"data");
     fixture.file(ROOT, "other", b"data");
     fixture.sync(&[synced]);
@@ -232,7 +232,7 @@ fn ext4_mode_persists_all_names_on_any_sync() {
 
 #[test]
 fn ext4_mode_persists_data_when_a_file_is_replaced() {
-    let mut fixture = Fixture::with(Likeness::Ext4);
+    let mut fixture = Fixture::with(FileSystemModel::Ext4);
     for name in ["renamed over", "emptied"] {
         let file = fixture.file(ROOT, name, b"old");
         fixture.sync(&[file]);

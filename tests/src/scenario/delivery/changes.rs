@@ -126,7 +126,7 @@ impl Changes {
         let resource =
             ChangedResource { resource_type: 2, resource_name: topic.as_str().into(), configs: vec![config] };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], ..Default::default() };
-        self.call(&request, 1, |answer| Some(answer.responses.first()?.error_code))?;
+        self.call(&request, 1, |response| Some(response.responses.first()?.error_code))?;
         self.done.configurations += 1;
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Changes {
         let added = CreatePartitionsTopic { name: topic.as_str().into(), count, assignments: None };
         let request = CreatePartitionsRequest { topics: vec![added], timeout_ms: 10_000, ..Default::default() };
         // INVALID_PARTITIONS means that an earlier attempt has added the partition.
-        self.call(&request, 3, |answer| Some(answer.results.first()?.error_code))?;
+        self.call(&request, 3, |response| Some(response.results.first()?.error_code))?;
         self.orders.write_to(&topic, count);
         self.partitions.insert(topic, count);
         self.done.partitions += 1;
@@ -164,13 +164,13 @@ impl Changes {
         let topic = *self.rng.pick(&CREATED_AGAIN);
         let Some(partitions) = self.partitions.remove(topic) else { return Ok(()) };
         let found = self.ask(|connection| {
-            let answer = metadata(connection, &[topic]).ok()?;
-            answer.topics.into_iter().next().filter(|found| found.error_code.is_ok())
+            let response = metadata(connection, &[topic]).ok()?;
+            response.topics.into_iter().next().filter(|found| found.error_code.is_ok())
         })?;
         let id = found.topic_id;
         let state = DeleteTopicState { name: None, topic_id: id };
         let request = DeleteTopicsRequest { topics: vec![state], timeout_ms: 10_000, ..Default::default() };
-        self.call(&request, 6, |answer| Some(answer.responses.first()?.error_code))?;
+        self.call(&request, 6, |response| Some(response.responses.first()?.error_code))?;
         self.create(topic, partitions)?;
         self.done.created_again += 1;
         Ok(())
@@ -193,7 +193,7 @@ impl Changes {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![created], timeout_ms: 10_000, ..Default::default() };
-        self.call(&request, 7, |answer| Some(answer.topics.first()?.error_code))?;
+        self.call(&request, 7, |response| Some(response.topics.first()?.error_code))?;
         self.orders.write_to(topic, partitions);
         self.partitions.insert(topic.to_owned(), partitions);
         Ok(())
@@ -220,12 +220,12 @@ impl Changes {
         let began = Instant::now();
         while began.elapsed() < TIMEOUT {
             self.next = (self.next + 1) % self.nodes.len();
-            let answer = Connection::open(&self.nodes[self.next].to_string()).ok().and_then(|mut connection| {
+            let response = Connection::open(&self.nodes[self.next].to_string()).ok().and_then(|mut connection| {
                 connection.stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).ok()?;
                 ask(&mut connection)
             });
-            match answer {
-                Some(answer) => return Ok(answer),
+            match response {
+                Some(response) => return Ok(response),
                 None => thread::sleep(Duration::from_millis(20)),
             }
         }

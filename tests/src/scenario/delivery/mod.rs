@@ -253,10 +253,10 @@ struct Watch {
 
 impl Watch {
     /// Injects faults until the condition holds. Returns false after the timeout.
-    fn until(&mut self, patience: Duration, mut is_so: impl FnMut(&FaultyCluster) -> bool) -> Result<bool, Failure> {
+    fn until(&mut self, wait_max: Duration, mut is_so: impl FnMut(&FaultyCluster) -> bool) -> Result<bool, Failure> {
         let began = Instant::now();
         while !is_so(&self.cluster) {
-            if began.elapsed() > patience {
+            if began.elapsed() > wait_max {
                 return Ok(false);
             }
             self.cluster.act().unwrap_or_else(|error| panic!("{error}"))?;

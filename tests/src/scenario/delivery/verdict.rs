@@ -202,14 +202,14 @@ mod tests {
 
     const TOPIC: &str = "orders";
 
-    struct Story {
+    struct Fixture {
         start: Instant,
         account: SenderReports,
         stored: Stored,
     }
 
     /// Records 1, 2, ... for one partition, one each second, each reported half a second later.
-    fn story(reports: &[Option<Report>], log: &[usize]) -> Story {
+    fn fixture(reports: &[Option<Report>], log: &[usize]) -> Fixture {
         let start = Instant::now();
         let partition = (TOPIC.to_owned(), 0);
         let at = |half_seconds: usize| start + Duration::from_millis(500) * half_seconds as u32;
@@ -221,10 +221,10 @@ mod tests {
         let account =
             SenderReports { records: records.collect(), told: BTreeMap::from([(TOPIC.to_owned(), vec![(0, start)])]) };
         let log = log.iter().map(|number| (0, *number)).collect();
-        Story { start, account, stored: Stored { logs: BTreeMap::from([(partition, log)]), ..Stored::default() } }
+        Fixture { start, account, stored: Stored { logs: BTreeMap::from([(partition, log)]), ..Stored::default() } }
     }
 
-    impl Story {
+    impl Fixture {
         fn judge(&self) -> Verdict {
             judge(0, &self.account, &self.stored, &[(self.start, self.start + Duration::from_secs(3600))])
         }
@@ -234,8 +234,8 @@ mod tests {
     const FAILED: Option<Report> = Some(Report::Failed);
 
     #[track_caller]
-    fn assert_found(story: &Story, missing: usize, twice: usize, out_of_order: usize) {
-        let verdict = story.judge();
+    fn assert_found(fixture: &Fixture, missing: usize, twice: usize, out_of_order: usize) {
+        let verdict = fixture.judge();
         assert_eq!(
             (verdict.missing, verdict.twice, verdict.out_of_order),
             (missing, twice, out_of_order),
@@ -245,43 +245,43 @@ mod tests {
 
     #[test]
     fn delivered_records_are_stored_once_and_in_order() {
-        assert_found(&story(&[DELIVERED; 3], &[1, 2, 3]), 0, 0, 0);
-        assert_found(&story(&[DELIVERED; 3], &[1, 3]), 1, 0, 0);
-        assert_found(&story(&[DELIVERED; 3], &[1, 2, 1, 2, 3]), 0, 2, 0);
-        assert_found(&story(&[DELIVERED; 3], &[2, 1, 3]), 0, 0, 1);
+        assert_found(&fixture(&[DELIVERED; 3], &[1, 2, 3]), 0, 0, 0);
+        assert_found(&fixture(&[DELIVERED; 3], &[1, 3]), 1, 0, 0);
+        assert_found(&fixture(&[DELIVERED; 3], &[1, 2, 1, 2, 3]), 0, 2, 0);
+        assert_found(&fixture(&[DELIVERED; 3], &[2, 1, 3]), 0, 0, 1);
     }
 
     #[test]
     fn failed_records_may_be_stored_but_not_twice() {
-        assert_found(&story(&[FAILED, DELIVERED], &[2]), 0, 0, 0);
-        assert_found(&story(&[FAILED, DELIVERED], &[1, 2]), 0, 0, 0);
-        assert_found(&story(&[FAILED, DELIVERED], &[1, 2, 1]), 0, 1, 0);
-        let verdict = story(&[None, DELIVERED], &[2]).judge();
+        assert_found(&fixture(&[FAILED, DELIVERED], &[2]), 0, 0, 0);
+        assert_found(&fixture(&[FAILED, DELIVERED], &[1, 2]), 0, 0, 0);
+        assert_found(&fixture(&[FAILED, DELIVERED], &[1, 2, 1]), 0, 1, 0);
+        let verdict = fixture(&[None, DELIVERED], &[2]).judge();
         assert_eq!((verdict.unreported, verdict.missing), (1, 0));
     }
 
     #[test]
     fn records_for_a_deleted_topic_are_not_checked() {
-        let mut story = story(&[DELIVERED; 4], &[4]);
-        assert_found(&story, 3, 0, 0);
-        story.stored.created_again.insert(TOPIC.to_owned());
-        story.account.told.get_mut(TOPIC).unwrap().push((2, story.start));
-        assert_found(&story, 1, 0, 0);
+        let mut fixture = fixture(&[DELIVERED; 4], &[4]);
+        assert_found(&fixture, 3, 0, 0);
+        fixture.stored.created_again.insert(TOPIC.to_owned());
+        fixture.account.told.get_mut(TOPIC).unwrap().push((2, fixture.start));
+        assert_found(&fixture, 1, 0, 0);
         // Records in flight during the deletion have no guarantee, but later records do.
         let log = [2, 1, 2, 4, 3, 4].map(|number| (0, number));
-        story.stored.logs.insert((TOPIC.to_owned(), 0), log.to_vec());
-        assert_found(&story, 0, 1, 1);
+        fixture.stored.logs.insert((TOPIC.to_owned(), 0), log.to_vec());
+        assert_found(&fixture, 0, 1, 1);
     }
 
     #[test]
     fn silence_is_counted_while_records_wait_and_a_majority_is_up() {
-        let mut story = story(&[DELIVERED; 10], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
-        assert_eq!(story.judge().silence, Duration::from_millis(500));
-        let after = |seconds| story.start + Duration::from_secs(seconds);
+        let mut fixture = fixture(&[DELIVERED; 10], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+        assert_eq!(fixture.judge().silence, Duration::from_millis(500));
+        let after = |seconds| fixture.start + Duration::from_secs(seconds);
         let (late, majorities) = (after(9), [(after(0), after(4)), (after(6), after(9))]);
         // Everything from the third record on waits until the end.
-        story.account.records[2..].iter_mut().for_each(|record| record.report = Some((late, Report::Delivered)));
-        assert_eq!(story.judge().silence, Duration::from_secs(7));
-        assert_eq!(judge(0, &story.account, &story.stored, &majorities).silence, Duration::from_secs(3));
+        fixture.account.records[2..].iter_mut().for_each(|record| record.report = Some((late, Report::Delivered)));
+        assert_eq!(fixture.judge().silence, Duration::from_secs(7));
+        assert_eq!(judge(0, &fixture.account, &fixture.stored, &majorities).silence, Duration::from_secs(3));
     }
 }

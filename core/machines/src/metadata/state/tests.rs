@@ -589,10 +589,10 @@ proptest! {
                 at_restart = restarted.image();
             }
             let before = steady.state.clone();
-            let answer = steady.apply(command.clone());
-            prop_assert_eq!(&answer, &restarted.apply(command.clone()));
+            let response = steady.apply(command.clone());
+            prop_assert_eq!(&response, &restarted.apply(command.clone()));
             prop_assert!(steady.state.is_consistent());
-            if answer.is_err() {
+            if response.is_err() {
                 prop_assert_eq!(&before, &steady.state, "a refusal changes nothing");
             }
         }

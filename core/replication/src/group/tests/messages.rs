@@ -137,8 +137,8 @@ fn responses_of_non_members_are_refused() {
     let mut cluster = follower();
     cluster.group(1).introduce(ReplicaId(66));
     let term = cluster.group(1).term().0;
-    let answer = Message { from: 66, to: 1, ..message(MessageType::MsgAppendResponse, term) };
-    assert_eq!(cluster.group(1).step(answer), Err(Refused::NotMember));
+    let response = Message { from: 66, to: 1, ..message(MessageType::MsgAppendResponse, term) };
+    assert_eq!(cluster.group(1).step(response), Err(Refused::NotMember));
 }
 
 #[test]
@@ -159,9 +159,9 @@ fn numbers_that_would_overflow_are_refused() {
 fn an_acknowledgement_beyond_the_log_is_refused() {
     let mut cluster = follower();
     let (term, beyond) = (cluster.group(1).term().0, cluster.group(1).last_index().0 + 5);
-    let answer = Message { from: 2, to: 1, index: beyond, ..message(MessageType::MsgAppendResponse, term) };
+    let response = Message { from: 2, to: 1, index: beyond, ..message(MessageType::MsgAppendResponse, term) };
     let refused = Refused::Invalid(Invalid::Acknowledgement { index: LogIndex(beyond) });
-    assert_eq!(cluster.group(1).step(answer), Err(refused));
+    assert_eq!(cluster.group(1).step(response), Err(refused));
 }
 
 #[test]

@@ -116,16 +116,16 @@ fn a_repeated_append_is_acknowledged_only_when_durable() {
     cluster.settle();
     let append = cluster.delivered.iter().rev().find(|message| !message.entries.is_empty()).unwrap().clone();
     assert_eq!(append.entries.last().unwrap().index, index.0);
-    let answers = cluster.sent(MessageType::MsgAppendResponse);
+    let responses = cluster.sent(MessageType::MsgAppendResponse);
 
     cluster.group(2).step(append).unwrap();
     cluster.settle();
-    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), answers, "neither the first nor the second is answered");
+    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), responses, "neither the first nor the second is answered");
     assert!(cluster.group(1).commit_index() < index);
 
     cluster.member(2).sync_all();
     cluster.settle();
-    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), answers + 2);
+    assert_eq!(cluster.sent(MessageType::MsgAppendResponse), responses + 2);
     assert_eq!(cluster.group(1).commit_index(), index);
 }
 

@@ -216,7 +216,7 @@ fn a_snapshot_that_the_log_covers_is_not_offered() {
     cluster.group(3).step(snapshot).unwrap();
     cluster.member(3).pump();
     assert!(cluster.member(3).offers.is_empty());
-    assert!(cluster.member(3).outbox.iter().any(|answer| {
-        answer.get_msg_type() == MessageType::MsgAppendResponse && answer.index >= offer.position.index.0
+    assert!(cluster.member(3).outbox.iter().any(|response| {
+        response.get_msg_type() == MessageType::MsgAppendResponse && response.index >= offer.position.index.0
     }));
 }

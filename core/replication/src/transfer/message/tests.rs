@@ -10,7 +10,7 @@ const ORIGIN: BatchOrigin =
     BatchOrigin { index: LogIndex(1), term: Term(2), hash: 3, milestone: 4, sender_term: Term(5) };
 const END: LogEnd = LogEnd { next_offset: Offset(0x0304), bytes: 0x0506 };
 
-fn question(ask: Ask) -> PeerRequest {
+fn question(ask: RequestKind) -> PeerRequest {
     PeerRequest { group: GroupId(0xa1), from: ReplicaId(0xb2), to: ReplicaId(0xc3), number: 0xd4, ask }
 }
 
@@ -34,11 +34,11 @@ fn head() -> SnapshotHead {
 
 fn questions() -> Vec<PeerRequest> {
     let asks = [
-        Ask::Batches { from: Offset(0x0304), upper: Offset(0x0708), bytes_max: 0x0010_0000 },
-        Ask::Snapshot,
-        Ask::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes_max: 9 },
-        Ask::Installed { position: PLACE },
-        Ask::GaveUp,
+        RequestKind::Batches { from: Offset(0x0304), upper: Offset(0x0708), bytes_max: 0x0010_0000 },
+        RequestKind::Snapshot,
+        RequestKind::Image { snapshot: SnapshotNumber(7), offset: 0x0506, bytes_max: 9 },
+        RequestKind::Installed { position: PLACE },
+        RequestKind::GaveUp,
     ];
     asks.into_iter().map(question).collect()
 }
@@ -61,8 +61,8 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn bytes_of(answer: PeerResponse) -> Bytes {
-    Bytes::from(answer.encode().concat())
+fn bytes_of(response: PeerResponse) -> Bytes {
+    Bytes::from(response.encode().concat())
 }
 
 /// Nodes of other builds exchange these bytes: a change of the format is a new version.
@@ -76,7 +76,7 @@ fn golden_bytes() {
         "0400000000000001020000000000000003",
         "05",
     ];
-    let encoded: Vec<String> = questions().iter().map(|question| hex(&question.encode())).collect();
+    let encoded: Vec<String> = questions().iter().map(|request| hex(&request.encode())).collect();
     assert_eq!(encoded, bodies.map(|body| format!("{head_of_all}{body}")));
 
     let snapshot = "02\
@@ -101,7 +101,7 @@ fn golden_bytes() {
         "0506",
         "0507",
     ];
-    let encoded: Vec<String> = answers().into_iter().map(|answer| hex(&bytes_of(answer))).collect();
+    let encoded: Vec<String> = answers().into_iter().map(|response| hex(&bytes_of(response))).collect();
     assert_eq!(encoded, bodies.map(|body| format!("{head_of_all}{body}")));
 
     let announcement = Announcement { log_start: Offset(5), end: END };
@@ -110,11 +110,11 @@ fn golden_bytes() {
 
 #[test]
 fn messages_round_trip() {
-    for question in questions() {
-        assert_eq!(PeerRequest::decode(&question.encode()), Ok(question));
+    for request in questions() {
+        assert_eq!(PeerRequest::decode(&request.encode()), Ok(request));
     }
-    for answer in answers() {
-        assert_eq!(PeerResponse::decode(&bytes_of(answer.clone())), Ok(answer));
+    for response in answers() {
+        assert_eq!(PeerResponse::decode(&bytes_of(response.clone())), Ok(response));
     }
     let announcement = Announcement { log_start: Offset(5), end: END };
     assert_eq!(Announcement::decode(&announcement.encode()), Ok(announcement));
@@ -146,11 +146,11 @@ fn values_out_of_range_are_rejected() {
     assert!(with(|head| head.removed = [ReplicaId(2)].into()).is_err(), "a member was not removed");
     assert!(with(|head| head.log_start = Offset(0x0305)).is_err(), "a log starts before it ends");
     assert!(with(|head| head.image_bytes = u64::MAX).is_err(), "nobody has the memory");
-    let installed = Ask::Installed { position: SnapshotPosition { index: LogIndex(1 << 60), term: Term(1) } };
+    let installed = RequestKind::Installed { position: SnapshotPosition { index: LogIndex(1 << 60), term: Term(1) } };
     assert!(PeerRequest::decode(&question(installed).encode()).is_err());
-    let before_all = Ask::Batches { from: Offset(-1), upper: Offset(1), bytes_max: 1 };
+    let before_all = RequestKind::Batches { from: Offset(-1), upper: Offset(1), bytes_max: 1 };
     assert!(PeerRequest::decode(&question(before_all).encode()).is_err());
-    let mut later = question(Ask::Snapshot).encode().to_vec();
+    let mut later = question(RequestKind::Snapshot).encode().to_vec();
     later[0] = 2;
     assert!(PeerRequest::decode(&later).is_err(), "another version");
 }
@@ -164,12 +164,12 @@ proptest! {
         if let Some(at) = bytes.get_mut(33) {
             *at = kind;
         }
-        if let Ok(question) = PeerRequest::decode(&bytes) {
-            prop_assert_eq!(question.encode(), bytes.clone());
+        if let Ok(request) = PeerRequest::decode(&bytes) {
+            prop_assert_eq!(request.encode(), bytes.clone());
         }
         let bytes = Bytes::from(bytes);
-        if let Ok(answer) = PeerResponse::decode(&bytes) && !matches!(answer.reply, Reply::Snapshot(_)) {
-            prop_assert_eq!(bytes_of(answer), bytes.clone());
+        if let Ok(response) = PeerResponse::decode(&bytes) && !matches!(response.reply, Reply::Snapshot(_)) {
+            prop_assert_eq!(bytes_of(response), bytes.clone());
         }
         let _ = Announcement::decode(&bytes);
     }
@@ -177,8 +177,8 @@ proptest! {
     #[test]
     fn a_truncated_message_is_an_error(which in 0..15usize, keep in 0.0..1.0f64) {
         let answers: Vec<Bytes> = answers().into_iter().map(bytes_of).collect();
-        if let Some(question) = questions().get(which) {
-            let bytes = question.encode();
+        if let Some(request) = questions().get(which) {
+            let bytes = request.encode();
             let cut = (bytes.len() as f64 * keep) as usize;
             prop_assert!(PeerRequest::decode(&bytes[..cut]).is_err());
         }

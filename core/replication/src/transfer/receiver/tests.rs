@@ -68,34 +68,34 @@ impl Pair {
     }
 
     fn ask(&mut self) -> Option<PeerRequest> {
-        let question = self.receiver.poll(self.now, &self.local, &mut self.numbers)?;
-        self.asked.push(question);
-        Some(question)
+        let request = self.receiver.poll(self.now, &self.local, &mut self.numbers)?;
+        self.asked.push(request);
+        Some(request)
     }
 
-    fn reply(&mut self, ask: Ask) -> Reply {
+    fn reply(&mut self, ask: RequestKind) -> Reply {
         let end = LogEnd { next_offset: Offset(self.end as i64), bytes: self.end * MIB };
         match ask {
-            Ask::Batches { from, upper, .. } => {
+            RequestKind::Batches { from, upper, .. } => {
                 let is_there = from < end.next_offset.min(upper);
                 let batches = is_there.then(|| Bytes::from(vec![0; MIB as usize])).into_iter().collect();
                 Reply::Batches { from, end, origin: BatchOrigin::default(), batches }
             }
-            Ask::Snapshot => {
+            RequestKind::Snapshot => {
                 self.snapshots += 1;
                 let head = self.head(LogIndex(100 + self.snapshots));
                 self.sender.keep(self.now, OWN, &head, self.image.clone());
                 Reply::Snapshot(Box::new(head))
             }
-            Ask::Image { snapshot, offset, .. } => match self.sender.image(OWN, snapshot, offset, 4) {
+            RequestKind::Image { snapshot, offset, .. } => match self.sender.image(OWN, snapshot, offset, 4) {
                 Some(bytes) => Reply::Image { snapshot, offset, bytes },
                 None => Reply::Refused(Refusal::Gone),
             },
-            Ask::Installed { position } => {
+            RequestKind::Installed { position } => {
                 self.sender.ended(OWN, Ended::Installed(position));
                 Reply::Noted
             }
-            Ask::GaveUp => Reply::Noted,
+            RequestKind::GaveUp => Reply::Noted,
         }
     }
 
@@ -113,8 +113,8 @@ impl Pair {
         }
     }
 
-    fn deliver(&mut self, question: &PeerRequest, reply: Reply) -> Option<Taken> {
-        let PeerRequest { group, from, to, number, .. } = *question;
+    fn deliver(&mut self, request: &PeerRequest, reply: Reply) -> Option<Taken> {
+        let PeerRequest { group, from, to, number, .. } = *request;
         let answer = PeerResponse { group, from: to, to: from, number, reply };
         let taken = self.receiver.answer(self.now, &self.local, answer)?;
         if let Taken::Append { from, batches, .. } = &taken {
@@ -129,9 +129,9 @@ impl Pair {
     /// Runs one request and its response, or advances time until one is due.
     fn step(&mut self) {
         match self.ask() {
-            Some(question) => {
-                let reply = self.reply(question.ask);
-                assert!(self.deliver(&question, reply).is_some(), "the answer fits");
+            Some(request) => {
+                let reply = self.reply(request.ask);
+                assert!(self.deliver(&request, reply).is_some(), "the answer fits");
             }
             None => {
                 let wait = self.receiver.next_deadline().expect("it waits for time");
@@ -141,13 +141,13 @@ impl Pair {
         }
     }
 
-    fn standing(&self) -> Standing {
-        self.receiver.standing(self.now, &self.local)
+    fn status(&self) -> TransferStatus {
+        self.receiver.status(self.now, &self.local)
     }
 
     fn run_until_complete(&mut self) {
         for _ in 0..10_000 {
-            if self.standing() == Standing::Complete {
+            if self.status() == TransferStatus::Complete {
                 return;
             }
             self.step();
@@ -160,12 +160,12 @@ impl Pair {
         let mut names: Vec<_> = self
             .asked
             .iter()
-            .map(|question| match question.ask {
-                Ask::Batches { .. } => "batches",
-                Ask::Snapshot => "snapshot",
-                Ask::Image { .. } => "image",
-                Ask::Installed { .. } => "installed",
-                Ask::GaveUp => "gave up",
+            .map(|request| match request.ask {
+                RequestKind::Batches { .. } => "batches",
+                RequestKind::Snapshot => "snapshot",
+                RequestKind::Image { .. } => "image",
+                RequestKind::Installed { .. } => "installed",
+                RequestKind::GaveUp => "gave up",
             })
             .collect();
         names.dedup();
@@ -183,15 +183,19 @@ fn a_transfer_fetches_batches_then_the_snapshot_then_the_rest() {
     pair.run_until_complete();
     assert_eq!(pair.order(), ["batches", "snapshot", "image", "batches"]);
     assert_eq!(pair.local.log.unwrap().next_offset, Offset(20));
-    assert_eq!(pair.asked.iter().filter(|asked| matches!(asked.ask, Ask::Batches { .. })).count(), 20, "none twice");
+    assert_eq!(
+        pair.asked.iter().filter(|asked| matches!(asked.ask, RequestKind::Batches { .. })).count(),
+        20,
+        "none twice"
+    );
 
     let complete = pair.receiver.complete();
     assert_eq!((&complete.image[..], complete.head.position.index), (&b"the image"[..], LogIndex(101)));
     pair.receiver.installed(pair.now, complete.head.position);
-    assert_eq!(pair.standing(), Standing::UnderWay);
+    assert_eq!(pair.status(), TransferStatus::UnderWay);
     pair.step();
     assert_eq!(pair.order().last(), Some(&"installed"));
-    assert_eq!(pair.standing(), Standing::Reported);
+    assert_eq!(pair.status(), TransferStatus::Reported);
     assert!(pair.sender.is_empty(), "nothing is kept for it");
 }
 
@@ -214,7 +218,7 @@ fn a_lost_response_is_retried_and_a_late_one_ignored() {
     assert_eq!(pair.ask(), None, "one question at a time");
     pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT;
     let again = pair.ask().unwrap();
-    let (Ask::Batches { from, .. }, Ask::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
+    let (RequestKind::Batches { from, .. }, RequestKind::Batches { from: first, .. }) = (&again.ask, &lost.ask) else {
         panic!("{again:?} after {lost:?}")
     };
     assert_eq!(from, first);
@@ -245,9 +249,11 @@ fn a_batch_that_is_too_large_to_arrive_in_time_is_taken_once() {
 #[test]
 fn timeouts_shrink_the_response_size() {
     let mut pair = Pair::new(2000, b"");
-    let size = |question: &PeerRequest| match question.ask {
-        Ask::Batches { bytes_max, .. } | Ask::Image { bytes_max, .. } => bytes_max as usize,
-        Ask::Snapshot | Ask::Installed { .. } | Ask::GaveUp => panic!("{question:?} has no size"),
+    let size = |request: &PeerRequest| match request.ask {
+        RequestKind::Batches { bytes_max, .. } | RequestKind::Image { bytes_max, .. } => bytes_max as usize,
+        RequestKind::Snapshot | RequestKind::Installed { .. } | RequestKind::GaveUp => {
+            panic!("{request:?} has no size")
+        }
     };
     let mut sizes = Vec::new();
     for _ in 0..8 {
@@ -284,7 +290,7 @@ fn a_transfer_resumes_with_a_new_leader() {
     assert_eq!((pair.ask(), pair.receiver.next_deadline()), (None, None), "there is nobody to ask");
     pair.local.source = Some(ReplicaId(2));
     let next = pair.ask().unwrap();
-    let onwards = Ask::Batches { from: reached, upper: Offset(i64::MAX), bytes_max: MIB as u32 };
+    let onwards = RequestKind::Batches { from: reached, upper: Offset(i64::MAX), bytes_max: MIB as u32 };
     assert_eq!((next.to, next.ask), (ReplicaId(2), onwards));
     let reply = pair.reply(open.ask);
     assert_eq!(pair.deliver(&open, reply), None, "it was asked of another");
@@ -304,8 +310,8 @@ fn a_transfer_resumes_with_a_new_leader() {
 fn refusals_cause_a_pause_and_a_lost_snapshot_is_requested_again() {
     let mut pair = Pair::new(1, b"0123456789");
     for refusal in [Refusal::NotLeader, Refusal::Busy, Refusal::NotMember, Refusal::Unreadable] {
-        let question = pair.ask().unwrap();
-        pair.deliver(&question, Reply::Refused(refusal));
+        let request = pair.ask().unwrap();
+        pair.deliver(&request, Reply::Refused(refusal));
         assert_eq!(pair.ask(), None);
         assert_eq!(pair.receiver.next_deadline(), Some(pair.now + TRANSFER_PAUSE));
         pair.now = pair.now + TRANSFER_PAUSE;
@@ -324,14 +330,14 @@ fn a_corrupt_image_is_fetched_again() {
     while pair.order().last() != Some(&"image") {
         pair.step();
     }
-    let question = loop {
+    let request = loop {
         match pair.ask() {
-            Some(question) => break question,
+            Some(request) => break request,
             None => pair.now = pair.receiver.next_deadline().unwrap(),
         }
     };
-    let Ask::Image { snapshot, offset, .. } = question.ask else { panic!("an image") };
-    pair.deliver(&question, Reply::Image { snapshot, offset, bytes: Bytes::from_static(b"oooo") });
+    let RequestKind::Image { snapshot, offset, .. } = request.ask else { panic!("an image") };
+    pair.deliver(&request, Reply::Image { snapshot, offset, bytes: Bytes::from_static(b"oooo") });
     pair.run_until_complete();
     assert_eq!(pair.snapshots, 2);
     assert_eq!(&pair.receiver.complete().image[..], b"0123456789");
@@ -370,22 +376,22 @@ fn a_stale_snapshot_or_one_without_this_member_is_ignored() {
     while pair.snapshots < 1 {
         pair.step();
     }
-    assert_eq!(pair.standing(), Standing::UnderWay, "older than what is here");
+    assert_eq!(pair.status(), TransferStatus::UnderWay, "older than what is here");
     pair.run_until_complete();
     assert_eq!(pair.receiver.complete().head.position.index, LogIndex(102));
 
     let mut stranger = Pair::new(1, b"");
     while stranger.order().last() != Some(&"snapshot") {
         stranger.step();
-        if let Some(question) = stranger.ask()
-            && question.ask == Ask::Snapshot
+        if let Some(request) = stranger.ask()
+            && request.ask == RequestKind::Snapshot
         {
             let mut head = stranger.head(LogIndex(200));
             head.membership = Membership::new([ReplicaId(1)], []);
-            stranger.deliver(&question, Reply::Snapshot(Box::new(head)));
+            stranger.deliver(&request, Reply::Snapshot(Box::new(head)));
         }
     }
-    assert_ne!(stranger.standing(), Standing::Complete);
+    assert_ne!(stranger.status(), TransferStatus::Complete);
 }
 
 /// The leader's log grows after it has taken the snapshot.
@@ -405,11 +411,11 @@ fn a_transfer_ends_when_replication_catches_up() {
     let mut pair = Pair::new(20, b"");
     pair.step();
     pair.local.commit = LogIndex(99);
-    assert_eq!(pair.standing(), Standing::UnderWay);
+    assert_eq!(pair.status(), TransferStatus::UnderWay);
     pair.local.commit = TARGET;
-    assert_eq!(pair.standing(), Standing::Needless);
+    assert_eq!(pair.status(), TransferStatus::Needless);
     pair.receiver.announced(LogIndex(120));
-    assert_eq!(pair.standing(), Standing::UnderWay);
+    assert_eq!(pair.status(), TransferStatus::UnderWay);
 }
 
 #[test]
@@ -419,15 +425,15 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     pair.local.source = None;
     pair.ask();
     pair.now = pair.now + TRANSFER_STUCK;
-    assert_eq!(pair.standing(), Standing::Stuck);
-    assert_eq!(pair.receiver.give_up(ReplicaId(1), &mut pair.numbers).ask, Ask::GaveUp);
+    assert_eq!(pair.status(), TransferStatus::Stuck);
+    assert_eq!(pair.receiver.give_up(ReplicaId(1), &mut pair.numbers).ask, RequestKind::GaveUp);
 
     let mut pair = Pair::new(1, b"");
     pair.run_until_complete();
     let position = pair.receiver.complete().head.position;
     pair.receiver.installed(pair.now, position);
     let start = pair.now;
-    while pair.standing() == Standing::UnderWay {
+    while pair.status() == TransferStatus::UnderWay {
         if pair.ask().is_none() {
             pair.now = pair.receiver.next_deadline().unwrap();
         }
@@ -440,7 +446,7 @@ fn stalled_transfers_and_unacknowledged_reports_time_out() {
     let position = pair.receiver.complete().head.position;
     pair.receiver.installed(pair.now, position);
     pair.local.commit = LogIndex(position.index.0 + 1);
-    assert_eq!(pair.standing(), Standing::Reported);
+    assert_eq!(pair.status(), TransferStatus::Reported);
 }
 
 #[derive(Clone, Debug)]
@@ -476,32 +482,32 @@ proptest! {
     fn faults_delay_a_transfer_and_nothing_else(events in proptest::collection::vec(event(), 0..120)) {
         let mut pair = Pair::new(15, b"0123456789");
         for event in events {
-            let Some(question) = pair.ask() else {
+            let Some(request) = pair.ask() else {
                 pair.now = pair.receiver.next_deadline().unwrap_or(pair.now + Duration::from_millis(100));
                 continue;
             };
             match event {
                 Event::PeerResponse => {
-                    let reply = pair.reply(question.ask);
-                    pair.deliver(&question, reply);
+                    let reply = pair.reply(request.ask);
+                    pair.deliver(&request, reply);
                 }
                 Event::Lose | Event::Wait => pair.now = pair.now + TRANSFER_RESPONSE_TIMEOUT,
                 Event::Twice => {
-                    let reply = pair.reply(question.ask);
-                    pair.deliver(&question, reply.clone());
-                    prop_assert_eq!(pair.deliver(&question, reply), None);
+                    let reply = pair.reply(request.ask);
+                    pair.deliver(&request, reply.clone());
+                    prop_assert_eq!(pair.deliver(&request, reply), None);
                 }
-                Event::Refuse(refusal) => { pair.deliver(&question, Reply::Refused(refusal)); }
+                Event::Refuse(refusal) => { pair.deliver(&request, Reply::Refused(refusal)); }
                 Event::Leader(leader) => pair.local.source = leader.map(ReplicaId),
                 Event::Forget => pair.sender = Sender::default(),
                 Event::Grow => pair.end += 1,
             }
-            if pair.standing() == Standing::Stuck {
+            if pair.status() == TransferStatus::Stuck {
                 pair.receiver = Receiver::new(pair.now, GROUP, OWN, TARGET);
             }
         }
         pair.local.source = Some(ReplicaId(1));
-        if pair.standing() == Standing::Stuck {
+        if pair.status() == TransferStatus::Stuck {
             pair.receiver = Receiver::new(pair.now, GROUP, OWN, TARGET);
         }
         pair.run_until_complete();

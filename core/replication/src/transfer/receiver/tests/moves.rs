@@ -14,24 +14,27 @@ fn complete_move(follower: impl Fn(Reply) -> Option<Reply>) -> (Duration, usize)
     let mut pair = Pair::new(BATCHES, b"image");
     pair.local.moving = Some(Move { follower: Some(FOLLOWER), response_bytes_max: MIB as usize });
     let (start, mut leader_asked) = (pair.now, pair.now);
-    while pair.standing() == Standing::UnderWay {
+    while pair.status() == TransferStatus::UnderWay {
         assert!(pair.now.since(leader_asked) < TRANSFER_SILENCE, "the leader would end the transfer");
         let request = pair.ask();
         pair.now = pair.now + ROUND_TRIP;
         let Some(request) = request else { continue };
         let mut reply = Some(pair.reply(request.ask));
         if request.to == FOLLOWER {
-            assert!(matches!(request.ask, Ask::Batches { .. }));
+            assert!(matches!(request.ask, RequestKind::Batches { .. }));
             reply = reply.and_then(&follower);
         } else {
             leader_asked = pair.now;
             let missing = BATCHES * MIB - pair.local.log.unwrap().bytes;
-            assert!(request.ask != Ask::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX, "a snapshot pins the WAL");
+            assert!(
+                request.ask != RequestKind::Snapshot || missing <= TRANSFER_DELTA_BYTES_MAX,
+                "a snapshot pins the WAL"
+            );
         }
         let taken = reply.and_then(|reply| pair.deliver(&request, reply));
         assert!(!matches!(taken, Some(Taken::Begin(..))), "the leader has all batches");
     }
-    assert_eq!((pair.standing(), pair.local.log.unwrap().bytes), (Standing::Complete, BATCHES * MIB));
+    assert_eq!((pair.status(), pair.local.log.unwrap().bytes), (TransferStatus::Complete, BATCHES * MIB));
     (pair.now.since(start), pair.asked.iter().filter(|request| request.to != FOLLOWER).count())
 }
 

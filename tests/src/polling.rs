@@ -8,13 +8,13 @@ use std::{
 const PAUSE: Duration = Duration::from_millis(10);
 
 /// Polls until the closure returns a value. Panics after the timeout.
-pub fn until<T>(what: &str, patience: Duration, mut ask: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, wait_max: Duration, mut ask: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(response) = ask() {
+            return response;
         }
-        assert!(start.elapsed() < patience, "{what} did not happen within {patience:?}");
+        assert!(start.elapsed() < wait_max, "{what} did not happen within {wait_max:?}");
         thread::sleep(PAUSE);
     }
 }

@@ -58,7 +58,7 @@ enum MemberResult {
 pub enum Next {
     /// A request is in flight, or a pause is running.
     Wait,
-    Ask(PeerRequest),
+    RequestKind(PeerRequest),
     /// A round ended without the payload, and a member has applied and compacted the entry.
     Compacted,
     /// Every member responded, and none has the payload or has compacted the entry.
@@ -108,7 +108,7 @@ impl PayloadSearch {
         *number += 1;
         self.last = to;
         self.open = Some(Open { number: *number, to, until: now + REPAIR_RESPONSE_TIMEOUT });
-        Next::Ask(PeerRequest { group, from: replica, to, number: *number, ask: entry })
+        Next::RequestKind(PeerRequest { group, from: replica, to, number: *number, ask: entry })
     }
 
     fn end_round(&mut self, now: Monotonic) -> Next {
@@ -174,13 +174,13 @@ mod tests {
     const ENTRY: FaultyEntry = FaultyEntry { index: LogIndex(5), term: Term(2), crc: 9 };
     const OWN: (GroupId, ReplicaId) = (GroupId(7), ReplicaId(1));
 
-    struct Story {
+    struct Fixture {
         asking: PayloadSearch,
         number: u64,
         now: Monotonic,
     }
 
-    impl Story {
+    impl Fixture {
         fn new() -> Self {
             Self { asking: PayloadSearch::default(), number: 0, now: AT }
         }
@@ -192,7 +192,7 @@ mod tests {
 
         fn asked(&mut self) -> u64 {
             match self.poll() {
-                Next::Ask(question) => question.to.0,
+                Next::RequestKind(request) => request.to.0,
                 other => panic!("{other:?}"),
             }
         }
@@ -205,23 +205,23 @@ mod tests {
 
     #[test]
     fn members_are_tried_in_turn_and_a_timeout_is_inconclusive() {
-        let mut story = Story::new();
-        assert_eq!((story.asked(), story.poll()), (2, Next::Wait));
-        story.now = story.now + REPAIR_RESPONSE_TIMEOUT;
-        assert_eq!(story.asked(), 3);
-        assert_eq!(story.hear(2, Reply::Refused(Refusal::Absent)), None, "it was not asked");
-        assert_eq!(story.hear(3, Reply::Refused(Refusal::Lost)), None);
-        assert_eq!(story.poll(), Next::Unknown, "member 2 may have it");
-        assert_eq!(story.poll(), Next::Wait);
-        story.now = story.asking.next_deadline().unwrap();
-        assert_eq!(story.asked(), 2);
+        let mut fixture = Fixture::new();
+        assert_eq!((fixture.asked(), fixture.poll()), (2, Next::Wait));
+        fixture.now = fixture.now + REPAIR_RESPONSE_TIMEOUT;
+        assert_eq!(fixture.asked(), 3);
+        assert_eq!(fixture.hear(2, Reply::Refused(Refusal::Absent)), None, "it was not asked");
+        assert_eq!(fixture.hear(3, Reply::Refused(Refusal::Lost)), None);
+        assert_eq!(fixture.poll(), Next::Unknown, "member 2 may have it");
+        assert_eq!(fixture.poll(), Next::Wait);
+        fixture.now = fixture.asking.next_deadline().unwrap();
+        assert_eq!(fixture.asked(), 2);
         let payload = Payload { context: Bytes::new(), data: Bytes::from_static(b"five") };
-        assert_eq!(story.hear(2, Reply::Payload(payload.clone())), Some((ENTRY, payload)));
+        assert_eq!(fixture.hear(2, Reply::Payload(payload.clone())), Some((ENTRY, payload)));
     }
 
     #[test]
     fn a_round_distinguishes_lost_and_compacted_entries() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         for (replies, next) in [
             ([Refusal::Absent, Refusal::Lost], Next::Nowhere),
             ([Refusal::Compacted, Refusal::Lost], Next::Compacted),
@@ -229,39 +229,42 @@ mod tests {
             ([Refusal::Busy, Refusal::Absent], Next::Unknown),
         ] {
             for reply in replies {
-                let member = story.asked();
-                story.hear(member, Reply::Refused(reply));
+                let member = fixture.asked();
+                fixture.hear(member, Reply::Refused(reply));
             }
-            assert_eq!(story.poll(), next);
-            let pause = story.asking.next_deadline().unwrap();
-            assert!(pause > story.now);
-            story.now = pause;
+            assert_eq!(fixture.poll(), next);
+            let pause = fixture.asking.next_deadline().unwrap();
+            assert!(pause > fixture.now);
+            fixture.now = pause;
         }
     }
 
     #[test]
     fn backoff_grows_to_a_limit_and_resets_for_a_new_entry() {
-        let mut story = Story::new();
+        let mut fixture = Fixture::new();
         let mut last = Duration::ZERO;
         for _ in 0..20 {
             for _ in 0..2 {
-                story.asked();
-                story.asking.not_sent();
+                fixture.asked();
+                fixture.asking.not_sent();
             }
-            assert_eq!(story.poll(), Next::Unknown);
-            let pause = story.asking.next_deadline().unwrap().since(story.now);
+            assert_eq!(fixture.poll(), Next::Unknown);
+            let pause = fixture.asking.next_deadline().unwrap().since(fixture.now);
             assert!(pause >= last && pause <= REPAIR_PAUSE_MAX);
-            (last, story.now) = (pause, story.asking.next_deadline().unwrap());
+            (last, fixture.now) = (pause, fixture.asking.next_deadline().unwrap());
         }
         assert_eq!(last, REPAIR_PAUSE_MAX);
         let next = FaultyEntry { index: LogIndex(6), ..ENTRY };
         let others = [2, 3].map(ReplicaId).into();
         for _ in 0..2 {
-            assert!(matches!(story.asking.poll(story.now, OWN, next, &others, &mut story.number), Next::Ask(_)));
-            story.asking.not_sent();
+            assert!(matches!(
+                fixture.asking.poll(fixture.now, OWN, next, &others, &mut fixture.number),
+                Next::RequestKind(_)
+            ));
+            fixture.asking.not_sent();
         }
-        assert_eq!(story.asking.poll(story.now, OWN, next, &others, &mut story.number), Next::Unknown);
-        assert_eq!(story.asking.next_deadline(), Some(story.now + REPAIR_PAUSE_MIN));
+        assert_eq!(fixture.asking.poll(fixture.now, OWN, next, &others, &mut fixture.number), Next::Unknown);
+        assert_eq!(fixture.asking.next_deadline(), Some(fixture.now + REPAIR_PAUSE_MIN));
     }
 
     #[test]
