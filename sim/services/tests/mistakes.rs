@@ -47,7 +47,7 @@ macro_rules! mistake {
 mistake!(commit_before_the_work, "was not shipped");
 mistake!(output_outside_of_the_transaction, "found 2, expected 1");
 mistake!(state_kept_across_a_lost_partition, "wrong counts");
-mistake!(repeated_send_of_unknown_outcome, "found 2, expected 1");
+mistake!(repeated_send_of_unknown_outcome, "wrong values in tickets");
 mistake!(write_that_is_not_idempotent, "wrong number of charges");
 
 fn orders() -> impl Iterator<Item = String> {
