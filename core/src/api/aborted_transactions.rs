@@ -112,7 +112,7 @@ impl AbortedTransactions {
         match outcome {
             ReadOutcome::Records(batches) => match Aborted::read_page(batches.slices.concat().into(), page) {
                 Some(rows) => {
-                    list(&mut responses[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets)))
+                    list(&mut responses[*part as usize], rows.into_iter().filter(|row| row.overlaps(offsets)));
                 }
                 None => self.give_up(responses, ErrorCode::None),
             },
