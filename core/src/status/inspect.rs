@@ -91,7 +91,7 @@ pub enum Depth {
     Shallow,
     /// All memberships and the load reports as well.
     Placement,
-    /// Also hashes of all states and log contents, which is expensive.
+    /// Like `Placement`, plus a hash of every state machine and log. Computing the hashes is expensive.
     Deep,
 }
 

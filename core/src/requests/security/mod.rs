@@ -70,7 +70,7 @@ impl Security {
         self.authenticator.as_ref()
     }
 
-    /// Notes changed users or quotas in a new image, and drops stale cached passwords.
+    /// Records that a new metadata image has changed users or quotas, and drops stale cached passwords.
     pub(crate) fn follow(&mut self, before: &SecurityState, after: &SecurityState) {
         if !after.has_other_users_or_quotas(before) {
             return;
