@@ -1,0 +1,357 @@
+"""Real servers for the tests of Kauri Connect, each on a free loopback port with a temporary directory.
+
+Use them in `with`. A server owns its process and its directory, and leaves neither behind. `kill` is `kill -9`, and
+`start` then brings it back with the same data and port. `need postgresql` and `need connect-servers` of .ci/tools
+install the programs.
+"""
+
+import glob
+import json
+import os
+import pathlib
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.error
+import urllib.request
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT / "tests/benchmarks"))
+import clusters  # noqa: E402
+
+TOOLS = pathlib.Path(os.environ.get("CI_TOOLS", ROOT / "target/ci"))
+PROGRAMS = TOOLS / "connect-servers"
+# Of every server that has a login. No topic, response or log may contain it.
+PASSWORD = "s3cret-of-the-test"
+
+
+def until(what, condition, seconds=120):
+    """Polls until `condition` returns something true, and returns that."""
+    deadline = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"waited {seconds} s until {what}"
+        time.sleep(0.1)
+    return result
+
+
+def free_port():
+    """A port below the range from which the kernel serves outgoing connections, so that it stays free over a restart."""
+    while True:
+        port = 10000 + int.from_bytes(os.urandom(2), "big") % 20000
+        with socket.socket() as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+                return port
+            except OSError:
+                pass
+
+
+def http(method, url, body=None):
+    """The status and the JSON of the response. The status is None if nothing responds."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(url, data, {"Content-Type": "application/json"}, method=method)
+    try:
+        response = urllib.request.urlopen(request, timeout=60)
+    except urllib.error.HTTPError as error:
+        response = error
+    except OSError:
+        return None, None
+    text = response.read()
+    return response.status, json.loads(text) if text[:1] in (b"{", b"[") else text.decode()
+
+
+def kauri(nodes=1):
+    """A cluster of the `kauri` in the path, with `bootstrap`, `stop(node, signal)` and `start(node)`."""
+    return clusters.Kauri("Kauri", "kauri", range(nodes))
+
+
+def as_user(user):
+    """The prefix of a command that refuses to run as root. It can still read programs below root's home."""
+    capability = ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+    return ["setpriv", f"--reuid={user}", "--regid=nogroup", "--clear-groups", *capability] if os.getuid() == 0 else []
+
+
+class Server:
+    """Subclasses provide `prepare()`, which returns the command, and `ready()`."""
+
+    environment = {}
+    process = None
+
+    def __enter__(self):
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix=f"{type(self).__name__.lower()}-"))
+        self.directory.chmod(0o777)
+        self.port = free_port()
+        try:
+            self.command = [str(word) for word in self.prepare()]
+            self.start()
+            self.set_up()
+        except BaseException:
+            self.__exit__(*sys.exc_info())
+            raise
+        return self
+
+    def __exit__(self, failure, *_):
+        if self.process:
+            self.kill()
+            if failure:
+                print(f"--- the end of the log of {type(self).__name__}\n{self.log()[-3000:]}", file=sys.stderr)
+        shutil.rmtree(self.directory)
+
+    def set_up(self):
+        """Runs once, after the first start."""
+
+    def start(self):
+        # The SDK and the nodes would read the KAURI_ variables of the test scripts.
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith("KAURI_")}
+        with open(self.directory / "log", "ab") as log:
+            self.process = subprocess.Popen(
+                self.command, stdout=log, stderr=log, env=inherited | self.environment, cwd=self.directory
+            )
+
+        def ready():
+            assert self.process.poll() is None, f"{type(self).__name__} ended:\n{self.log()[-3000:]}"
+            return self.ready()
+
+        until(f"{type(self).__name__} is ready", ready, 300)
+
+    def kill(self):
+        if self.process.poll() is not None:
+            return
+        # PostgreSQL's children have sessions of their own. A stopped parent starts no new ones.
+        self.process.send_signal(signal.SIGSTOP)
+        lists = pathlib.Path(f"/proc/{self.process.pid}/task").glob("*/children")
+        children = [int(pid) for file in lists for pid in file.read_text().split()]
+        for pid in children:
+            os.kill(pid, signal.SIGKILL)
+        self.process.kill()
+        self.process.wait()
+        until("the children have ended", lambda: not any(map(is_running, children)))
+
+    def log(self):
+        return (self.directory / "log").read_text(errors="replace")
+
+    def cpu_seconds(self):
+        fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def peak_mebibytes(self):
+        return int(pathlib.Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+
+
+def is_running(pid):
+    try:
+        return pathlib.Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except OSError:
+        return False
+
+
+class Database(Server):
+    """Has the database `shop` and the user `cdc`, whose password is PASSWORD. Subclasses provide `connect()`."""
+
+    def sql(self, statement, parameters=None, **options):
+        """Runs a statement on a new connection, and returns its rows."""
+        with self.connect(**options) as connection, connection.cursor() as cursor:
+            cursor.execute(statement, parameters)
+            return list(cursor.fetchall()) if cursor.description else []
+
+
+class Postgres(Database):
+    def __init__(self, **settings):
+        self.settings = {"wal_level": "logical", **settings}
+
+    def prepare(self):
+        programs, data = max(glob.glob("/usr/lib/postgresql/*/bin")), self.directory / "data"
+        self.url = f"postgres://cdc@127.0.0.1:{self.port}/shop"
+        initdb = [f"{programs}/initdb", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=postgres"]
+        clusters.run(*as_user("nobody"), *initdb, "--auth-local=trust", "--auth-host=scram-sha-256", data)
+        settings = [f"--{name}={value}" for name, value in self.settings.items()]
+        listen = ["-h", "127.0.0.1", "-p", self.port, "-k", self.directory]
+        return [*as_user("nobody"), f"{programs}/postgres", "-D", data, *listen, *settings]
+
+    def connect(self, user="cdc", database="shop"):
+        import psycopg
+
+        return psycopg.connect(host=str(self.directory), port=self.port, user=user, dbname=database, autocommit=True)
+
+    def ready(self):
+        import psycopg
+
+        try:
+            return self.sql("SELECT 1", user="postgres", database="postgres")
+        except psycopg.OperationalError:
+            return False
+
+    def set_up(self):
+        for statement in f"CREATE ROLE cdc LOGIN REPLICATION PASSWORD '{PASSWORD}'", "CREATE DATABASE shop OWNER cdc":
+            self.sql(statement, user="postgres", database="postgres")
+
+
+class MySql(Database):
+    def prepare(self):
+        self.url = f"mysql://cdc@127.0.0.1:{self.port}/shop"
+        mysqld = [PROGRAMS / "bin/mysqld", "--no-defaults", "--user=root", f"--datadir={self.directory}/data"]
+        clusters.run(*mysqld, "--initialize-insecure")
+        listen = ["--bind-address=127.0.0.1", f"--port={self.port}", f"--socket={self.directory}/socket", "--mysqlx=OFF"]
+        return [*mysqld, *listen, "--gtid-mode=ON", "--enforce-gtid-consistency=ON", "--binlog-row-metadata=FULL"]
+
+    def connect(self, database="shop"):
+        import pymysql
+
+        return pymysql.connect(unix_socket=f"{self.directory}/socket", user="root", database=database, autocommit=True)
+
+    def ready(self):
+        import pymysql
+
+        try:
+            return self.sql("SELECT 1", database=None)
+        except pymysql.OperationalError:
+            return False
+
+    def set_up(self):
+        self.sql("CREATE DATABASE shop", database=None)
+        self.sql(f"CREATE USER cdc IDENTIFIED BY '{PASSWORD}'")
+        self.sql("GRANT ALL ON shop.* TO cdc")
+        self.sql("GRANT RELOAD, REPLICATION SLAVE, REPLICATION CLIENT ON *.* TO cdc")
+
+
+class Minio(Server):
+    """Has the bucket `lake`. The access key is `kauri`, and the secret key PASSWORD."""
+
+    environment = {
+        "MINIO_ROOT_USER": "kauri",
+        "MINIO_ROOT_PASSWORD": PASSWORD,
+        "MINIO_UPDATE": "off",
+        "MINIO_CALLHOME_ENABLE": "off",
+        "MINIO_BROWSER": "off",
+    }
+
+    def prepare(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        return [PROGRAMS / "bin/minio", "server", self.directory / "data", "--address", f"127.0.0.1:{self.port}"]
+
+    def ready(self):
+        return http("GET", f"{self.url}/minio/health/cluster")[0] == 200
+
+    def set_up(self):
+        self.files().create_dir("lake")
+
+    def files(self):
+        """The store as a file system of pyarrow."""
+        import pyarrow.fs
+
+        return pyarrow.fs.S3FileSystem(
+            access_key="kauri", secret_key=PASSWORD, region="us-east-1", endpoint_override=self.url, allow_bucket_creation=True
+        )
+
+    def objects(self, prefix):
+        """The bytes of the objects below `lake/<prefix>`, by name."""
+        import pyarrow.fs
+
+        files = self.files()
+        listed = files.get_file_info(pyarrow.fs.FileSelector(f"lake/{prefix}", allow_not_found=True, recursive=True))
+        return {one.path: files.open_input_file(one.path).read() for one in listed if one.is_file}
+
+
+class OpenSearch(Server):
+    def prepare(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        home = self.directory / "opensearch"
+        shutil.copytree(PROGRAMS / "libexec/opensearch", home)
+        for name in "plugins", "logs":
+            (home / name).mkdir(exist_ok=True)
+        clusters.run("chmod", "-R", "a+rwX", home)
+        self.environment = {
+            "OPENSEARCH_JAVA_HOME": str(PROGRAMS / "lib/jvm"),
+            "OPENSEARCH_JAVA_OPTS": "-Xms512m -Xmx512m -XX:TieredStopAtLevel=1",
+        }
+        settings = {
+            "discovery.type": "single-node",
+            "network.host": "127.0.0.1",
+            "http.port": self.port,
+            "transport.port": free_port(),
+            "cluster.routing.allocation.disk.threshold_enabled": "false",
+        }
+        return [*as_user("nobody"), home / "bin/opensearch", *(f"-E{name}={value}" for name, value in settings.items())]
+
+    def ready(self):
+        return http("GET", f"{self.url}/_cluster/health?wait_for_status=yellow&timeout=1s")[0] == 200
+
+    def documents(self, index):
+        """All documents of an index, by id."""
+        http("POST", f"{self.url}/{index}/_refresh")
+        found = {}
+        status, page = http("POST", f"{self.url}/{index}/_search?scroll=1m", {"size": 5000})
+        while status == 200 and page["hits"]["hits"]:
+            found |= {hit["_id"]: hit["_source"] for hit in page["hits"]["hits"]}
+            status, page = http("POST", f"{self.url}/_search/scroll", {"scroll": "1m", "scroll_id": page["_scroll_id"]})
+        return found
+
+
+class Worker(Server):
+    """`kauri-connect` with these arguments; CONNECT names the program. `${env:CONNECT_PASSWORD}` gives PASSWORD."""
+
+    def __init__(self, cluster, *arguments):
+        self.arguments = arguments
+        self.environment = {"KAURI_SDK_BOOTSTRAP": cluster.bootstrap, "CONNECT_PASSWORD": PASSWORD}
+
+    def prepare(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        program = os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect")
+        return [program, *self.arguments, "--listen", f"127.0.0.1:{self.port}"]
+
+    def __exit__(self, failure, *rest):
+        log = self.log() if self.process else ""
+        super().__exit__(failure, *rest)
+        assert PASSWORD not in log, "the worker has logged a password"
+
+    def ready(self):
+        return self.rest("GET", "/connectors")[0] == 200
+
+    def rest(self, method, path, body=None):
+        return http(method, self.url + path, body)
+
+    def create(self, name, config):
+        status, response = self.rest("PUT", f"/connectors/{name}/config", config)
+        assert status in (200, 201), f"{name} was refused with {status}: {response}"
+
+    def tasks(self, name):
+        status, response = self.rest("GET", f"/connectors/{name}/status")
+        return response["tasks"] if status == 200 else []
+
+
+def documented(name, **changes):
+    """The configuration of the connector with this name in the guide. `_` in the name of a change stands for a dot."""
+    blocks = re.findall(r"^```json\n(.*?)^```", (ROOT / "docs/guide/connect.md").read_text(), re.M | re.S)
+    (config,) = [block["config"] for block in map(json.loads, blocks) if block.get("name") == name]
+    return config | {key.replace("_", "."): str(value) for key, value in changes.items()}
+
+
+class Topics:
+    """Reads the committed records of topics from their start. They need not exist yet."""
+
+    def __init__(self, cluster, *names):
+        import confluent_kafka
+
+        settings = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "isolation.level": "read_committed"}
+        self.consumer = confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "test", **settings})
+        until(f"{names} exist", lambda: set(names) <= set(self.consumer.list_topics().topics))
+        topics = self.consumer.list_topics().topics
+        self.consumer.assign([confluent_kafka.TopicPartition(name, one, -2) for name in names for one in topics[name].partitions])
+
+    def poll(self, count=10000):
+        """The next records that arrive within a moment, as messages of confluent-kafka."""
+        return [message for message in self.consumer.consume(count, 0.2) if not message.error()]
+
+    def take(self, count, seconds=120):
+        """The next `count` records, as pairs of key and value in JSON."""
+        taken, deadline = [], time.monotonic() + seconds
+        while len(taken) < count:
+            assert time.monotonic() < deadline, f"{len(taken)} of {count} records arrived in {seconds} s: {taken[-3:]}"
+            for message in self.poll(min(count - len(taken), 10000)):
+                taken.append(tuple(None if part is None else json.loads(part) for part in (message.key(), message.value())))
+        return taken
