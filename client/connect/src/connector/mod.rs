@@ -1,0 +1,142 @@
+//! The two traits that connectors implement, and the connectors that come with the program.
+//!
+//! A connector speaks to the other system and nothing else. The worker owns topics, offsets, retries and dead letters.
+
+mod registry;
+
+use serde::{Serialize, de::DeserializeOwned};
+
+pub use self::registry::Connectors;
+use crate::{Record, Result, Setting, Settings};
+
+impl Connectors {
+    /// The connectors of this crate whose Cargo features are on.
+    pub fn built_in() -> Self {
+        let all = Self::default();
+        all
+    }
+}
+
+/// What a kind of connector is called, and what can be set.
+#[derive(Clone, Copy, Debug)]
+pub struct Class {
+    /// The value of `connector.class`, such as `file-source`.
+    pub name: &'static str,
+    /// A paragraph of Markdown for the reference page.
+    pub description: &'static str,
+    /// Its own settings.
+    pub settings: &'static [Setting],
+    /// Other defaults for common settings, such as `("value.converter", "bytes")` or `("linger.ms", "60000")`.
+    pub defaults: &'static [(&'static str, &'static str)],
+}
+
+/// Reads another system. The worker writes the records and their position in one transaction, so each arrives once.
+///
+/// After any error the worker drops the source, and opens another at the last committed position. A predecessor on
+/// another worker may still run for a moment; it can commit nothing.
+pub trait Source: Sized + Send + 'static {
+    /// Its name and settings.
+    const CLASS: Class;
+
+    /// Where to continue. It is stored as JSON, and shown by the REST API.
+    type Position: Serialize + DeserializeOwned + Send + Sync;
+
+    /// Looks for mistakes before the connector is created, such as a wrong password. It changes nothing.
+    fn check(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Starts to read after `position`, or from the beginning.
+    fn open(settings: &Settings, position: Option<Self::Position>) -> impl Future<Output = Result<Self>> + Send;
+
+    /// Waits for records, and returns about a megabyte at most, with the position after them.
+    ///
+    /// A new position without records is committed too. The worker joins consecutive results into one transaction,
+    /// and commits one without records before it reads again.
+    ///
+    /// It must be cancel safe: the worker drops the future when it is time to commit, and calls it again later.
+    fn read(&mut self) -> impl Future<Output = Result<(Vec<Record>, Self::Position)>> + Send;
+
+    /// Everything up to this position is committed, so the other system may forget it.
+    fn confirm(&mut self, _committed: &Self::Position) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Removes what the other system keeps for this stopped connector, after its position was deleted.
+    fn reset(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+}
+
+/// Writes to another system. The worker commits offsets after [`Sink::write`], so records may come again.
+///
+/// After any error the worker drops the sink, and opens another. A task that has lost a partition may still write it
+/// for a moment. Every operation needs its own timeout.
+pub trait Sink: Sized + Send + 'static {
+    /// Its name and settings.
+    const CLASS: Class;
+
+    /// Looks for mistakes before the connector is created, such as a wrong password. It changes nothing.
+    fn check(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Connects. Each task opens one sink for all its partitions.
+    fn open(settings: &Settings) -> impl Future<Output = Result<Self>> + Send;
+
+    /// Stores records of one partition durably: all, or the first few.
+    ///
+    /// There is at least one record. Offsets ascend, with gaps, and all records have the same `topic`.
+    ///
+    /// A sink that stores its position must report a rejected record before it stores a position behind it: it stores
+    /// at most the records before that one, and returns [`Written::rejecting`].
+    fn write(&mut self, partition: &Partition, records: &[Record]) -> impl Future<Output = Result<Written>> + Send;
+
+    /// Removes the positions that the other system keeps for this stopped connector, when its offsets are deleted.
+    fn reset(_settings: &Settings) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+}
+
+/// The partition that records were read from. Transforms change [`Record::topic`], but never this.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Partition {
+    pub topic: String,
+    pub index: i32,
+}
+
+/// The result of [`Sink::write`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Written {
+    /// Every record below this offset is stored or rejected. It is above the first record's offset.
+    ///
+    /// If it lies within the records, the worker calls `write` with the rest. If it lies beyond them, because an
+    /// earlier task got further, the worker skips to it.
+    pub next_offset: i64,
+    /// The records below `next_offset` that the other system will never accept, in order.
+    pub rejected: Vec<Rejected>,
+}
+
+impl Written {
+    /// Everything below `next_offset` is stored.
+    pub fn until(next_offset: i64) -> Self {
+        Self { next_offset, rejected: Vec::new() }
+    }
+
+    /// Everything up to and including this record is stored.
+    pub fn through(record: &Record) -> Self {
+        Self::until(record.offset + 1)
+    }
+
+    /// Everything before this record is stored, and the record is rejected.
+    pub fn rejecting(record: &Record, reason: impl std::fmt::Display) -> Self {
+        Self { rejected: vec![Rejected { offset: record.offset, reason: reason.to_string() }], ..Self::through(record) }
+    }
+}
+
+/// A record that fails the task or becomes a dead letter, as `errors.tolerance` says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejected {
+    pub offset: i64,
+    pub reason: String,
+}

@@ -1,0 +1,82 @@
+//! The schemas of values.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+/// The type of a value, and what it means.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Schema {
+    pub kind: Type,
+    /// Whether the value may be null.
+    pub optional: bool,
+    /// The name of a struct, or a logical type such as `io.debezium.time.MicroTimestamp`.
+    pub name: Option<String>,
+    /// Details of a logical type, such as the values that an enum allows.
+    pub parameters: BTreeMap<String, String>,
+}
+
+/// Kafka Connect's types. Each names the variant of [`Value`](super::Value) that holds it, unless that is obvious.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Type {
+    Boolean,
+    Int8,
+    Int16,
+    Int32,
+    Int64,
+    Float32,
+    Float64,
+    /// `Value::Decimal` with this many digits after the point: Java's `org.apache.kafka.connect.data.Decimal`.
+    Decimal {
+        scale: i32,
+    },
+    String,
+    Bytes,
+    Array(Arc<Schema>),
+    /// `Value::Struct` if the keys are strings, and otherwise an array of pairs.
+    Map {
+        keys: Arc<Schema>,
+        values: Arc<Schema>,
+    },
+    /// `Value::Struct` with these fields, in this order.
+    Struct(Vec<Field>),
+}
+
+/// A field of a struct.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Field {
+    pub name: Arc<str>,
+    pub schema: Arc<Schema>,
+}
+
+impl Field {
+    /// A field with this name and schema.
+    pub fn new(name: impl Into<Arc<str>>, schema: impl Into<Arc<Schema>>) -> Self {
+        Self { name: name.into(), schema: schema.into() }
+    }
+}
+
+impl Schema {
+    /// A schema whose values are never null.
+    pub fn required(kind: Type) -> Self {
+        Self { kind, optional: false, name: None, parameters: BTreeMap::new() }
+    }
+
+    /// A schema whose values may be null.
+    pub fn optional(kind: Type) -> Self {
+        Self { optional: true, ..Self::required(kind) }
+    }
+
+    /// Names the struct or the logical type.
+    pub fn named(self, name: impl Into<String>) -> Self {
+        Self { name: Some(name.into()), ..self }
+    }
+
+    /// The fields of a struct. Other types have none.
+    pub fn fields(&self) -> &[Field] {
+        if let Type::Struct(fields) = &self.kind { fields } else { &[] }
+    }
+
+    /// The schema of a struct's field.
+    pub fn field(&self, name: &str) -> Option<&Arc<Self>> {
+        self.fields().iter().find(|field| &*field.name == name).map(|field| &field.schema)
+    }
+}

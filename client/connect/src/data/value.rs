@@ -1,0 +1,161 @@
+//! Values, and their plain JSON form.
+
+use std::{fmt, sync::Arc};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde_json::value::RawValue;
+
+/// JSON that is nested deeper is refused, so that it cannot exhaust the stack.
+const DEPTH_MAX: usize = 64;
+
+/// A key, a value, or a part of one. It serializes as plain JSON, with bytes in Base64.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum Value {
+    #[default]
+    Null,
+    Boolean(bool),
+    /// An integer of any width.
+    Integer(i64),
+    /// JSON has no NaN and no infinities; they are written as the strings that Java writes.
+    Float32(f32),
+    Float64(f64),
+    /// An exact number, as the text of a JSON number. Without a schema, every number that is no `i64` is read as this.
+    Decimal(String),
+    String(String),
+    Bytes(Bytes),
+    Array(Vec<Self>),
+    /// Fields in their order.
+    Struct(Vec<(Arc<str>, Self)>),
+}
+
+impl Value {
+    /// Parses JSON that has no schema.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        Self::from_raw(serde_json::from_slice(json)?, 0)
+    }
+
+    /// Appends the value as JSON on one line.
+    pub fn write_json(&self, out: &mut Vec<u8>) {
+        serde_json::to_writer(out, self).expect("a decimal is the text of a JSON number");
+    }
+
+    /// Whether this is [`Value::Null`].
+    pub fn is_null(&self) -> bool {
+        matches!(self, Self::Null)
+    }
+
+    /// A field of a struct.
+    pub fn field(&self, name: &str) -> Option<&Self> {
+        let Self::Struct(fields) = self else { return None };
+        fields.iter().find(|(found, _)| &**found == name).map(|(_, value)| value)
+    }
+
+    /// The text of a string.
+    pub fn as_str(&self) -> Option<&str> {
+        if let Self::String(text) = self { Some(text) } else { None }
+    }
+
+    /// serde_json hands a number to a visitor as a float, so each value is taken as raw text first.
+    pub(super) fn from_raw(raw: &RawValue, depth: usize) -> serde_json::Result<Self> {
+        if depth > DEPTH_MAX {
+            return Err(de::Error::custom(format!("it is nested more than {DEPTH_MAX} levels deep")));
+        }
+        let text = raw.get();
+        Ok(match text.as_bytes()[0] {
+            b'n' => Self::Null,
+            b't' => Self::Boolean(true),
+            b'f' => Self::Boolean(false),
+            b'"' => Self::String(serde_json::from_str(text)?),
+            b'[' => {
+                let items = serde_json::from_str::<Vec<&RawValue>>(text)?.into_iter();
+                Self::Array(items.map(|item| Self::from_raw(item, depth + 1)).collect::<Result<_, _>>()?)
+            }
+            b'{' => {
+                let RawFields(fields) = serde_json::from_str(text)?;
+                let fields = fields.into_iter().map(|(name, raw)| Ok((name.into(), Self::from_raw(raw, depth + 1)?)));
+                Self::Struct(fields.collect::<serde_json::Result<_>>()?)
+            }
+            _ => text.parse().map_or_else(|_| Self::Decimal(text.to_owned()), Self::Integer),
+        })
+    }
+}
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let not_finite = |number: f64| match number {
+            f64::INFINITY => "Infinity",
+            f64::NEG_INFINITY => "-Infinity",
+            _ => "NaN",
+        };
+        match self {
+            Self::Null => out.serialize_unit(),
+            Self::Boolean(value) => out.serialize_bool(*value),
+            Self::Integer(number) => out.serialize_i64(*number),
+            Self::Float32(number) if number.is_finite() => out.serialize_f32(*number),
+            Self::Float64(number) if number.is_finite() => out.serialize_f64(*number),
+            Self::Float32(number) => out.serialize_str(not_finite((*number).into())),
+            Self::Float64(number) => out.serialize_str(not_finite(*number)),
+            Self::Decimal(text) => serde_json::from_str::<&RawValue>(text).map_err(ser::Error::custom)?.serialize(out),
+            Self::String(text) => out.serialize_str(text),
+            Self::Bytes(bytes) => out.serialize_str(&BASE64_STANDARD.encode(bytes)),
+            Self::Array(items) => out.collect_seq(items),
+            Self::Struct(fields) => out.collect_map(fields.iter().map(|(name, value)| (&**name, value))),
+        }
+    }
+}
+
+impl From<&str> for Value {
+    fn from(text: &str) -> Self {
+        Self::String(text.to_owned())
+    }
+}
+
+impl From<String> for Value {
+    fn from(text: String) -> Self {
+        Self::String(text)
+    }
+}
+
+impl From<i64> for Value {
+    fn from(number: i64) -> Self {
+        Self::Integer(number)
+    }
+}
+
+impl From<bool> for Value {
+    fn from(value: bool) -> Self {
+        Self::Boolean(value)
+    }
+}
+
+impl<T: Into<Self>> From<Option<T>> for Value {
+    fn from(value: Option<T>) -> Self {
+        value.map_or(Self::Null, Into::into)
+    }
+}
+
+/// The fields of a JSON object, in their order.
+struct RawFields<'a>(Vec<(String, &'a RawValue)>);
+
+impl<'a> Deserialize<'a> for RawFields<'a> {
+    fn deserialize<D: Deserializer<'a>>(input: D) -> Result<Self, D::Error> {
+        input.deserialize_map(Self(Vec::new()))
+    }
+}
+
+impl<'a> de::Visitor<'a> for RawFields<'a> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: de::MapAccess<'a>>(mut self, mut map: A) -> Result<Self, A::Error> {
+        while let Some(field) = map.next_entry()? {
+            self.0.push(field);
+        }
+        Ok(self)
+    }
+}
