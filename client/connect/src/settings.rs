@@ -2,7 +2,9 @@
 //!
 //! Invariant: a [`Settings`] holds only values that their declarations accept, so its getters do not fail.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, path::Path};
+
+use crate::{Error, Result, access::Access};
 
 /// One row of a table of settings. Validation, the REST API and the reference page all read these rows.
 ///
@@ -83,6 +85,37 @@ impl Setting {
     pub const fn required(self) -> Self {
         Self { is_required: true, ..self }
     }
+
+    /// The value that a connector gets for what the configuration says. An error never quotes a secret or a URL.
+    fn resolve(&self, written: &str, access: &Access, secrets: &mut Vec<String>) -> Result<String, String> {
+        const ADVICE: &str = "configurations are stored and shown, so write ${env:CONNECT_NAME} or ${file:/path}";
+        let accept = |is_valid: bool, wanted: &str| match is_valid {
+            true => Ok(written.to_owned()),
+            false => Err(format!("it must be {wanted}, and is `{written}`")),
+        };
+        match self.kind {
+            Kind::Secret if !Access::has_reference(written) => Err(format!("it is a secret; {ADVICE}")),
+            Kind::Secret => access.resolve(written, secrets),
+            Kind::Url => {
+                if password_of(written).is_some_and(|password| !Access::has_reference(password)) {
+                    return Err(format!("it contains a password; {ADVICE}"));
+                }
+                let url = access.resolve(written, secrets)?;
+                secrets.extend(password_of(&url).map(str::to_owned));
+                if url.contains("://") { Ok(url) } else { Err("it must be a URL, as in scheme://host".to_owned()) }
+            }
+            // Other values become parts of records and names of topics.
+            _ if Access::has_reference(written) => Err("only secrets and URLs can have references".to_owned()),
+            Kind::Text => Ok(written.to_owned()),
+            Kind::List => accept(split(written).next().is_some(), "a list, separated by commas"),
+            Kind::Boolean => accept(matches!(written, "true" | "false"), "`true` or `false`"),
+            Kind::Integer { min, max } => accept(
+                written.parse().is_ok_and(|number| (min..=max).contains(&number)),
+                &format!("a whole number from {min} to {max}"),
+            ),
+            Kind::Choice(words) => accept(words.contains(&written), &format!("one of {}", words.join(", "))),
+        }
+    }
 }
 
 /// A connector's settings, both its own and the common ones: checked, with defaults, and with references resolved.
@@ -92,9 +125,48 @@ impl Setting {
 #[derive(Clone, Default)]
 pub struct Settings {
     values: BTreeMap<String, String>,
+    /// What references have resolved to.
+    secrets: Vec<String>,
+    access: Access,
 }
 
 impl Settings {
+    /// Checks the values of the declared settings, whose names in `written` and in errors begin with `prefix`.
+    pub(crate) fn resolve(
+        declared: &[Setting],
+        prefix: &str,
+        written: &BTreeMap<String, String>,
+        access: &Access,
+    ) -> Result<Self, Vec<Error>> {
+        let (mut settings, mut errors) = (Self { access: access.clone(), ..Self::default() }, Vec::new());
+        for setting in declared {
+            let name = format!("{prefix}{}", setting.name);
+            let value = match written.get(&name).filter(|value| !value.is_empty()) {
+                Some(value) => setting.resolve(value, access, &mut settings.secrets).map(Some),
+                None if setting.is_required => Err("it is required, and has no value".to_owned()),
+                None => Ok(setting.default.map(str::to_owned)),
+            };
+            match value {
+                Ok(value) => settings.values.extend(value.map(|value| (setting.name.to_owned(), value))),
+                Err(reason) => errors.push(Error::setting(&name, reason)),
+            }
+        }
+        // A secret that contains another must be replaced first.
+        settings.secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        if errors.is_empty() { Ok(settings) } else { Err(errors) }
+    }
+
+    /// Replaces every resolved secret in a message. The worker does this to all errors; do it before you log.
+    pub fn redact(&self, message: &str) -> String {
+        let secrets = self.secrets.iter().filter(|secret| !secret.is_empty());
+        secrets.fold(message.to_owned(), |message, secret| message.replace(secret, "[hidden]"))
+    }
+
+    /// Whether connectors may read this path: it lies below an `--allow-path`. Resolve its symbolic links first.
+    pub fn allows(&self, canonical: &Path) -> bool {
+        self.access.allows(canonical)
+    }
+
     /// The connector's name.
     pub fn name(&self) -> &str {
         self.text("name")
@@ -133,6 +205,12 @@ impl fmt::Debug for Settings {
     }
 }
 
-fn split(list: &str) -> impl Iterator<Item = &str> {
+/// The password in `scheme://user:password@host`.
+fn password_of(url: &str) -> Option<&str> {
+    let authority = url.split_once("://")?.1.split(['/', '?', '#']).next()?;
+    Some(authority.rsplit_once('@')?.0.split_once(':')?.1)
+}
+
+pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

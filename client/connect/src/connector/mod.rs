@@ -2,17 +2,32 @@
 //!
 //! A connector speaks to the other system and nothing else. The worker owns topics, offsets, retries and dead letters.
 
+#[cfg(feature = "elasticsearch")]
+mod elasticsearch;
+#[cfg(feature = "file")]
+mod file;
+#[cfg(feature = "http")]
+mod http;
 mod registry;
+#[cfg(any(feature = "http", feature = "elasticsearch"))]
+mod web;
 
 use serde::{Serialize, de::DeserializeOwned};
 
 pub use self::registry::Connectors;
+pub(crate) use self::registry::{Direction, Plugin};
 use crate::{Record, Result, Setting, Settings};
 
 impl Connectors {
     /// The connectors of this crate whose Cargo features are on.
     pub fn built_in() -> Self {
         let all = Self::default();
+        #[cfg(feature = "file")]
+        let all = all.source::<file::FileSource>();
+        #[cfg(feature = "http")]
+        let all = all.sink::<http::HttpSink>();
+        #[cfg(feature = "elasticsearch")]
+        let all = all.sink::<elasticsearch::ElasticsearchSink>();
         all
     }
 }

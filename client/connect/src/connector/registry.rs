@@ -2,24 +2,96 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::{FutureExt, future::BoxFuture};
+
 use super::{Class, Sink, Source};
+use crate::{
+    Config, Error, Result, Setting, Settings,
+    config::{self, Checked},
+    worker::{self, Task},
+};
 
 /// The classes that configurations can name. Start with [`Connectors::built_in`], and add your own.
 #[derive(Clone, Debug, Default)]
 pub struct Connectors {
-    classes: BTreeMap<&'static str, Class>,
+    plugins: BTreeMap<&'static str, Plugin>,
 }
 
 impl Connectors {
     /// Adds a source.
-    pub fn source<S: Source>(mut self) -> Self {
-        self.classes.insert(S::CLASS.name, S::CLASS);
-        self
+    pub fn source<S: Source>(self) -> Self {
+        self.with(Plugin {
+            class: S::CLASS,
+            direction: Direction::Source,
+            check: |settings| S::check(settings).boxed(),
+            reset: |settings| S::reset(settings).boxed(),
+            run: |task, config| worker::run_source::<S>(task, config).boxed(),
+        })
     }
 
     /// Adds a sink.
-    pub fn sink<S: Sink>(mut self) -> Self {
-        self.classes.insert(S::CLASS.name, S::CLASS);
+    pub fn sink<S: Sink>(self) -> Self {
+        self.with(Plugin {
+            class: S::CLASS,
+            direction: Direction::Sink,
+            check: |settings| S::check(settings).boxed(),
+            reset: |settings| S::reset(settings).boxed(),
+            run: |task, config| worker::run_sink::<S>(task, config).boxed(),
+        })
+    }
+
+    fn with(mut self, plugin: Plugin) -> Self {
+        self.plugins.insert(plugin.class.name, plugin);
         self
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Plugin> {
+        self.plugins.values()
+    }
+
+    pub(crate) fn named(&self, class: &str) -> Result<Plugin> {
+        self.plugins.get(class).copied().ok_or_else(|| {
+            let known = self.plugins.keys().copied().collect::<Vec<_>>().join(", ");
+            Error::setting("connector.class", format!("this program has no class `{class}`; it has {known}"))
+        })
+    }
+
+    pub(crate) fn of(&self, config: &Config) -> Result<Plugin> {
+        self.named(config.get("connector.class").map_or("", String::as_str))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Direction {
+    Source,
+    Sink,
+}
+
+/// A source or a sink without its type.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Plugin {
+    pub(crate) class: Class,
+    pub(crate) direction: Direction,
+    pub(crate) check: fn(&Settings) -> BoxFuture<'_, Result<()>>,
+    pub(crate) reset: fn(&Settings) -> BoxFuture<'_, Result<()>>,
+    /// Runs a task until it is told to stop, or fails.
+    pub(crate) run: for<'a> fn(&'a Task, &'a mut Checked) -> BoxFuture<'a, Result<()>>,
+}
+
+impl Plugin {
+    /// The common settings with this class's defaults, and then its own.
+    pub(crate) fn settings(&self) -> Vec<Setting> {
+        let of_direction = match self.direction {
+            Direction::Source => config::OF_SOURCES,
+            Direction::Sink => config::OF_SINKS,
+        };
+        let mut all = [config::COMMON, of_direction, self.class.settings].concat();
+        for (name, default) in self.class.defaults {
+            let setting = all.iter_mut().find(|setting| setting.name == *name);
+            setting.unwrap_or_else(|| panic!("{} has a default for the unknown `{name}`", self.class.name)).default =
+                Some(default);
+        }
+        all
     }
 }

@@ -3,6 +3,8 @@
 //! It is Kafka Connect's model, so that JSON with a schema means the same to both. Invariant: a decimal number never
 //! passes through a float.
 
+mod converter;
+mod envelope;
 mod schema;
 mod value;
 
@@ -10,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub(crate) use self::{converter::Converter, schema::PerSchema};
 pub use self::{
     schema::{Field, Schema, Type},
     value::Value,

@@ -80,3 +80,26 @@ impl Schema {
         self.fields().iter().find(|field| &*field.name == name).map(|field| &field.schema)
     }
 }
+
+/// Results of work on schemas, remembered by the address of each schema.
+#[derive(Debug)]
+pub(crate) struct PerSchema<T> {
+    /// Each entry keeps its schema alive, so that no other schema gets the address.
+    results: BTreeMap<usize, (Arc<Schema>, T)>,
+}
+
+impl<T> PerSchema<T> {
+    /// Bounds the memory if a connector makes a schema for each record.
+    const ENTRIES_MAX: usize = 1024;
+
+    pub(crate) fn new() -> Self {
+        Self { results: BTreeMap::new() }
+    }
+
+    pub(crate) fn get(&mut self, schema: &Arc<Schema>, work: impl FnOnce() -> T) -> &T {
+        if self.results.len() > Self::ENTRIES_MAX {
+            self.results.clear();
+        }
+        &self.results.entry(Arc::as_ptr(schema).addr()).or_insert_with(|| (Arc::clone(schema), work())).1
+    }
+}

@@ -1,0 +1,238 @@
+//! The command line of `kauri-connect`, and of programs that add their own connectors.
+
+use std::{
+    io::Write,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{Args, Parser};
+use kauri_client::Builder;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{Config, Connectors, Error, Setup, config, reference, rest::Listener};
+
+const AFTER_HELP: &str = "\
+Examples:
+  kauri-connect check shop.json
+  kauri-connect standalone shop.json logs.json --allow-path /var/log/shop
+  kauri-connect distributed --group pipelines
+  curl localhost:8083/connectors --json @shop.json
+
+A file holds {\"name\": \"...\", \"config\": {...}}. KAURI_SDK_BOOTSTRAP names the cluster, and the SDK's other variables
+its TLS and login. Exit codes: 0 done, 1 failed, 2 usage, 3 refused as unsafe.";
+
+/// Moves records between topics and other systems.
+#[derive(Parser)]
+#[command(name = "kauri-connect", version, after_help = AFTER_HELP)]
+enum Command {
+    /// Runs the connectors of these files. The REST API only reads.
+    #[command(after_help = AFTER_HELP)]
+    Standalone {
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        /// Positions are kept in the topic <GROUP>-offsets, by the names of the connectors.
+        #[arg(long, default_value = "kauri-connect")]
+        group: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Shares connectors with the other workers of a group. The REST API creates them.
+    #[command(after_help = AFTER_HELP)]
+    Distributed {
+        /// Names the workers' consumer group, and the topics <GROUP>-configs, -offsets and -status.
+        #[arg(long)]
+        group: String,
+        #[command(flatten)]
+        options: Options,
+    },
+    /// Looks for mistakes in these files, asking the other systems too. It starts nothing.
+    #[command(after_help = AFTER_HELP)]
+    Check {
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+        #[command(flatten)]
+        paths: Paths,
+        /// Prints the errors of each file as JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Prints the settings of one class of connectors, or of all classes and transforms.
+    Settings { class: Option<String> },
+}
+
+#[derive(Args)]
+struct Paths {
+    /// Lets ${file:..} and file-source read below this directory. It can be repeated.
+    #[arg(long, value_name = "DIRECTORY")]
+    allow_path: Vec<PathBuf>,
+}
+
+#[derive(Args)]
+struct Options {
+    /// This worker's name, unique in its group. The default is the host's name and the port.
+    #[arg(long)]
+    name: Option<String>,
+    #[command(flatten)]
+    paths: Paths,
+    /// The address of the REST API. Beyond loopback it needs TLS and a password.
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8083")]
+    listen: SocketAddr,
+    /// The REST API's certificate chain, as PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_certificate: Option<PathBuf>,
+    /// The certificate's private key, as PEM.
+    #[arg(long, value_name = "FILE", requires = "tls_certificate")]
+    tls_key: Option<PathBuf>,
+    /// Holds the password of the REST API, for basic authentication with any user name.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<PathBuf>,
+    /// Listens beyond loopback without TLS or a password. Whoever reaches the port can then use the worker's secrets.
+    #[arg(long)]
+    insecure: bool,
+    /// error, warn, info or debug. The log goes to standard error.
+    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    log_level: tracing::Level,
+}
+
+/// The exit code and the message.
+struct Failure(u8, String);
+
+impl<E: std::fmt::Display> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self(1, error.to_string())
+    }
+}
+
+/// Runs the command line with these classes of connectors. See the [crate's example](crate).
+pub fn main(connectors: Connectors) -> ExitCode {
+    let command = Command::parse();
+    crate::tls_provider();
+    let result = tokio::runtime::Runtime::new().map_err(Failure::from).and_then(|runtime| {
+        let result = runtime.block_on(run(command, connectors));
+        runtime.shutdown_background();
+        result
+    });
+    let Err(Failure(code, message)) = result else { return ExitCode::SUCCESS };
+    eprintln!("error: {message}");
+    code.into()
+}
+
+async fn run(command: Command, connectors: Connectors) -> Result<(), Failure> {
+    match command {
+        Command::Standalone { files, group, options } => serve(connectors, &group, Some(&files), options).await,
+        Command::Distributed { group, options } => serve(connectors, &group, None, options).await,
+        Command::Check { files, paths, json } => {
+            let checked = check(&paths.setup(connectors)?, &files).await;
+            let mut out = std::io::stdout();
+            for (file, _, errors) in &checked {
+                let errors: Vec<_> = errors.iter().map(Error::to_string).collect();
+                match &errors[..] {
+                    _ if json => writeln!(out, "{}", json!({"file": file.to_string_lossy(), "errors": errors}))?,
+                    [] => writeln!(out, "{}: no mistakes found", file.display())?,
+                    _ => errors.iter().try_for_each(|error| writeln!(out, "{}: {error}", file.display()))?,
+                }
+            }
+            let failed = checked.iter().filter(|(_, _, errors)| !errors.is_empty()).count();
+            if failed == 0 { Ok(()) } else { Err(format!("{failed} of {} files cannot run", files.len()).into()) }
+        }
+        Command::Settings { class } => {
+            let text = match class {
+                Some(class) => reference::class(&connectors.named(&class)?) + &reference::common(),
+                None => reference::page(&connectors),
+            };
+            Ok(std::io::stdout().write_all(text.as_bytes())?)
+        }
+    }
+}
+
+/// Runs a worker until SIGINT or SIGTERM. With files it is standalone.
+async fn serve(
+    connectors: Connectors,
+    group: &str,
+    files: Option<&[PathBuf]>,
+    options: Options,
+) -> Result<(), Failure> {
+    let tls = options.tls_certificate.as_deref().zip(options.tls_key.as_deref());
+    let is_protected = tls.is_some() && options.password_file.is_some();
+    if !(options.listen.ip().is_loopback() || is_protected || options.insecure) {
+        let advice = "add --tls-certificate, --tls-key and --password-file, or --insecure";
+        return Err(Failure(3, format!("others could reach the REST API on {}; {advice}", options.listen)));
+    }
+    start_log(options.log_level);
+    let setup = options.paths.setup(connectors)?;
+    let listener = Listener::bind(options.listen, tls, options.password_file.as_deref()).await?;
+    let name = options
+        .name
+        .unwrap_or_else(|| format!("{}:{}", gethostname::gethostname().to_string_lossy(), listener.address().port()));
+
+    let (mut configs, mut mistakes) = (Vec::new(), String::new());
+    for (file, config, mut errors) in check(&setup, files.unwrap_or_default()).await {
+        if config.get("worker").is_some_and(|worker| !worker.is_empty() && *worker != name) {
+            errors.push(Error::setting("worker", format!("it would never run, because this worker is {name}")));
+        }
+        // A system that is down must not keep the other connectors from running. Its task reports it.
+        errors.retain(|error| !error.is_retriable());
+        mistakes.extend(errors.iter().map(|error| format!("\n  {}: {error}", file.display())));
+        configs.push(config);
+    }
+    if !mistakes.is_empty() {
+        return Err(format!("nothing was started, because of these mistakes:{mistakes}").into());
+    }
+    let worker = match files {
+        Some(_) => setup.standalone(Builder::from_env()?, group, &name, configs).await?,
+        None => setup.distributed(Builder::from_env()?, group, &name).await?,
+    };
+
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    tracing::info!(name, group, address = %listener.address(), "the worker has started");
+    tokio::spawn(listener.serve(worker.clone()));
+    let shutdown = async {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+        tracing::info!("the worker is stopping");
+    };
+    worker.run(shutdown).await;
+    Ok(())
+}
+
+fn start_log(level: tracing::Level) {
+    use tracing_subscriber::{filter::Targets, prelude::*};
+    // Below `warn`, the clients of other systems log URLs and statements, which may hold secrets.
+    let targets = Targets::new().with_default(level.min(tracing::Level::WARN)).with_target("kauri", level);
+    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    tracing_subscriber::registry().with(lines).with(targets).try_init().ok();
+}
+
+impl Paths {
+    fn setup(&self, connectors: Connectors) -> Result<Setup, Failure> {
+        let mut setup = Setup::new(connectors);
+        for path in &self.allow_path {
+            setup.allow_path(path).map_err(|error| Failure(2, format!("--allow-path {}: {error}", path.display())))?;
+        }
+        Ok(setup)
+    }
+}
+
+/// Each file with its configuration and its mistakes.
+async fn check<'a>(setup: &Setup, files: &'a [PathBuf]) -> Vec<(&'a Path, Config, Vec<Error>)> {
+    let read = |file: &Path| -> Result<Config, Box<dyn std::error::Error>> {
+        Ok(config::from_named_json(&serde_json::from_slice(&std::fs::read(file)?)?)?)
+    };
+    let mut checked: Vec<(&Path, Config, _)> = Vec::new();
+    for file in files {
+        let (config, errors) = match read(file).map_err(Error::fatal) {
+            Ok(config) if checked.iter().any(|(_, other, _)| other.get("name") == config.get("name")) => {
+                (config, vec![Error::setting("name", "an earlier file has a connector of this name")])
+            }
+            Ok(config) => (config.clone(), setup.check(&config).await),
+            Err(error) => (Config::new(), vec![error]),
+        };
+        checked.push((file, config, errors));
+    }
+    checked
+}

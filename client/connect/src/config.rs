@@ -1,0 +1,140 @@
+//! A connector's configuration: as it was written, and checked against the tables of settings.
+//!
+//! Invariant: only the written form is stored or shown, and a written form that passes the check contains no secret.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    Connectors, Error, Result, Setting, Settings,
+    access::Access,
+    connector::{Direction, Plugin},
+    data::Converter,
+    transform::Transforms,
+};
+
+/// The settings of a connector as its user wrote them, with references to secrets.
+pub type Config = BTreeMap<String, String>;
+
+const CONVERTERS: &[&str] = &["json", "string", "bytes"];
+pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+
+pub(crate) const COMMON: &[Setting] = &[
+    Setting::text("name", "The connector's name: up to 200 letters, digits, `.`, `_` and `-`.").required(),
+    Setting::text("connector.class", "The kind of connector.").required(),
+    Setting::integer("tasks.max", 1, 1000, "The tasks of a sink, which share its partitions. A source always has one.")
+        .default("1"),
+    Setting::text("worker", "Runs the tasks only on the worker with this name."),
+    Setting::choice("key.converter", CONVERTERS, "The format of keys in the topic.").default("json"),
+    Setting::choice("value.converter", CONVERTERS, "The format of values in the topic.").default("json"),
+    Setting::boolean("key.converter.schemas.enable", "Whether JSON keys have `schema` and `payload`.").default("false"),
+    Setting::boolean("value.converter.schemas.enable", "Whether JSON values have `schema` and `payload`.")
+        .default("false"),
+    Setting::list("transforms", "Names of transforms, in their order. Each needs `transforms.<name>.type`."),
+];
+
+pub(crate) const OF_SOURCES: &[Setting] = &[
+    Setting::integer("linger.ms", 0, 10_000, "How long a transaction gathers records.").default("100"),
+    Setting::integer(
+        "topic.creation.default.partitions",
+        1,
+        10_000,
+        "The partitions of a topic that the source creates. Without it, the cluster decides.",
+    ),
+];
+
+pub(crate) const OF_SINKS: &[Setting] = &[
+    Setting::list("topics", "The topics to read.").required(),
+    Setting::integer("batch.size", 1, 100_000_000, "A partition's batch is written when it has this many records.")
+        .default("1000"),
+    Setting::integer("batch.bytes", 1, 1 << 30, "A batch is written when it has this many bytes.").default("1048576"),
+    Setting::integer("linger.ms", 0, 86_400_000, "A batch is written when it has waited this long.").default("100"),
+    Setting::choice(
+        "errors.tolerance",
+        &["none", "all"],
+        "With `none`, a record that cannot be converted, transformed or stored fails the task. With `all` it becomes a \
+         dead letter.",
+    )
+    .default("none"),
+    Setting::text(DEAD_LETTER_TOPIC, "The topic for dead letters, which `errors.tolerance=all` requires."),
+];
+
+/// A configuration that has passed every check that needs no other system.
+#[derive(Debug)]
+pub(crate) struct Checked {
+    pub(crate) plugin: Plugin,
+    pub(crate) settings: Settings,
+    pub(crate) keys: Converter,
+    pub(crate) values: Converter,
+    pub(crate) transforms: Transforms,
+}
+
+impl Checked {
+    /// Returns all mistakes, each with the name of its setting.
+    pub(crate) fn new(config: &Config, connectors: &Connectors, access: &Access) -> Result<Self, Vec<Error>> {
+        let plugin = connectors.of(config).map_err(|error| vec![error])?;
+        let declared = plugin.settings();
+        let is_unknown =
+            |name: &&String| !name.starts_with("transforms.") && declared.iter().all(|it| it.name != *name);
+        let class = plugin.class.name;
+        let unknown = format!("{class} has no such setting; `kauri-connect settings {class}` lists them");
+        let mut errors: Vec<_> = config.keys().filter(is_unknown).map(|name| Error::setting(name, &unknown)).collect();
+
+        let settings = Settings::resolve(&declared, "", config, access).map_err(|found| errors.extend(found));
+        let transforms = Transforms::new(config, plugin.direction).map_err(|found| errors.extend(found));
+        let (Ok(settings), Ok(transforms)) = (settings, transforms) else { return Err(errors) };
+
+        let mut refuse_if =
+            |is_wrong: bool, name, reason| errors.extend(is_wrong.then(|| Error::setting(name, reason)));
+        refuse_if(!is_name(settings.name()), "name", "it must have up to 200 letters, digits, `.`, `_` and `-`");
+        if plugin.direction == Direction::Sink {
+            let (topics, dead_letters) = (settings.list("topics"), settings.optional(DEAD_LETTER_TOPIC));
+            let is_tolerant = settings.text("errors.tolerance") == "all";
+            let reason = "errors.tolerance=all needs it, because no record is dropped silently";
+            refuse_if(is_tolerant && dead_letters.is_none(), DEAD_LETTER_TOPIC, reason);
+            let is_read = dead_letters.is_some_and(|topic| topics.contains(&topic));
+            refuse_if(is_read, DEAD_LETTER_TOPIC, "the connector would read its own dead letters");
+        }
+        let converter = |part: &str| {
+            let has_schemas = settings.boolean(&format!("{part}.converter.schemas.enable"));
+            Converter::new(settings.text(&format!("{part}.converter")), has_schemas)
+        };
+        let (keys, values) = (converter("key"), converter("value"));
+        if errors.is_empty() { Ok(Self { plugin, settings, keys, values, transforms }) } else { Err(errors) }
+    }
+
+    /// The connector's own check, which asks the other system.
+    pub(crate) async fn check(&self) -> Result<()> {
+        crate::worker::guarded(&self.settings, (self.plugin.check)(&self.settings)).await
+    }
+}
+
+/// Reads a JSON object of settings. Numbers and booleans count as their text, and null as absent.
+pub(crate) fn from_json(json: &serde_json::Value) -> Result<Config, String> {
+    let fields = json.as_object().ok_or("the configuration must be a JSON object")?;
+    let present = fields.iter().filter(|(_, value)| !value.is_null());
+    present
+        .map(|(name, value)| match value {
+            serde_json::Value::String(text) => Ok((name.clone(), text.clone())),
+            serde_json::Value::Number(_) | serde_json::Value::Bool(_) => Ok((name.clone(), value.to_string())),
+            _ => Err(format!("`{name}` must be a string; separate the items of a list by commas")),
+        })
+        .collect()
+}
+
+/// Reads `{"name": .., "config": {..}}`, and returns the configuration with its name in it.
+pub(crate) fn from_named_json(json: &serde_json::Value) -> Result<Config, String> {
+    let name = json["name"].as_str().ok_or(r#"a connector is written as {"name": "...", "config": {...}}"#)?;
+    named(from_json(&json["config"])?, name)
+}
+
+pub(crate) fn named(mut config: Config, name: &str) -> Result<Config, String> {
+    match config.insert("name".to_owned(), name.to_owned()) {
+        Some(other) if other != name => Err(format!("the connector is named `{name}`, but its `name` is `{other}`")),
+        _ => Ok(config),
+    }
+}
+
+/// Names become parts of keys, URLs, group ids and labels of metrics without escaping.
+fn is_name(name: &str) -> bool {
+    name.len() <= 200 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}

@@ -1,0 +1,316 @@
+//! The files that a source follows, and how far it has read each. Everything here blocks.
+//!
+//! A log is a path without its suffix of rotation, and has one file or several. Invariant: a file's mark lies behind
+//! exactly the lines that were returned, and a log's older files are read before its newer ones.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, Metadata},
+    hash::Hasher,
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::{Component, Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use glob::Pattern;
+use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
+use tokio::time::Instant;
+
+use crate::{Data, Error, Field, Record, Result, Schema, Settings, Type, Value};
+
+/// The bytes at a file's start that tell it from another one with the same inode.
+const HEAD_BYTES: u64 = 1024;
+/// What one read takes from a file, besides the longest line.
+const CHUNK_BYTES: usize = 128 << 10;
+/// How often a scan is tried while files are renamed. The next poll tries again.
+const SCANS_MAX: usize = 20;
+/// A file that no pattern matches any more is followed until it has been silent for this long.
+pub(super) const RETIRE_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// Oldest first.
+    files: Vec<Mark>,
+}
+
+/// It has no device number, because that can change with a reboot.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Mark {
+    log: String,
+    inode: u64,
+    /// Of the bytes before `offset`, and `HEAD_BYTES` at most.
+    hash: u64,
+    offset: u64,
+}
+
+impl Mark {
+    /// Whether the file still has the bytes that were read.
+    fn fits(&self, file: &File) -> io::Result<bool> {
+        Ok(file.metadata()?.len() >= self.offset && hash(&self.head(file)?) == self.hash)
+    }
+
+    fn head(&self, file: &File) -> io::Result<Vec<u8>> {
+        read_at(file, 0, self.offset.min(HEAD_BYTES) as usize)
+    }
+}
+
+struct Followed {
+    mark: Mark,
+    /// With its device. `None` until the file of a stored mark is found. An open file keeps its inode from reuse.
+    open: Option<(File, u64)>,
+    /// When a pattern last matched it, or it last had a line.
+    active_at: Option<Instant>,
+}
+
+pub(super) struct Files {
+    settings: Settings,
+    excluded: Vec<Pattern>,
+    topic: Arc<str>,
+    /// Of `format=struct`.
+    schema: Option<Arc<Schema>>,
+    followed: Vec<Followed>,
+    /// The log that was read last. Logs take turns.
+    turn: String,
+}
+
+impl Files {
+    pub(super) fn new(settings: &Settings, position: Position) -> Result<Self> {
+        for pattern in settings.list("paths") {
+            let refuse = |reason: &str| Error::setting("paths", format!("`{pattern}` {reason}"));
+            Pattern::new(pattern).map_err(|error| refuse(&format!("is malformed: {error}")))?;
+            let path = Path::new(pattern);
+            if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
+                return Err(refuse("must be absolute, and without `..`"));
+            }
+            if !path.ancestors().find_map(|it| it.canonicalize().ok()).is_some_and(|it| settings.allows(&it)) {
+                return Err(refuse("is not below a directory of the worker's --allow-path"));
+            }
+        }
+        let excluded = settings.list("exclude").into_iter().map(Pattern::new).collect::<Result<_, _>>();
+        let fields = ["file", "message"].map(|name| Field::new(name, Schema::required(Type::String)));
+        Ok(Self {
+            settings: settings.clone(),
+            excluded: excluded.map_err(|error| Error::setting("exclude", error))?,
+            topic: settings.text("topic").into(),
+            schema: (settings.text("format") == "struct").then(|| Schema::required(Type::Struct(fields.into())).into()),
+            followed: position.files.into_iter().map(|mark| Followed { mark, open: None, active_at: None }).collect(),
+            turn: String::new(),
+        })
+    }
+
+    pub(super) fn position(&self) -> Position {
+        Position { files: self.followed.iter().map(|it| it.mark.clone()).collect() }
+    }
+
+    /// Looks for new files, and for those of stored marks.
+    pub(super) fn scan(&mut self, now: Instant) -> Result<()> {
+        // A listing during a rotation can miss a file, and a newer one would then be read before it.
+        for _ in 0..SCANS_MAX {
+            if self.try_scan(now)? {
+                break;
+            }
+        }
+        // A file may have been renamed out of the patterns while no task ran.
+        let lost = self.followed.iter().filter(|it| it.open.is_none());
+        let lost: Vec<_> = lost.map(|it| (Path::new(&it.mark.log).with_file_name(""), it.mark.inode)).collect();
+        for (directory, inode) in lost {
+            for entry in existing(&directory, fs::read_dir(&directory))?.into_iter().flatten().flatten() {
+                if let Some(metadata) = entry.metadata().ok().filter(|it| it.is_file() && it.ino() == inode) {
+                    self.follow(&entry.path(), &metadata, false, now)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if files were renamed meanwhile.
+    fn try_scan(&mut self, now: Instant) -> Result<bool> {
+        let mut found = self.list()?;
+        let names =
+            |all: &[(PathBuf, Metadata)]| -> Vec<_> { all.iter().map(|it| (it.0.clone(), it.1.ino())).collect() };
+        if names(&found) != names(&self.list()?) {
+            return Ok(false);
+        }
+        // Within a tick of the clock, `app.log.2` is older than `app.log.1`, and that is older than `app.log`.
+        found.sort_by_key(|(path, it)| (it.mtime(), it.mtime_nsec(), std::cmp::Reverse(path.clone())));
+        for (path, metadata) in found {
+            if !self.follow(&path, &metadata, true, now)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The regular files that the patterns match.
+    fn list(&self) -> Result<Vec<(PathBuf, Metadata)>> {
+        let mut found = Vec::new();
+        for pattern in self.settings.list("paths") {
+            for path in glob::glob(pattern).expect("the pattern was checked") {
+                let path = path.map_err(|error| unreadable(error.path(), error.error()))?;
+                if !self.excluded.iter().any(|pattern| pattern.matches_path(&path)) {
+                    found.extend(existing(&path, path.metadata())?.filter(Metadata::is_file).map(|it| (path, it)));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Opens a file unless it is open. One without a mark is followed only if a pattern matches it. Returns `false`
+    /// if the path no longer leads to this file.
+    fn follow(&mut self, path: &Path, metadata: &Metadata, is_matched: bool, now: Instant) -> Result<bool> {
+        let (inode, device) = (metadata.ino(), metadata.dev());
+        let is_open = |it: &&mut Followed| it.mark.inode == inode && it.open.as_ref().is_some_and(|it| it.1 == device);
+        if let Some(followed) = self.followed.iter_mut().find(is_open) {
+            if is_matched {
+                followed.active_at = Some(now);
+            }
+            return Ok(true);
+        }
+        let Some(canonical) = existing(path, path.canonicalize())? else { return Ok(false) };
+        if !self.settings.allows(&canonical) {
+            return Err(Error::setting("paths", format!("{} leads out of --allow-path; exclude it", path.display())));
+        }
+        let Some(file) = existing(path, File::open(&canonical))? else { return Ok(false) };
+        let failed = |error| unreadable(path, &error);
+        if file.metadata().map_err(failed)?.ino() != inode {
+            return Ok(false);
+        }
+        for followed in self.followed.iter_mut().filter(|it| it.open.is_none() && it.mark.inode == inode) {
+            // A mark at the start fits every file, so the name must fit too.
+            let is_same_log = || followed.mark.offset > 0 || path.to_string_lossy().starts_with(&followed.mark.log);
+            if is_same_log() && followed.mark.fits(&file).map_err(failed)? {
+                (followed.open, followed.active_at) = (Some((file, device)), Some(now));
+                return Ok(true);
+            }
+        }
+        if is_matched {
+            let mark = Mark { log: log_of(path), inode, hash: hash(&[]), offset: 0 };
+            self.followed.push(Followed { mark, open: Some((file, device)), active_at: Some(now) });
+        }
+        Ok(true)
+    }
+
+    /// Returns lines of the next log that has any.
+    pub(super) fn read(&mut self, now: Instant) -> Result<Vec<Record>> {
+        let mut order = BTreeMap::new();
+        for (index, followed) in self.followed.iter().enumerate() {
+            order.insert((followed.mark.log <= self.turn, followed.mark.log.clone(), index), index);
+        }
+        let (line_bytes_max, mut retired, mut records) =
+            (self.settings.integer("line.bytes.max"), Vec::new(), Vec::new());
+        for ((_, log, _), index) in order {
+            let followed = &mut self.followed[index];
+            let is_retiring = now.duration_since(*followed.active_at.get_or_insert(now)) >= RETIRE_AFTER;
+            let lines =
+                followed.lines(line_bytes_max, is_retiring).map_err(|error| unreadable(log.as_ref(), &error))?;
+            if !lines.is_empty() {
+                followed.active_at = Some(now);
+                records.extend(lines.into_iter().map(|line| self.record(&log, line)));
+                self.turn = log;
+                break;
+            } else if is_retiring {
+                if followed.open.is_none() {
+                    tracing::warn!(
+                        log,
+                        offset = followed.mark.offset,
+                        "a file was deleted or truncated while no task ran"
+                    );
+                }
+                retired.push(index);
+            }
+        }
+        retired.sort_unstable();
+        retired.into_iter().rev().for_each(|index| drop(self.followed.remove(index)));
+        Ok(records)
+    }
+
+    fn record(&self, log: &str, line: Bytes) -> Record {
+        let Some(schema) = &self.schema else { return Record::new(Arc::clone(&self.topic), log, Value::Bytes(line)) };
+        let names = schema.fields().iter().map(|field| Arc::clone(&field.name));
+        let fields = names.zip([log.into(), String::from_utf8_lossy(&line).into_owned().into()]);
+        Record::new(Arc::clone(&self.topic), log, Data::new(Value::Struct(fields.collect()), schema))
+    }
+}
+
+impl Followed {
+    /// The next lines, without their ends. With `is_last`, a line without an end counts too.
+    fn lines(&mut self, bytes_max: usize, is_last: bool) -> io::Result<Vec<Bytes>> {
+        let (Some((file, _)), mark) = (&self.open, &mut self.mark) else { return Ok(Vec::new()) };
+        let length = file.metadata()?.len();
+        if length == mark.offset {
+            return Ok(Vec::new());
+        }
+        let wanted = length.saturating_sub(mark.offset).min((CHUNK_BYTES + bytes_max) as u64);
+        let chunk = Bytes::from(read_at(file, mark.offset, wanted as usize)?);
+        // After the chunk, so that a truncation during the read is seen too.
+        let mut head = mark.head(file)?;
+        if length < mark.offset || hash(&head) != mark.hash {
+            tracing::info!(log = mark.log, "a file was truncated, and is read from its start");
+            (mark.offset, mark.hash) = (0, hash(&[]));
+            return self.lines(bytes_max, is_last);
+        }
+        let (mut lines, mut start) = (Vec::new(), 0);
+        while start < chunk.len().min(CHUNK_BYTES) {
+            let rest = &chunk[start..];
+            // The line's end may follow the longest line, and has up to two bytes.
+            let newline = rest.iter().take(bytes_max + 2).position(|byte| *byte == b'\n');
+            let whole = newline.map(|at| (at - usize::from(rest[..at].ends_with(b"\r")), at + 1));
+            let (length, consumed) = match whole.filter(|(length, _)| *length <= bytes_max) {
+                Some(line) => line,
+                None if rest.len() > bytes_max && &rest[bytes_max..] != b"\r" => {
+                    let is_boundary = |at: &usize| rest[*at] & 0xc0 != 0x80;
+                    let at = (bytes_max - 3..=bytes_max).rev().find(is_boundary).unwrap_or(bytes_max);
+                    (at, at)
+                }
+                None if is_last && lines.is_empty() => (rest.len().min(bytes_max), rest.len()),
+                None => break,
+            };
+            lines.push(chunk.slice(start..start + length));
+            start += consumed;
+        }
+        head.extend(chunk[..start].iter().take(HEAD_BYTES as usize - head.len()));
+        (mark.offset, mark.hash) = (mark.offset + start as u64, hash(&head));
+        Ok(lines)
+    }
+}
+
+/// The path without a number or a date behind its extension, as in `app.log.1` or `app.log-20260131`.
+fn log_of(path: &Path) -> String {
+    let path = path.to_string_lossy();
+    let stem = path.trim_end_matches(|letter: char| letter.is_ascii_digit() || "._-".contains(letter));
+    let has_extension = Path::new(stem).extension().is_some() && !stem.ends_with('/');
+    if has_extension && path[stem.len()..].starts_with(['.', '-', '_']) { stem.to_owned() } else { path.into_owned() }
+}
+
+/// Up to `length` bytes; fewer at the end of the file.
+fn read_at(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let (mut bytes, mut filled) = (vec![0; length], 0);
+    while let count @ 1.. = file.read_at(&mut bytes[filled..], offset + filled as u64)? {
+        filled += count;
+    }
+    bytes.truncate(filled);
+    Ok(bytes)
+}
+
+/// It has 53 bits, which every reader of JSON keeps.
+fn hash(bytes: &[u8]) -> u64 {
+    let mut hasher = SipHasher13::new();
+    hasher.write(bytes);
+    hasher.finish() >> 11
+}
+
+/// Rotation removes files at any moment, so a missing one is no error.
+fn existing<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some).map_err(|error| unreadable(path, &error)),
+    }
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> Error {
+    Error::fatal(format!("cannot read {}: {error}", path.display()))
+}

@@ -1,0 +1,54 @@
+//! Converts keys and values to and from the bytes in a topic.
+//!
+//! Invariant: null is null in every format, so a tombstone stays one.
+
+use bytes::Bytes;
+
+use super::{Data, Value, envelope::Envelopes};
+
+#[derive(Debug)]
+pub(crate) enum Converter {
+    Bytes,
+    String,
+    Json,
+    JsonWithSchemas(Envelopes),
+}
+
+impl Converter {
+    /// `format` is a checked value of `key.converter` or `value.converter`.
+    pub(crate) fn new(format: &str, has_schemas: bool) -> Self {
+        match format {
+            "bytes" => Self::Bytes,
+            "string" => Self::String,
+            _ if has_schemas => Self::JsonWithSchemas(Envelopes::new()),
+            _ => Self::Json,
+        }
+    }
+
+    pub(crate) fn encode(&mut self, data: Data) -> Result<Option<Bytes>, String> {
+        let mut json = Vec::new();
+        match (self, data.value) {
+            (_, Value::Null) => return Ok(None),
+            (Self::Bytes | Self::String, Value::Bytes(bytes)) => return Ok(Some(bytes)),
+            (Self::Bytes | Self::String, Value::String(text)) => return Ok(Some(text.into())),
+            (Self::Bytes, _) => return Err("the converter `bytes` takes only bytes and strings; use `json`".to_owned()),
+            (Self::String | Self::Json, value) => {
+                // Most records then need one allocation.
+                json.reserve(512);
+                value.write_json(&mut json);
+            }
+            (Self::JsonWithSchemas(envelopes), value) => envelopes.write(Data { value, ..data }, &mut json)?,
+        }
+        Ok(Some(json.into()))
+    }
+
+    pub(crate) fn decode(&mut self, bytes: Option<&Bytes>) -> Result<Data, String> {
+        let Some(bytes) = bytes else { return Ok(Data::NULL) };
+        match self {
+            Self::Bytes => Ok(Value::Bytes(bytes.clone()).into()),
+            Self::String => str::from_utf8(bytes).map(Data::from).map_err(|error| format!("it is not UTF-8: {error}")),
+            Self::Json => Value::from_json(bytes).map(Data::from).map_err(|error| format!("it is not JSON: {error}")),
+            Self::JsonWithSchemas(envelopes) => envelopes.read(bytes),
+        }
+    }
+}

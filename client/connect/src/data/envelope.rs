@@ -1,0 +1,238 @@
+//! JSON with a schema, as Java's `JsonConverter` writes it: `{"schema": .., "payload": ..}`.
+//!
+//! Invariant: a value that was read has the shape of its schema, so sinks can rely on that.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use num_bigint::BigInt;
+use serde::Deserialize;
+use serde_json::{json, value::RawValue};
+
+use super::{Data, Field, PerSchema, Schema, Type, Value};
+
+const DECIMAL: &str = "org.apache.kafka.connect.data.Decimal";
+/// PostgreSQL's limit. It bounds the zeros that a schema can make the worker write.
+const SCALE_MAX: u32 = 16_383;
+/// The bytes of schemas that are remembered as read.
+const KNOWN_BYTES_MAX: usize = 4 << 20;
+const PRIMITIVES: [(&str, Type); 9] = [
+    ("boolean", Type::Boolean),
+    ("int8", Type::Int8),
+    ("int16", Type::Int16),
+    ("int32", Type::Int32),
+    ("int64", Type::Int64),
+    ("float", Type::Float32),
+    ("double", Type::Float64),
+    ("string", Type::String),
+    ("bytes", Type::Bytes),
+];
+
+/// Reads and writes envelopes, and converts each schema only once.
+#[derive(Debug)]
+pub(crate) struct Envelopes {
+    written: PerSchema<String>,
+    known: BTreeMap<String, Arc<Schema>>,
+    known_bytes: usize,
+}
+
+impl Envelopes {
+    pub(super) fn new() -> Self {
+        Self { written: PerSchema::new(), known: BTreeMap::new(), known_bytes: 0 }
+    }
+
+    pub(super) fn write(&mut self, mut data: Data, out: &mut Vec<u8>) -> Result<(), String> {
+        let mut text = "null";
+        if let Some(schema) = &data.schema {
+            text = self.written.get(schema, || schema_to_json(schema).to_string());
+            pack_decimals(&mut data.value, schema)?;
+        }
+        out.reserve(text.len() + 512);
+        for part in ["{\"schema\":", text, ",\"payload\":"] {
+            out.extend_from_slice(part.as_bytes());
+        }
+        data.value.write_json(out);
+        out.push(b'}');
+        Ok(())
+    }
+
+    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<Data, String> {
+        #[derive(Deserialize)]
+        #[serde(deny_unknown_fields)]
+        struct Envelope<'a> {
+            #[serde(borrow)]
+            schema: &'a RawValue,
+            payload: &'a RawValue,
+        }
+        let Envelope { schema, payload } = serde_json::from_slice(bytes).map_err(|error| {
+            format!("it is not JSON with `schema` and `payload` ({error}); for plain JSON set schemas.enable=false")
+        })?;
+        let value = Value::from_raw(payload, 0).map_err(|error| format!("its payload is malformed: {error}"))?;
+        if schema.get() == "null" {
+            return Ok(value.into());
+        }
+        let schema = self.schema(schema.get()).map_err(|reason| format!("its schema is malformed: {reason}"))?;
+        Ok(Data { value: conform(value, &schema)?, schema: Some(schema) })
+    }
+
+    fn schema(&mut self, text: &str) -> Result<Arc<Schema>, String> {
+        if let Some(schema) = self.known.get(text) {
+            return Ok(Arc::clone(schema));
+        }
+        let schema = schema_from_json(&serde_json::from_str(text).map_err(|error| error.to_string())?)?;
+        self.known_bytes += text.len();
+        if self.known_bytes > KNOWN_BYTES_MAX {
+            (self.known, self.known_bytes) = (BTreeMap::new(), text.len());
+        }
+        self.known.insert(text.to_owned(), Arc::clone(&schema));
+        Ok(schema)
+    }
+}
+
+fn schema_to_json(schema: &Schema) -> serde_json::Value {
+    let field = |field: &Field| {
+        let mut json = schema_to_json(&field.schema);
+        json["field"] = json!(*field.name);
+        json
+    };
+    let mut json = match &schema.kind {
+        Type::Decimal { scale } => {
+            json!({"type": "bytes", "name": DECIMAL, "version": 1, "parameters": {"scale": scale.to_string()}})
+        }
+        Type::Array(items) => json!({"type": "array", "items": schema_to_json(items)}),
+        Type::Map { keys, values } => {
+            json!({"type": "map", "keys": schema_to_json(keys), "values": schema_to_json(values)})
+        }
+        Type::Struct(fields) => json!({"type": "struct", "fields": fields.iter().map(field).collect::<Vec<_>>()}),
+        primitive => json!({"type": PRIMITIVES.iter().find(|(_, kind)| kind == primitive).expect("all are listed").0}),
+    };
+    json["optional"] = json!(schema.optional);
+    if let (Some(name), None) = (&schema.name, json.get("name")) {
+        json["name"] = json!(name);
+    }
+    for (name, value) in &schema.parameters {
+        json["parameters"][name] = json!(value);
+    }
+    json
+}
+
+fn schema_from_json(json: &serde_json::Value) -> Result<Arc<Schema>, String> {
+    let parameters = json["parameters"].as_object().into_iter().flatten();
+    let mut parameters: BTreeMap<_, _> =
+        parameters.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
+    let mut name = json["name"].as_str().map(str::to_owned);
+    let field = |json: &serde_json::Value| {
+        Ok(Field::new(json["field"].as_str().ok_or("a field has no name")?, schema_from_json(json)?))
+    };
+    let kind = match json["type"].as_str().ok_or("a type is missing")? {
+        "bytes" if name.take_if(|name| name == DECIMAL).is_some() => {
+            let scale = parameters.remove("scale").and_then(|scale| scale.parse::<i32>().ok());
+            Type::Decimal { scale: scale.filter(|it| it.unsigned_abs() <= SCALE_MAX).ok_or("a decimal needs a scale")? }
+        }
+        "array" => Type::Array(schema_from_json(&json["items"])?),
+        "map" => Type::Map { keys: schema_from_json(&json["keys"])?, values: schema_from_json(&json["values"])? },
+        "struct" => {
+            let fields = json["fields"].as_array().ok_or("a struct has no fields")?;
+            Type::Struct(fields.iter().map(field).collect::<Result<_, String>>()?)
+        }
+        other => PRIMITIVES.into_iter().find(|(name, _)| *name == other).ok_or(format!("`{other}` is no type"))?.1,
+    };
+    Ok(Arc::new(Schema { kind, optional: json["optional"] == true, name, parameters }))
+}
+
+/// Turns a value that was parsed as plain JSON into one of this schema.
+fn conform(value: Value, schema: &Schema) -> Result<Value, String> {
+    let base64 = |text: String| BASE64_STANDARD.decode(text).map_err(|_| "bytes must be in Base64".to_owned());
+    let no_number = |_| "it is no number".to_owned();
+    Ok(match (&schema.kind, value) {
+        (_, Value::Null) if schema.optional => Value::Null,
+        (_, Value::Null) => return Err("it is null or missing, and not optional".to_owned()),
+        (Type::Boolean, value @ Value::Boolean(_))
+        | (Type::Int64, value @ Value::Integer(_))
+        | (Type::Decimal { .. }, value @ Value::Decimal(_))
+        | (Type::String, value @ Value::String(_)) => value,
+        (Type::Int8, Value::Integer(number)) if i8::try_from(number).is_ok() => number.into(),
+        (Type::Int16, Value::Integer(number)) if i16::try_from(number).is_ok() => number.into(),
+        (Type::Int32, Value::Integer(number)) if i32::try_from(number).is_ok() => number.into(),
+        (Type::Float32, Value::Integer(number)) => Value::Float32(number as f32),
+        (Type::Float64, Value::Integer(number)) => Value::Float64(number as f64),
+        (Type::Float32, Value::Decimal(text) | Value::String(text)) => Value::Float32(text.parse().map_err(no_number)?),
+        (Type::Float64, Value::Decimal(text) | Value::String(text)) => Value::Float64(text.parse().map_err(no_number)?),
+        (Type::Decimal { .. }, Value::Integer(number)) => Value::Decimal(number.to_string()),
+        (Type::Decimal { scale }, Value::String(text)) => Value::Decimal(unpack_decimal(&base64(text)?, *scale)),
+        (Type::Bytes, Value::String(text)) => Value::Bytes(base64(text)?.into()),
+        (Type::Array(items), Value::Array(values)) => {
+            Value::Array(values.into_iter().map(|value| conform(value, items)).collect::<Result<_, _>>()?)
+        }
+        (Type::Map { keys, values }, Value::Struct(entries)) if keys.kind == Type::String => {
+            let entries = entries.into_iter().map(|(key, value)| Ok((key, conform(value, values)?)));
+            Value::Struct(entries.collect::<Result<_, String>>()?)
+        }
+        (Type::Map { keys, values }, Value::Array(pairs)) if keys.kind != Type::String => {
+            let pair = |pair| {
+                let parts = if let Value::Array(parts) = pair { parts } else { Vec::new() };
+                let [key, value] = parts.try_into().map_err(|_| "an entry of a map is no pair")?;
+                Ok(Value::Array(vec![conform(key, keys)?, conform(value, values)?]))
+            };
+            Value::Array(pairs.into_iter().map(pair).collect::<Result<_, String>>()?)
+        }
+        (Type::Struct(fields), Value::Struct(mut found)) => {
+            // Fields mostly come in the schema's order, and are then taken from the end.
+            found.reverse();
+            let field = |Field { name, schema }: &Field| {
+                let value = found.iter().rposition(|(it, _)| it == name).map(|index| found.remove(index).1);
+                let value =
+                    conform(value.unwrap_or_default(), schema).map_err(|why| format!("field `{name}`: {why}"))?;
+                Ok((Arc::clone(name), value))
+            };
+            Value::Struct(fields.iter().map(field).collect::<Result<_, String>>()?)
+        }
+        _ => return Err(format!("it does not fit its type {}", schema_to_json(schema)["type"])),
+    })
+}
+
+/// Replaces each decimal by Java's form: the bytes of its unscaled value.
+fn pack_decimals(value: &mut Value, schema: &Schema) -> Result<(), String> {
+    match (&schema.kind, &mut *value) {
+        (Type::Decimal { scale }, Value::Decimal(text)) => {
+            let unscaled = unscale(text, *scale).ok_or_else(|| format!("{text} does not have the scale {scale}"))?;
+            *value = Value::Bytes(unscaled.to_signed_bytes_be().into());
+        }
+        (Type::Array(items), Value::Array(all)) => all.iter_mut().try_for_each(|item| pack_decimals(item, items))?,
+        (Type::Map { values, .. }, Value::Struct(entries)) => {
+            entries.iter_mut().try_for_each(|(_, value)| pack_decimals(value, values))?;
+        }
+        (Type::Map { keys, values }, Value::Array(pairs)) => {
+            for pair in pairs {
+                let Value::Array(pair) = pair else { continue };
+                pair.iter_mut().zip([keys, values]).try_for_each(|(part, schema)| pack_decimals(part, schema))?;
+            }
+        }
+        (Type::Struct(fields), Value::Struct(values)) => {
+            values.iter_mut().zip(fields).try_for_each(|((_, value), field)| pack_decimals(value, &field.schema))?;
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// The number times ten to the power of `scale`, if that is whole.
+fn unscale(text: &str, scale: i32) -> Option<BigInt> {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits: BigInt = format!("{whole}{fraction}").parse().ok()?;
+    let shift = i64::from(scale) + i64::from(exponent.parse::<i32>().ok()?) - i64::try_from(fraction.len()).ok()?;
+    let power = BigInt::from(10).pow(u32::try_from(shift.abs()).ok().filter(|shift| *shift <= 2 * SCALE_MAX)?);
+    if shift >= 0 { Some(digits * power) } else { (&digits % &power == BigInt::ZERO).then(|| digits / power) }
+}
+
+fn unpack_decimal(bytes: &[u8], scale: i32) -> String {
+    let unscaled = BigInt::from_signed_bytes_be(bytes);
+    if scale <= 0 {
+        return (unscaled * BigInt::from(10).pow(scale.unsigned_abs())).to_string();
+    }
+    let scale = scale.unsigned_abs() as usize;
+    let digits = format!("{:0>1$}", unscaled.magnitude().to_string(), scale + 1);
+    let (whole, fraction) = digits.split_at(digits.len() - scale);
+    format!("{}{whole}.{fraction}", if unscaled < BigInt::ZERO { "-" } else { "" })
+}

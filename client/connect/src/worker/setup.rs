@@ -1,0 +1,49 @@
+//! What a worker is given before it connects: its names, its classes and the directories that it may read.
+
+use std::path::Path;
+
+use kauri_client::Builder;
+
+use super::Worker;
+use crate::{Config, Connectors, Error, Result, access::Access, config::Checked};
+
+/// Prepares a [`Worker`]. [`main`](crate::main) does this from the command line.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    pub(crate) connectors: Connectors,
+    access: Access,
+}
+
+impl Setup {
+    /// For a worker with these classes, which may read no files.
+    pub fn new(connectors: Connectors) -> Self {
+        Self { connectors, access: Access::default() }
+    }
+
+    /// Lets `${file:..}` and connectors read below this directory, which must exist.
+    pub fn allow_path(&mut self, directory: &Path) -> std::io::Result<()> {
+        self.access.allow(directory)
+    }
+
+    /// Returns the mistakes in a configuration, asking the other system too. If that is down, the error is retriable.
+    pub async fn check(&self, config: &Config) -> Vec<Error> {
+        match self.checked(config) {
+            Ok(checked) => checked.check().await.err().into_iter().collect(),
+            Err(errors) => errors,
+        }
+    }
+
+    /// Connects a worker that runs these connectors alone. It keeps the positions of sources in `<group>-offsets`.
+    pub async fn standalone(self, cluster: Builder, group: &str, name: &str, configs: Vec<Config>) -> Result<Worker> {
+        Worker::connect(self, cluster, group, name, Some(configs)).await
+    }
+
+    /// Connects a worker that shares the connectors of `group` with others. Each needs its own `name`.
+    pub async fn distributed(self, cluster: Builder, group: &str, name: &str) -> Result<Worker> {
+        Worker::connect(self, cluster, group, name, None).await
+    }
+
+    pub(crate) fn checked(&self, config: &Config) -> Result<Checked, Vec<Error>> {
+        Checked::new(config, &self.connectors, &self.access)
+    }
+}

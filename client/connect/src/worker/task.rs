@@ -1,0 +1,215 @@
+//! One task on this worker: its restarts, its status and its counters.
+//!
+//! Invariant: a task ends only when it is told to. Errors and panics restart it, and no secret is in what it reports.
+
+use std::{
+    collections::BTreeSet,
+    panic::AssertUnwindSafe,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Worker,
+    plan::{Generation, TaskId},
+};
+use crate::{Config, Error, Result, Settings};
+
+/// A task without work counts as recovered when it has been open for this long.
+const RECOVERED_AFTER: Duration = Duration::from_secs(10);
+/// Messages can quote responses of other systems, and go into records.
+const MESSAGE_BYTES_MAX: usize = 4096;
+
+/// The state of a task, as in Java's REST API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum State {
+    /// No worker has started it yet.
+    Unassigned,
+    /// It works, or retries after a failure that may pass.
+    Running,
+    Paused,
+    /// It needs an operator, and is restarted meanwhile.
+    Failed,
+}
+
+/// A record of the status topic.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Status {
+    pub state: State,
+    /// The worker that the task is placed on.
+    pub worker: Option<String>,
+    /// The failure that it has not yet recovered from.
+    pub trace: Option<String>,
+    /// The topics that it has written or read since it was started.
+    pub topics: BTreeSet<String>,
+    pub(super) generation: Generation,
+}
+
+/// What a task has done on this worker.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) records: u64,
+    pub(crate) dead_letters: u64,
+    pub(crate) errors: u64,
+    pub(crate) lag: u64,
+}
+
+#[derive(Debug, Default)]
+struct Report {
+    has_started: bool,
+    failure: Option<Error>,
+    /// Failures since the last progress.
+    failures: u32,
+    /// Set if the connector was opened after the last failure.
+    opened_at: Option<Instant>,
+    topics: BTreeSet<String>,
+    counters: Counters,
+}
+
+#[derive(Debug)]
+pub(crate) struct Task {
+    pub(super) worker: Worker,
+    pub(super) id: TaskId,
+    pub(super) generation: Generation,
+    /// `None` while the connector is paused.
+    config: Option<Config>,
+    is_stopping: watch::Sender<bool>,
+    report: Mutex<Report>,
+}
+
+impl Task {
+    pub(super) fn new(worker: &Worker, id: TaskId, generation: Generation, config: Option<Config>) -> Arc<Self> {
+        let (is_stopping, report) = Default::default();
+        Arc::new(Self { worker: worker.clone(), id, generation, config, is_stopping, report })
+    }
+
+    /// Runs the connector until [`Task::stop`]. References are resolved at each start, so a new password takes effect.
+    pub(super) async fn run(&self) {
+        let Some(config) = &self.config else { return self.stopping().await };
+        loop {
+            let result = match self.worker.setup().checked(config) {
+                Ok(mut checked) => {
+                    let settings = checked.settings.clone();
+                    guarded(&settings, (checked.plugin.run)(self, &mut checked)).await
+                }
+                Err(errors) => Err(Error::fatal(crate::error::join(&errors))),
+            };
+            let Err(error) = result else { return };
+            tokio::select! {
+                () = sleep(self.fail(error)) => {}
+                () = self.stopping() => return,
+            }
+        }
+    }
+
+    pub(super) fn stop(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
+    }
+
+    /// Waits until the task is told to stop. Cancel safe.
+    pub(super) async fn stopping(&self) {
+        self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
+    }
+
+    /// Reports a failure whose message is redacted, and returns the pause before the next attempt.
+    pub(super) fn fail(&self, error: Error) -> Duration {
+        let mut report = self.report();
+        let doubled = |first: u64, max: u64| Duration::from_millis((first << report.failures.min(10)).min(max));
+        let pause = match &error {
+            Error::Retriable { after, .. } => doubled(100, 5000).max(*after),
+            Error::Fatal { .. } => doubled(1000, 60_000),
+        };
+        if error.is_retriable() {
+            tracing::warn!(task = %self.id, %error, ?pause, "a task will retry");
+        } else {
+            tracing::error!(task = %self.id, %error, ?pause, "a task has failed, and will restart");
+        }
+        (report.has_started, report.failure, report.opened_at) = (true, Some(error), None);
+        report.failures = report.failures.saturating_add(1);
+        report.counters.errors += 1;
+        self.worker.report_soon();
+        pause
+    }
+
+    /// The connector is open.
+    pub(super) fn opened(&self) {
+        let mut report = self.report();
+        (report.has_started, report.opened_at) = (true, Some(Instant::now()));
+        self.worker.report_soon();
+    }
+
+    /// The task has committed something, so its failures are over.
+    pub(super) fn committed(&self, records: usize) {
+        let mut report = self.report();
+        (report.failure, report.failures) = (None, 0);
+        report.counters.records += records as u64;
+    }
+
+    pub(super) fn count(&self, change: impl FnOnce(&mut Counters)) {
+        change(&mut self.report().counters);
+    }
+
+    pub(super) fn uses_topic(&self, topic: &str) {
+        self.report().topics.insert(topic.to_owned());
+    }
+
+    pub(crate) fn counters(&self) -> Counters {
+        self.report().counters
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        let report = self.report();
+        let state = match &report.failure {
+            _ if self.config.is_none() => State::Paused,
+            _ if !report.has_started => State::Unassigned,
+            Some(Error::Fatal { .. }) => State::Failed,
+            Some(Error::Retriable { .. }) | None => State::Running,
+        };
+        let (worker, trace) = (Some(self.worker.name().to_owned()), report.failure.as_ref().map(Error::to_string));
+        Status { state, worker, trace, topics: report.topics.clone(), generation: self.generation }
+    }
+
+    fn report(&self) -> MutexGuard<'_, Report> {
+        let mut report = self.report.lock().expect("nothing panics with this lock");
+        if report.opened_at.is_some_and(|opened_at| opened_at.elapsed() >= RECOVERED_AFTER) {
+            report.failure = None;
+        }
+        report
+    }
+}
+
+/// Runs a connector's code. A panic becomes an error, and an error loses its secrets.
+pub(crate) async fn guarded(settings: &Settings, work: impl Future<Output = Result<()>>) -> Result<()> {
+    let result = AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
+        let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        Err(Error::fatal(format!("the connector panicked: {}", message.unwrap_or("without a message"))))
+    });
+    result.map_err(|error| printable_error(settings, error))
+}
+
+/// A message without secrets, and of bounded length.
+pub(super) fn printable(settings: &Settings, message: &str) -> String {
+    let mut message = settings.redact(message);
+    let end = (0..=MESSAGE_BYTES_MAX).rev().find(|end| message.is_char_boundary(*end));
+    message.truncate(end.unwrap_or_default());
+    message
+}
+
+pub(super) fn printable_error(settings: &Settings, mut error: Error) -> Error {
+    let (Error::Retriable { message, .. } | Error::Fatal { message, .. }) = &mut error;
+    *message = printable(settings, message);
+    error
+}
