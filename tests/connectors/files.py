@@ -1,0 +1,252 @@
+"""files.py [--full]: a standalone worker sends rotating log files to a web server, with the guide's configurations.
+
+It also checks what the worker refuses before it starts, what `http-sink` makes of each response, and the worker's
+memory while the web server is down. `--full` has more lines, more kills, and three brokers that are killed too.
+"""
+
+import base64
+import http.server
+import json
+import os
+import pathlib
+import random
+import signal
+import ssl
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import urllib.request
+
+import confluent_kafka
+from servers import PASSWORD, Topics, Worker, documented, free_port, kauri, until
+
+FULL = "--full" in sys.argv
+
+
+class Receiver:
+    """A web server. `respond(key, body)` returns the status and the headers; `requests` has those that succeeded."""
+
+    def __init__(self, respond=lambda key, body: (200, {}), port=None):
+        self.requests, self.port = [], port or free_port()
+        self.url = f"http://127.0.0.1:{self.port}/ingest"
+        requests = self.requests
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            protocol_version = "HTTP/1.1"
+
+            def do_POST(self):
+                key, length = self.headers["Idempotency-Key"], int(self.headers["Content-Length"] or 0)
+                body = self.rfile.read(length)
+                if len(body) < length:
+                    return
+                status, headers = respond(key, body) if self.headers["Authorization"] == f"Bearer {PASSWORD}" else (401, {})
+                if status == 200:
+                    requests.append((key, body))
+                # A careless server, which repeats the credentials in its errors.
+                text = b"" if status == 200 else f"no, {self.headers['Authorization']}".encode()
+                self.send_response(status)
+                for name, value in (headers | {"Content-Length": len(text)}).items():
+                    self.send_header(name, str(value))
+                self.end_headers()
+                self.wfile.write(text)
+
+            def log_message(self, *_):
+                pass
+
+        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", self.port), Handler)
+        # Killed workers reset their connections.
+        self.server.handle_error = lambda *_: None
+        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+
+
+def standalone(cluster, directory, *options, **configs):
+    for name, config in configs.items():
+        (directory / f"{name}.json").write_text(json.dumps({"name": name, "config": config}))
+    return Worker(cluster, "standalone", *(directory / f"{name}.json" for name in configs), "--allow-path", directory, *options)
+
+
+def produce(cluster, topic, values):
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True, "log_level": 0})
+    for number, value in enumerate(values):
+        producer.produce(topic, value, partition=0)
+        if number % 10_000 == 0:
+            producer.flush()
+    assert producer.flush(120) == 0
+
+
+def messages(cluster, topic, count):
+    reader, found = Topics(cluster, topic), []
+    until(f"{topic} has {count} records", lambda: found.extend(reader.poll()) or len(found) >= count)
+    return found + reader.poll()
+
+
+def metric(worker, name, connector):
+    lines = worker.rest("GET", "/metrics")[1].splitlines()
+    return sum(int(line.split()[-1]) for line in lines if line.startswith(f'kauri_connect_task_{name}{{connector="{connector}"'))
+
+
+def mistakes_are_named_before_anything_starts(cluster, directory):
+    def run(*options, **configs):
+        worker = standalone(cluster, directory, *options, **configs)
+        worker.port = free_port()
+        command = worker.prepare()[: -2 if "--listen" in options else None]
+        return subprocess.run(command, env=worker.environment, capture_output=True, text=True, timeout=60)
+
+    good = documented("logs", paths=directory / "*.log", topic="never")
+    ended = run(good=good, a=good | {"topik": "x"}, b=documented("logs"), c=documented("hook", authorization=PASSWORD))
+    assert ended.returncode == 1 and PASSWORD not in ended.stderr, ended
+    for expected in "a.json: `topik`", "b.json: `paths`", "c.json: `authorization`":
+        assert expected in ended.stderr, ended.stderr
+    assert [name for name in Topics(cluster).consumer.list_topics().topics if not name.startswith("__")] == []
+    assert run("--listen", "0.0.0.0:0", good=good).returncode == 3
+
+
+def the_api_takes_tls_and_a_password(cluster, directory):
+    certificate, key, password = directory / "certificate", directory / "key", directory / "password"
+    subject = ["-subj", "/CN=worker", "-addext", "subjectAltName=IP:127.0.0.1"]
+    request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate]
+    subprocess.run(request + subject, check=True, capture_output=True)
+    password.write_text(PASSWORD + "\n")
+    options = ["--tls-certificate", certificate, "--tls-key", key, "--password-file", password]
+    worker = standalone(cluster, directory, *options, idle=documented("logs", paths=directory / "*.log"))
+
+    def status(path, password):
+        headers = {"Authorization": "Basic " + base64.b64encode(f"me:{password}".encode()).decode()}
+        request = urllib.request.Request(f"https://127.0.0.1:{worker.port}{path}", headers=headers)
+        try:
+            return urllib.request.urlopen(request, context=ssl.create_default_context(cafile=certificate), timeout=60).status
+        except OSError as error:
+            return getattr(error, "code", None)
+
+    worker.ready = lambda: status("/health", "") == 200
+    with worker:
+        assert [status("/connectors", it) for it in (PASSWORD, PASSWORD[:-1], "")] == [200, 401, 401]
+        assert status("/metrics", "") == 401
+
+
+def responses_reject_retry_or_fail(cluster, directory):
+    throttled = []
+
+    def respond(key, body):
+        if b"busy" in body and key == "events-0-2":
+            throttled.append(time.monotonic())
+            if len(throttled) == 1:
+                return 429, {"Retry-After": 2}
+        return (400, {}) if b"bad" in body else (200, {})
+
+    values = [b'"a"', b'"bad"', b'"busy"', b"no json", b'{\n"b": 0.10}']
+    produce(cluster, "events", values)
+    each, lines, strict, elsewhere = Receiver(respond), Receiver(respond), Receiver(respond), Receiver()
+    moved = Receiver(lambda *_: (307, {"Location": elsewhere.url}))
+
+    def sink(receiver, body, dead_letters=None):
+        tolerant = {"errors.tolerance": "all", "errors.deadletterqueue.topic.name": dead_letters} if dead_letters else {}
+        return documented("hook", topics="events", url=receiver.url, body=body, value_converter="bytes") | tolerant
+
+    sinks = {"each": sink(each, "record", "each-dead"), "lines": sink(lines, "json-lines", "lines-dead")}
+    with standalone(cluster, directory, **sinks, strict=sink(strict, "record"), moved=sink(moved, "record")) as worker:
+        until("the sinks are done", lambda: [metric(worker, "records_total", name) for name in sinks] == [4, 3])
+        assert each.requests == [(f"events-0-{offset}", values[offset]) for offset in (0, 2, 3, 4)], each.requests
+        assert throttled[1] - throttled[0] >= 2, "Retry-After was not obeyed"
+        assert lines.requests == [("events-0-0-0", b'"a"\n'), ("events-0-2-2", b'"busy"\n'), ("events-0-4-4", b'{"b":0.10}\n')]
+        assert [letter.value() for letter in messages(cluster, "lines-dead", 2)] == [values[1], values[3]]
+        (letter,) = messages(cluster, "each-dead", 1)
+        about = {name.removeprefix("__connect.errors."): value.decode() for name, value in letter.headers()}
+        assert (about["topic"], about["offset"], about["stage"]) == ("events", "1", "TASK_PUT"), about
+        assert about["exception.message"].endswith("400 Bad Request no, Bearer [hidden]"), about
+
+        for name, expected in ("strict", "offset 1 of events-0"), ("moved", "307"):
+            (task,) = until(f"{name} has failed", lambda: [it for it in worker.tasks(name) if it["state"] == "FAILED"])
+            assert expected in task["trace"] and PASSWORD not in task["trace"], task
+        until("a failed task has restarted", lambda: metric(worker, "errors_total", "strict") >= 2)
+        assert strict.requests == [("events-0-0", values[0])] and not elsewhere.requests
+        assert worker.rest("DELETE", "/connectors/each")[0] == 405
+        worker.process.send_signal(signal.SIGTERM)
+        assert worker.process.wait(60) == 0
+
+
+def rotating_files_arrive_under_kills(cluster, directory):
+    kills, lines_per_second = (12, 3000) if FULL else (1, 500)
+    written, is_done, rotations = {str(directory / f"{name}.log"): [] for name in ("cart", "pay", "ship")}, threading.Event(), [0]
+
+    def write():
+        """As a service with logrotate: lines in pieces, and names that shift."""
+        while not is_done.wait(0.1):
+            for path, lines in written.items():
+                new = [f"{pathlib.Path(path).stem} {len(lines) + n} €{'x' * random.randrange(200)}" for n in range(lines_per_second // 30)]
+                lines += new
+                text = "".join(line + "\n" for line in new).encode()
+                with open(path, "ab", buffering=0) as file:
+                    file.write(text[:100])
+                    file.write(text[100:])
+                if random.random() < 0.05:
+                    rotations[0] += 1
+                    for number in range(len(list(directory.glob(pathlib.Path(path).name + ".*"))), 0, -1):
+                        os.rename(f"{path}.{number}", f"{path}.{number + 1}")
+                    os.rename(path, f"{path}.1")
+
+    receiver, received, seen = Receiver(), {}, [0]
+
+    def receive():
+        """Drops repeated lines, and returns how many lines there are."""
+        for _, body in receiver.requests[seen[0] :]:
+            seen[0] += 1
+            received.update(dict.fromkeys(map(json.loads, body.splitlines())))
+        return len(received)
+
+    source, sink = documented("logs", paths=directory / "*.log*"), documented("hook", url=receiver.url)
+    writer = threading.Thread(target=write, daemon=True)
+    writer.start()
+    with standalone(cluster, directory, logs=source, hook=sink) as worker:
+        for kill in range(kills):
+            before, rotated = receive(), rotations[0]
+            until("lines arrive and files rotate", lambda: receive() > before and rotations[0] > rotated)
+            if FULL and kill % 2:
+                node = random.choice(cluster.nodes)
+                cluster.stop(node, signal.SIGKILL)
+                cluster.start(node)
+            worker.kill()
+            rotated = rotations[0]
+            until("files rotate while the worker is down", lambda: rotations[0] > rotated + 2)
+            worker.start()
+        is_done.set()
+        writer.join()
+        total = sum(map(len, written.values()))
+        until("all lines have arrived", lambda: receive() >= total)
+        records = messages(cluster, "logs", total)
+        for path, lines in written.items():
+            assert [it.value().decode() for it in records if it.key().decode() == path] == lines, f"the topic differs from {path}"
+            assert [it for it in received if it.startswith(pathlib.Path(path).stem)] == lines, f"the server's lines differ from {path}"
+        repeated = sum(body.count(b"\n") for _, body in receiver.requests) - total
+        return f"{total} lines, {rotations[0]} rotations, {kills} kills of the worker; the server got {repeated} lines again"
+
+
+def a_sink_that_is_down_needs_bounded_memory(cluster, directory):
+    count, port = 500_000, free_port()
+    with open(directory / "large.log", "w") as file:
+        file.writelines(f"{number:01000}\n" for number in range(count))
+    source = documented("logs", paths=directory / "*.log", topic="backlog")
+    sink = documented("hook", topics="backlog", url=f"http://127.0.0.1:{port}/")
+    with standalone(cluster, directory, backlog=source, down=sink) as worker:
+        until("the source is done", lambda: metric(worker, "records_total", "backlog") == count, 600)
+        errors = metric(worker, "errors_total", "down")
+        until("the sink retries", lambda: metric(worker, "errors_total", "down") >= errors + 3)
+        (task,) = worker.tasks("down")
+        assert task["state"] == "RUNNING" and "refused" in task["trace"] and metric(worker, "lag", "down") > count / 2, task
+        while_down, receiver = worker.peak_mebibytes(), Receiver(port=port)
+        until("the sink is done", lambda: metric(worker, "records_total", "down") == count, 600)
+        assert [int(line[1:-1].lstrip(b"0") or 0) for _, body in receiver.requests for line in body.splitlines()] == list(range(count))
+        assert worker.peak_mebibytes() < 256
+        return f"500 MB wait; {while_down:.0f} MiB while it is down, {worker.peak_mebibytes():.0f} MiB after it has caught up"
+
+
+if __name__ == "__main__":
+    parts = [mistakes_are_named_before_anything_starts, the_api_takes_tls_and_a_password, responses_reject_retry_or_fail]
+    parts += [rotating_files_arrive_under_kills] + [a_sink_that_is_down_needs_bounded_memory] * FULL
+    with kauri(3 if FULL else 1) as cluster:
+        for part in parts:
+            with tempfile.TemporaryDirectory() as directory:
+                began, result = time.monotonic(), part(cluster, pathlib.Path(directory))
+                print(f"{part.__name__.replace('_', ' ')}: {result or 'passed'} ({time.monotonic() - began:.0f} s)", flush=True)
