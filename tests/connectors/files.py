@@ -146,7 +146,15 @@ def responses_reject_retry_or_fail(cluster, directory):
         return documented("hook", topics="events", url=receiver.url, body=body, value_converter="bytes") | tolerant
 
     sinks = {"each": sink(each, "record", "each-dead"), "lines": sink(lines, "json-lines", "lines-dead")}
-    with standalone(cluster, directory, **sinks, strict=sink(strict, "record"), moved=sink(moved, "record")) as worker:
+    token, late = directory / "token", Receiver()
+    token.write_text("an-expired-token")
+    others = {"strict": sink(strict, "record"), "moved": sink(moved, "record")}
+    others["late"] = sink(late, "record") | {"authorization": f"Bearer ${{file:{token}}}"}
+    with standalone(cluster, directory, **sinks, **others) as worker:
+        until("the old token is refused", lambda: ["401" in it.get("trace", "") for it in worker.tasks("late")] == [True])
+        (directory / "new").write_text(PASSWORD)
+        (directory / "new").rename(token)
+        until("the new token is used", lambda: len(late.requests) == len(values))
         until("the sinks are done", lambda: [metric(worker, "records_total", name) for name in sinks] == [4, 3])
         assert each.requests == [(f"events-0-{offset}", values[offset]) for offset in (0, 2, 3, 4)], each.requests
         assert throttled[1] - throttled[0] >= 2, "Retry-After was not obeyed"

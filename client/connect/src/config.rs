@@ -2,7 +2,9 @@
 //!
 //! Invariant: only the written form is stored or shown, and a written form that passes the check contains no secret.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::time::timeout;
 
 use crate::{
     Connectors, Error, Result, Setting, Settings,
@@ -10,11 +12,13 @@ use crate::{
     connector::{Direction, Plugin},
     data::Converter,
     transform::Transforms,
+    worker::guarded,
 };
 
 /// The settings of a connector as its user wrote them, with references to secrets.
 pub type Config = BTreeMap<String, String>;
 
+const CHECK_TIMEOUT: Duration = Duration::from_secs(45);
 const CONVERTERS: &[&str] = &["json", "string", "bytes"];
 pub(crate) const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
 
@@ -104,7 +108,8 @@ impl Checked {
 
     /// The connector's own check, which asks the other system.
     pub(crate) async fn check(&self) -> Result<()> {
-        crate::worker::guarded(&self.settings, (self.plugin.check)(&self.settings)).await
+        let check = timeout(CHECK_TIMEOUT, guarded(&self.settings, (self.plugin.check)(&self.settings)));
+        check.await.unwrap_or_else(|_| Err(Error::retriable("the other system does not respond; check its address")))
     }
 }
 
@@ -137,4 +142,86 @@ pub(crate) fn named(mut config: Config, name: &str) -> Result<Config, String> {
 /// Names become parts of keys, URLs, group ids and labels of metrics without escaping.
 fn is_name(name: &str) -> bool {
     name.len() <= 200 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{Class, Partition, Record, Setup, Sink, Written};
+
+    struct Careless;
+
+    impl Sink for Careless {
+        const CLASS: Class = Class {
+            name: "careless",
+            description: "",
+            settings: &[Setting::url("url", ""), Setting::secret("password", ""), Setting::text("table", "")],
+            defaults: &[],
+        };
+
+        async fn check(settings: &Settings) -> Result<()> {
+            panic!("{} was refused", settings.optional("password").or(settings.optional("url")).unwrap())
+        }
+
+        async fn open(_: &Settings) -> Result<Self> {
+            Ok(Self)
+        }
+
+        async fn write(&mut self, _: &Partition, records: &[Record]) -> Result<Written> {
+            Ok(Written::through(&records[0]))
+        }
+    }
+
+    /// The errors of a valid configuration with these changes. `@` stands for a directory of secrets.
+    async fn errors(changes: &serde_json::Value) -> String {
+        let (directory, mut setup) =
+            (tempfile::tempdir().unwrap(), Setup::new(Connectors::default().sink::<Careless>()));
+        std::fs::write(directory.path().join("whole"), "hunter2\n").unwrap();
+        std::fs::write(directory.path().join("lines"), "user=bob\npassword = hunter2\n").unwrap();
+        std::os::unix::fs::symlink("/etc/passwd", directory.path().join("link")).unwrap();
+        setup.allow_path(directory.path()).unwrap();
+        let mut config = from_json(&json!({"name": "a", "connector.class": "careless", "topics": "t"})).unwrap();
+        for (name, value) in from_json(changes).unwrap() {
+            config.insert(name, value.replace("file:@", &format!("file:{}", directory.path().display())));
+        }
+        crate::error::join(&setup.check(&config).await)
+    }
+
+    #[tokio::test]
+    async fn mistakes_name_their_settings_and_repeat_no_secret() {
+        let route = "transforms.r.type";
+        for (changes, expected) in [
+            (json!({"pasword": "hunter2"}), "`pasword`: careless has no such setting"),
+            (json!({"connector.class": "other"}), "it has careless"),
+            (json!({"name": "a/b"}), "`name`"),
+            (json!({"topics": " , "}), "`topics`"),
+            (json!({"topics": "", "tasks.max": 0}), "from 1 to 1000, and is `0`; `topics`: it is required"),
+            (json!({"errors.tolerance": "all"}), "no record is dropped silently"),
+            (json!({DEAD_LETTER_TOPIC: "t"}), "its own dead letters"),
+            (json!({"password": "hunter2"}), "`password`: it is a secret"),
+            (json!({"url": "db://bob:hunter2@host/"}), "`url`: it contains a password"),
+            (json!({"url": "db://bob:hunter2/x@host/"}), "`url`: it contains a password"),
+            (json!({"url": "db://host/shop?password=hunter2"}), "`url`: it contains a password"),
+            (json!({"password": "${env:HOME}"}), "begin with CONNECT_"),
+            (json!({"password": "${env:CONNECT_NOT_SET}"}), "is not set"),
+            (json!({"password": "${file:/etc/passwd}"}), "--allow-path"),
+            (json!({"password": "${file:@/link}"}), "--allow-path"),
+            (json!({"password": "${file:@/../../../../etc/passwd}"}), "--allow-path"),
+            (json!({"table": "${file:@/whole}"}), "only secrets and URLs"),
+            (json!({"password": "${file:@/whole}"}), "panicked: [hidden] was refused"),
+            (json!({"url": "db://bob:${file:@/lines:password}@host/"}), "db://bob:[hidden]@host/ was refused"),
+            (json!({route: "RegexRouter"}), "does not list this transform"),
+            (json!({"transforms": "r", route: "Router"}), "`transforms.r.type`: it must be one of"),
+            (json!({"transforms": "r", route: "ExtractField", "transforms.r.feld": "a"}), "`transforms.r.feld`"),
+            (
+                json!({"transforms": "r", route: "RegexRouter", "transforms.r.regex": "(", "transforms.r.replacement": "a"}),
+                "`transforms.r.regex`",
+            ),
+        ] {
+            let errors = errors(&changes).await;
+            assert!(errors.contains(expected) && !errors.contains("hunter2"), "{changes}: {errors}");
+        }
+    }
 }

@@ -50,3 +50,19 @@ fn table(settings: &[Setting]) -> String {
     "\n| Setting | Values | Default | Meaning |\n|---|---|---|---|\n".to_owned()
         + &settings.iter().map(row).collect::<String>()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It compares sections, because a build may lack some classes.
+    #[test]
+    fn the_page_is_up_to_date() {
+        let stored = include_str!("../../../docs/reference/connect.md");
+        let stored: Vec<_> = stored.split("\n## ").collect();
+        for section in page(&Connectors::built_in()).split("\n## ") {
+            let command = "cargo run -p kauri-connect --all-features -- settings >docs/reference/connect.md";
+            assert!(stored.contains(&section), "run `{command}` for:\n{section}");
+        }
+    }
+}

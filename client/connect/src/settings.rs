@@ -205,10 +205,15 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// The password in `scheme://user:password@host`.
+/// The password in `scheme://user:password@host` or in `?password=`. It may have characters that should be escaped.
 fn password_of(url: &str) -> Option<&str> {
-    let authority = url.split_once("://")?.1.split(['/', '?', '#']).next()?;
-    Some(authority.rsplit_once('@')?.0.split_once(':')?.1)
+    let before_host = || {
+        let (user, password) = url.split_once("://")?.1.rsplit_once('@')?.0.split_once(':')?;
+        // In `host:80/@bob` and `[::1]/@bob`, the `@` belongs to the path.
+        let is_port = password.split_once(['/', '?']).is_some_and(|(port, _)| port.parse::<u16>().is_ok());
+        (!is_port && !user.contains(['/', '?', '['])).then_some(password)
+    };
+    before_host().or_else(|| url.split(['?', '&']).skip(1).find_map(|pair| pair.strip_prefix("password=")))
 }
 
 pub(crate) fn split(list: &str) -> impl Iterator<Item = &str> {

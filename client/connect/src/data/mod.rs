@@ -64,3 +64,6 @@ impl<T: Into<Value>> From<T> for Data {
         Self { value: value.into(), schema: None }
     }
 }
+
+#[cfg(test)]
+mod tests;

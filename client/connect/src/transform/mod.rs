@@ -3,6 +3,8 @@
 //! Invariant: a transform changes a value and its schema alike, and gives all records of a topic the same new topic.
 
 mod fields;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 

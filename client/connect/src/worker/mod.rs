@@ -42,7 +42,7 @@ use self::{
     plan::{Definition, Generation, config_key, target_key},
     table::{Table, row},
 };
-use crate::{Config, Error, Result, connector::Direction, error::join};
+use crate::{Config, Error, Result, connector::Direction};
 
 /// An open transaction of a dead worker holds back readers of its topics for this long, unless the task moves sooner.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -128,7 +128,7 @@ impl Worker {
     ///
     /// Without a `target`, a new connector runs and an existing one keeps its target.
     pub async fn put(&self, config: Config, target: Option<Target>) -> Result<()> {
-        let checked = self.setup().checked(&config).map_err(|errors| Error::fatal(join(&errors)))?;
+        let checked = self.setup().resolve(&config)?;
         let name = checked.settings.name();
         self.catch_up().await?;
         // An interrupted deletion may have left a target behind.
@@ -181,7 +181,7 @@ impl Worker {
 
     /// Makes a stopped connector start from the beginning when it is resumed.
     pub(crate) async fn delete_offsets(&self, connector: &Connector) -> Result<()> {
-        let checked = self.setup().checked(&connector.config).map_err(|errors| Error::fatal(join(&errors)))?;
+        let checked = self.setup().resolve(&connector.config)?;
         let attempt = async || {
             match connector.direction {
                 Direction::Source => {

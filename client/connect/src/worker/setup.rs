@@ -5,7 +5,7 @@ use std::path::Path;
 use kauri_client::Builder;
 
 use super::Worker;
-use crate::{Config, Connectors, Error, Result, access::Access, config::Checked};
+use crate::{Config, Connectors, Error, Result, access::Access, config::Checked, error::join};
 
 /// Prepares a [`Worker`]. [`main`](crate::main) does this from the command line.
 #[derive(Clone, Debug)]
@@ -43,7 +43,12 @@ impl Setup {
         Worker::connect(self, cluster, group, name, None).await
     }
 
-    pub(crate) fn checked(&self, config: &Config) -> Result<Checked, Vec<Error>> {
+    /// As [`Setup::checked`], with all mistakes in one error.
+    pub(super) fn resolve(&self, config: &Config) -> Result<Checked> {
+        self.checked(config).map_err(|errors| Error::fatal(join(&errors)))
+    }
+
+    pub(super) fn checked(&self, config: &Config) -> Result<Checked, Vec<Error>> {
         Checked::new(config, &self.connectors, &self.access)
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: an offset is committed only when every record before it is stored, is a dead letter, or was dropped by a
 //! transform. While a write is retried, the task stays in its group and reads nothing.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use kauri_client::{ErrorKind, Event, NewRecord, NewTopic, Rebalance, Start, Subscription};
 use tokio::time::{Instant, sleep_until};
@@ -115,7 +115,7 @@ impl<S: Sink> Running<'_, S> {
     }
 
     /// Drops the batches of the partitions that move, and returns those partitions.
-    fn rebalance<'r>(&mut self, rebalance: &'r Rebalance) -> &'r std::collections::BTreeSet<Key> {
+    fn rebalance<'r>(&mut self, rebalance: &'r Rebalance) -> &'r BTreeSet<Key> {
         let (Rebalance::Assigned(partitions) | Rebalance::Revoking(partitions) | Rebalance::Lost(partitions)) =
             rebalance;
         for partition in partitions {
@@ -196,15 +196,19 @@ impl<S: Sink> Running<'_, S> {
             let attempt = async {
                 let mut sink = match self.sink.take() {
                     Some(sink) => sink,
-                    None => S::open(&self.config.settings).await?,
+                    None => {
+                        // The password may have been replaced.
+                        self.config.settings = self.task.fresh_settings()?;
+                        S::open(&self.config.settings).await?
+                    }
                 };
                 let written = sink.write(partition, records).await?;
                 self.sink = Some(sink);
                 Ok::<_, Error>(written)
             };
-            let pause = match attempt.await {
+            let pause = match attempt.await.map_err(|error| printable_error(&self.config.settings, error)) {
                 Ok(written) => return Ok(Some(written)),
-                Err(error) if error.is_retriable() => self.task.fail(printable_error(&self.config.settings, error)),
+                Err(error) if error.is_retriable() => self.task.fail(error),
                 Err(error) => return Err(error),
             };
             if !self.idle(key, Instant::now() + pause).await? {
@@ -247,10 +251,11 @@ impl<S: Sink> Running<'_, S> {
             if first.offset > raws[0].offset {
                 self.commit(partition, first.offset, 0).await?;
             }
+            let reason = printable(&self.config.settings, &first.reason);
             return Err(Error::fatal(format!(
-                "the record at offset {} of {topic}-{index} is rejected: {}; remove the cause, or set \
+                "the record at offset {} of {topic}-{index} is rejected: {reason}; remove the cause, or set \
                  errors.tolerance=all and {DEAD_LETTER_TOPIC}",
-                first.offset, first.reason
+                first.offset
             )));
         };
         let letter = |rejection: &Rejection| {

@@ -24,6 +24,8 @@ use crate::{Config, Error, Result, Settings};
 
 /// A task without work counts as recovered when it has been open for this long.
 const RECOVERED_AFTER: Duration = Duration::from_secs(10);
+/// A fatal failure after this long gets the shortest pause again.
+const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Messages can quote responses of other systems, and go into records.
 const MESSAGE_BYTES_MAX: usize = 4096;
 
@@ -67,8 +69,11 @@ pub(crate) struct Counters {
 struct Report {
     has_started: bool,
     failure: Option<Error>,
-    /// Failures since the last progress.
-    failures: u32,
+    /// Retriable failures since the last progress.
+    retries: u32,
+    /// Fatal failures in a row, and the time of the last. Progress does not end the row: a snapshot that fails near its
+    /// end would otherwise repeat its records without a pause.
+    restarts: (u32, Option<Instant>),
     /// Set if the connector was opened after the last failure.
     opened_at: Option<Instant>,
     topics: BTreeSet<String>,
@@ -96,12 +101,12 @@ impl Task {
     pub(super) async fn run(&self) {
         let Some(config) = &self.config else { return self.stopping().await };
         loop {
-            let result = match self.worker.setup().checked(config) {
+            let result = match self.worker.setup().resolve(config) {
                 Ok(mut checked) => {
                     let settings = checked.settings.clone();
                     guarded(&settings, (checked.plugin.run)(self, &mut checked)).await
                 }
-                Err(errors) => Err(Error::fatal(crate::error::join(&errors))),
+                Err(error) => Err(error),
             };
             let Err(error) = result else { return };
             tokio::select! {
@@ -109,6 +114,11 @@ impl Task {
                 () = self.stopping() => return,
             }
         }
+    }
+
+    /// The settings with the values that their references have now.
+    pub(super) fn fresh_settings(&self) -> Result<Settings> {
+        Ok(self.worker.setup().resolve(self.config.as_ref().expect("a paused task runs nothing"))?.settings)
     }
 
     pub(super) fn stop(&self) {
@@ -127,10 +137,18 @@ impl Task {
     /// Reports a failure whose message is redacted, and returns the pause before the next attempt.
     pub(super) fn fail(&self, error: Error) -> Duration {
         let mut report = self.report();
-        let doubled = |first: u64, max: u64| Duration::from_millis((first << report.failures.min(10)).min(max));
+        let doubled = |count: u32, first: u64, max: u64| Duration::from_millis((first << (count - 1).min(10)).min(max));
         let pause = match &error {
-            Error::Retriable { after, .. } => doubled(100, 5000).max(*after),
-            Error::Fatal { .. } => doubled(1000, 60_000),
+            Error::Retriable { after, .. } => {
+                report.retries = report.retries.saturating_add(1);
+                doubled(report.retries, 100, 5000).max(*after)
+            }
+            Error::Fatal { .. } => {
+                let (count, last) = report.restarts;
+                let count = if last.is_some_and(|last| last.elapsed() < FORGET_AFTER) { count + 1 } else { 1 };
+                report.restarts = (count, Some(Instant::now()));
+                doubled(count, 1000, 60_000)
+            }
         };
         if error.is_retriable() {
             tracing::warn!(task = %self.id, %error, ?pause, "a task will retry");
@@ -138,7 +156,6 @@ impl Task {
             tracing::error!(task = %self.id, %error, ?pause, "a task has failed, and will restart");
         }
         (report.has_started, report.failure, report.opened_at) = (true, Some(error), None);
-        report.failures = report.failures.saturating_add(1);
         report.counters.errors += 1;
         self.worker.report_soon();
         pause
@@ -154,7 +171,7 @@ impl Task {
     /// The task has committed something, so its failures are over.
     pub(super) fn committed(&self, records: usize) {
         let mut report = self.report();
-        (report.failure, report.failures) = (None, 0);
+        (report.failure, report.retries) = (None, 0);
         report.counters.records += records as u64;
     }
 
