@@ -139,6 +139,12 @@ pub(super) async fn topics(State(worker): State<Worker>, Named(connector, _): Na
     Json(json!({connector.name: {"topics": topics}}))
 }
 
+/// A task lists the topics since its start, so this restarts the tasks.
+pub(super) async fn reset_topics(Writer(worker): Writer, Named(connector, _): Named) -> Reply<StatusCode> {
+    worker.restart(&connector.name, connector.tasks().map(|id| id.index)).await?;
+    Ok(StatusCode::ACCEPTED)
+}
+
 /// A connector is nothing but its tasks here, so they restart without `includeTasks` too.
 pub(super) async fn restart(
     Writer(worker): Writer,

@@ -39,6 +39,7 @@ fn router(worker: Worker) -> Router {
         .route("/connectors/{name}/config", get(c::config).put(c::put).patch(c::patch))
         .route("/connectors/{name}/status", get(c::status))
         .route("/connectors/{name}/topics", get(c::topics))
+        .route("/connectors/{name}/topics/reset", put(c::reset_topics))
         .route("/connectors/{name}/restart", post(c::restart))
         .route("/connectors/{name}/pause", put(c::pause))
         .route("/connectors/{name}/resume", put(c::resume))

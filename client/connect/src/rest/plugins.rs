@@ -77,6 +77,6 @@ fn definition(setting: &Setting, order: u32) -> Value {
         "width": "NONE",
         "display_name": setting.name,
         "dependents": [],
-        "order": order,
+        "order_in_group": order,
     })
 }
