@@ -19,6 +19,7 @@
 //! | send with keys, headers and timestamps, or with many records in flight | [`Client::send`], [`Client::send_all`] |
 //! | read with or without a consumer group | [`Client::subscribe`], [`Subscribe`] |
 //! | know what is committed; commit manually, seek or pause | [`Subscription`] |
+//! | choose which partition to read next | [`Subscription::take_from`] |
 //! | write atomically, or copy exactly once | [`Transactions`] |
 //! | administer topics, consumer groups, ACLs or nodes | [`Admin`] |
 //! | decide what to do after a failure | [`Error`] |
@@ -89,7 +90,7 @@ pub use self::tokio::simulated::simulate_thread;
 #[doc(inline)]
 pub use self::{
     admin::{Admin, NewTopic},
-    consumer::{ConsumedRecord as Record, OffsetReset, Start},
+    consumer::{ConsumedRecord as Record, Head, OffsetReset, Start},
     group::Rebalance,
     handle::{
         builder::Builder,

@@ -111,7 +111,7 @@ impl Admin {
         self.call(Route::group(group), fetch_request(group.into(), None), |response| {
             let (offsets, errors) = fetched_offsets(response);
             errors.into_iter().try_for_each(|error| check(error, None))?;
-            Ok(offsets.into_iter().filter_map(|(partition, offset)| Some((partition, offset?))).collect())
+            Ok(offsets.into_iter().filter_map(|(partition, offset)| Some((partition, offset?.offset))).collect())
         })
         .await
     }

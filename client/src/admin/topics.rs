@@ -198,7 +198,7 @@ impl Admin {
 
     /// As [`Admin::describe_topics`], but retries missing topics for about a second, because a broker may lag behind
     /// their creation. With `creates`, the broker creates them if it is configured to.
-    pub(crate) async fn wait_for_topics(
+    pub async fn wait_for_topics(
         &self,
         names: &BTreeSet<Str>,
         creates: bool,

@@ -47,7 +47,8 @@ pub struct ConsumerConfig {
     pub fetch_bytes: usize,
     /// As `fetch_bytes`, for one partition.
     pub partition_bytes: usize,
-    /// The memory for prefetched records, exceeded by one response at most.
+    /// The memory for prefetched records, exceeded by one response at most. It may double if the application holds some
+    /// partitions back and waits for others; see [`Subscription::take_from`](crate::Subscription::take_from).
     pub prefetch_bytes: usize,
     /// The size limit of a decompressed batch. A larger batch is an error.
     pub batch_bytes_max: usize,

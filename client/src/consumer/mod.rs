@@ -24,7 +24,7 @@ use kauri_protocol::{
 
 pub use self::{
     config::{ConsumerConfig, OffsetReset, Start},
-    record::{ConsumeError, ConsumedBatch, ConsumedRecord, Failing, PartitionError},
+    record::{ConsumeError, ConsumedBatch, ConsumedRecord, Failing, Head, PartitionError},
 };
 use self::{
     fetch_size::FetchSizeLimit,
@@ -71,6 +71,13 @@ struct Fetch {
     bytes: usize,
 }
 
+/// Whether reading a record moves the position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Read {
+    Peek,
+    Take,
+}
+
 /// A consumer of manually assigned partitions, without I/O.
 #[derive(Debug)]
 pub struct Consumer {
@@ -83,10 +90,8 @@ pub struct Consumer {
     partitions: BTreeMap<TopicPartition, Partition>,
     brokers: BTreeMap<i32, Broker>,
     followers: Followers,
-    /// The partition and generation of each buffered chunk, in arrival order.
-    arrivals: VecDeque<(TopicPartition, u64)>,
-    /// The batch that records are being taken from, and its partition's generation.
-    current: Option<(ConsumedBatch, u64)>,
+    /// The partition of each buffered chunk, in arrival order.
+    arrivals: VecDeque<TopicPartition>,
     errors: VecDeque<PartitionError>,
     /// The outcomes of calls made through `cluster_mut`.
     others: VecDeque<(CallId, Result<Response, CallError>)>,
@@ -114,7 +119,6 @@ impl Consumer {
             brokers: BTreeMap::new(),
             followers: Followers::default(),
             arrivals: VecDeque::new(),
-            current: None,
             errors: VecDeque::new(),
             others: VecDeque::new(),
             next_generation: 0,
@@ -135,7 +139,7 @@ impl Consumer {
     }
 
     pub(crate) fn has_records(&self) -> bool {
-        self.current.is_some() || !self.arrivals.is_empty()
+        !self.arrivals.is_empty()
     }
 
     /// Lets the group consumer make calls. It must poll this consumer afterwards.
@@ -254,36 +258,75 @@ impl Consumer {
     /// The next record of any partition. An error stops the affected partition; see [`Consumer::next_error`].
     pub fn next_record(&mut self) -> Option<ConsumedRecord> {
         loop {
-            let (mut batch, generation) = self.take_current()?;
-            let place = (batch.topic.clone(), batch.partition);
-            let record = batch.next();
-            let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
-            match record {
-                None => partition.position = Some(batch.next_offset),
-                Some(Ok(record)) => {
-                    partition.position = Some(record.offset.saturating_add(1));
-                    self.current = Some((batch, generation));
-                    return Some(record);
-                }
-                Some(Err(error)) => {
-                    let offset = partition.position.expect("records were taken from a position");
-                    self.stop(&place, ConsumeError::Damaged { offset, error });
-                }
+            let place = self.arrivals.front()?.clone();
+            if let Some(record) = self.read_chunk(&place, Read::Take) {
+                return Some(record);
             }
         }
+    }
+
+    /// The next record of one partition, or why there is none. [`Consumer::take_news`] tells when to ask again.
+    pub(crate) fn read(&mut self, place: &TopicPartition, read: Read) -> Head {
+        while let Some(partition) = self.partitions.get_mut(place) {
+            let head = partition.head(&self.config);
+            if head != Head::Record(()) {
+                self.changed |= partition.awaited.replace(head.clone()).is_none();
+                return if head == Head::End { Head::End } else { Head::Pending };
+            }
+            partition.awaited = None;
+            if let Some(record) = self.read_chunk(place, read) {
+                return Head::Record(record);
+            }
+        }
+        Head::Pending
+    }
+
+    /// Whether [`Consumer::read`] has another answer now for a partition that had no record. Reports each change once.
+    pub(crate) fn take_news(&mut self) -> bool {
+        let mut has_news = false;
+        for partition in self.partitions.values_mut() {
+            let head = partition.head(&self.config);
+            has_news |= partition.awaited.take_if(|told| *told != head).is_some();
+        }
+        has_news
+    }
+
+    /// The next record of a partition's first chunk. `None` if a batch or the chunk has ended, or is damaged.
+    fn read_chunk(&mut self, place: &TopicPartition, read: Read) -> Option<ConsumedRecord> {
+        let mut batch = self.open_batch(place)?;
+        let partition = self.partitions.get_mut(place).expect("its batch would be dropped with it");
+        let record = match read {
+            Read::Take => batch.next(),
+            Read::Peek => batch.clone().next(),
+        };
+        match record {
+            None => partition.position = Some(batch.next_offset),
+            Some(Ok(record)) => {
+                if read == Read::Take {
+                    partition.position = Some(record.offset.saturating_add(1));
+                }
+                partition.current = Some(batch);
+                return Some(record);
+            }
+            Some(Err(error)) => {
+                let offset = partition.position.expect("records were taken from a position");
+                self.stop(place, ConsumeError::Damaged { offset, error });
+            }
+        }
+        None
     }
 
     /// Up to `count_max` records, over all partitions, as [`Consumer::next_record`] would give them.
     pub fn next_records(&mut self, count_max: usize) -> Vec<ConsumedRecord> {
         let mut records = Vec::new();
         while records.len() < count_max
-            && let Some((mut batch, generation)) = self.take_current()
+            && let Some(mut batch) = self.take_current()
         {
             let place = (batch.topic.clone(), batch.partition);
             let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
             loop {
                 if records.len() == count_max {
-                    self.current = Some((batch, generation));
+                    partition.current = Some(batch);
                     break;
                 }
                 match batch.next() {
@@ -309,7 +352,7 @@ impl Consumer {
     /// The next batch of any partition. The position moves past it at once; damaged records surface when it is
     /// iterated.
     pub fn next_batch(&mut self) -> Option<ConsumedBatch> {
-        let (batch, _) = self.take_current()?;
+        let batch = self.take_current()?;
         let place = (batch.topic.clone(), batch.partition);
         let partition = self.partitions.get_mut(&place).expect("its batch would be dropped with it");
         partition.position = Some(batch.next_offset);
@@ -378,7 +421,7 @@ impl Consumer {
 
     /// Drops the partition's queued chunks and errors.
     fn forget(&mut self, place: &TopicPartition) {
-        self.arrivals.retain(|(arrived, _)| arrived != place);
+        self.arrivals.retain(|arrived| arrived != place);
         self.errors.retain(|error| (&error.topic, error.partition) != (&place.0, place.1));
     }
 
@@ -392,29 +435,28 @@ impl Consumer {
     }
 
     /// The batch to take records from.
-    fn take_current(&mut self) -> Option<(ConsumedBatch, u64)> {
-        if let Some((batch, generation)) = self.current.take()
-            && let Some(partition) = self.partitions.get(&(batch.topic.clone(), batch.partition))
-            && partition.generation == generation
-        {
-            return Some((batch, generation));
-        }
+    fn take_current(&mut self) -> Option<ConsumedBatch> {
         loop {
-            let (place, generation) = self.arrivals.front()?.clone();
-            let known = self.partitions.get_mut(&place).filter(|partition| partition.generation == generation);
-            let Some(partition) = known else {
-                self.arrivals.pop_front();
-                continue;
-            };
-            match partition.next(&place, &self.config) {
-                Next::Batch(batch) => return Some((batch, generation)),
-                Next::ChunkEnd => {
-                    self.arrivals.pop_front();
-                    self.changed = true;
-                }
-                Next::Failed(error) => self.stop(&place, error),
+            let place = self.arrivals.front()?.clone();
+            if let Some(batch) = self.open_batch(&place) {
+                return Some(batch);
             }
         }
+    }
+
+    /// The next batch of a partition's first chunk. `None` if the chunk has ended or is damaged.
+    fn open_batch(&mut self, place: &TopicPartition) -> Option<ConsumedBatch> {
+        let partition = self.partitions.get_mut(place).expect("its chunks would be dropped with it");
+        match partition.next(place, &self.config) {
+            Next::Batch(batch) => return Some(batch),
+            Next::ChunkEnd => {
+                let first = self.arrivals.iter().position(|arrived| arrived == place);
+                self.arrivals.remove(first.expect("every chunk has arrived"));
+                self.changed = true;
+            }
+            Next::Failed(error) => self.stop(place, error),
+        }
+        None
     }
 
     /// Reports missing topics and partitions, and denied topics, after a metadata refresh.
@@ -528,10 +570,15 @@ impl Consumer {
         let bytes = self.config.fetch_bytes.min((self.config.prefetch_bytes / brokers).max(1));
         let mut plans: Vec<_> = plans.into_iter().collect();
         plans.sort_by_key(|(node, _)| self.brokers.get(node).map_or(0, |broker| broker.asked));
-        for (node, wants) in plans {
+        for (node, mut wants) in plans {
             if free < bytes {
-                // The buffer has no room. This broker has waited longest, so no other may fetch before it.
-                break;
+                // The buffer has no room, but the application may be unable to empty it before it gets a record of
+                // another partition. Such a partition exceeds the buffer by its share at most.
+                wants.retain(|place, _| self.partitions[place].is_starved());
+                wants.values_mut().for_each(|want| want.bytes_max = want.bytes_max.min(to_i32(share)));
+                if wants.is_empty() {
+                    continue;
+                }
             }
             let broker = self.brokers.entry(node).or_default();
             if !broker.is_free(now) {
@@ -547,7 +594,7 @@ impl Consumer {
                 continue;
             }
             let bytes = broker.restraint.limit(bytes);
-            free -= bytes;
+            free = free.saturating_sub(bytes);
             self.fetches += 1;
             broker.asked = self.fetches;
             let mut request = FetchRequest {
@@ -690,7 +737,7 @@ impl Consumer {
                 }
                 let records = response.records.unwrap_or_default().to_bytes();
                 match partition.push(records, response.aborted_transactions.unwrap_or_default()) {
-                    Ok(true) => self.arrivals.push_back((place.clone(), partition.generation)),
+                    Ok(true) => self.arrivals.push_back(place.clone()),
                     Ok(false) => {}
                     Err(error) => self.stop(place, error),
                 }

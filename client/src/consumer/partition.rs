@@ -16,7 +16,7 @@ use kauri_protocol::{
 
 use super::{
     config::{ConsumerConfig, Start},
-    record::{ConsumeError, ConsumedBatch, Failing},
+    record::{ConsumeError, ConsumedBatch, Failing, Head},
     session::TopicPartition,
 };
 use crate::{
@@ -67,7 +67,11 @@ pub(super) struct Partition {
     /// Whether the high watermark and last stable offset were reported after the last seek.
     has_current_ends: bool,
     chunks: VecDeque<Chunk>,
+    /// The batch of the first chunk that records are being taken from.
+    pub(super) current: Option<ConsumedBatch>,
     pub(super) buffered_bytes: usize,
+    /// The application has asked for this partition and got this answer instead of a record.
+    pub(super) awaited: Option<Head<()>>,
 }
 
 /// The result of reading a partition's next buffered batch.
@@ -94,7 +98,9 @@ impl Partition {
             last_stable_offset: None,
             has_current_ends: false,
             chunks: VecDeque::new(),
+            current: None,
             buffered_bytes: 0,
+            awaited: None,
         };
         partition.begin(start);
         partition
@@ -138,10 +144,29 @@ impl Partition {
     pub(super) fn forget_fetched(&mut self, generation: u64) {
         self.generation = generation;
         self.chunks.clear();
+        self.current = None;
         self.buffered_bytes = 0;
         if let Some(position) = self.position {
             self.fetch_offset = position;
         }
+    }
+
+    /// `Record` stands for any buffered batch, even one without visible records.
+    pub(super) fn head(&self, config: &ConsumerConfig) -> Head<()> {
+        let end = self.last_stable_offset.filter(|_| config.read_committed).or(self.high_watermark);
+        let is_known = matches!(self.state, State::Reading) && self.has_current_ends && self.failing.is_none();
+        if !self.chunks.is_empty() {
+            Head::Record(())
+        } else if is_known && self.position >= end {
+            Head::End
+        } else {
+            Head::Pending
+        }
+    }
+
+    /// Whether the application waits for this partition, which therefore is fetched even if others fill the buffer.
+    pub(super) fn is_starved(&self) -> bool {
+        self.awaited.is_some() && self.chunks.is_empty()
     }
 
     pub(super) fn is_fetchable(&self, now: Now, buffer_bytes: usize) -> bool {
@@ -216,8 +241,11 @@ impl Partition {
         Ok(true)
     }
 
-    /// The next visible batch of the first chunk.
+    /// The rest of the current batch, or else the next visible batch of the first chunk.
     pub(super) fn next(&mut self, place: &TopicPartition, config: &ConsumerConfig) -> Next {
+        if let Some(batch) = self.current.take() {
+            return Next::Batch(batch);
+        }
         loop {
             let position = self.position.expect("what was fetched was fetched from a position");
             let chunk = self.chunks.front_mut().expect("the caller counts chunks");

@@ -24,6 +24,26 @@ pub struct ConsumedRecord {
     pub headers: Headers,
 }
 
+/// What comes next in one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Head<R = ConsumedRecord> {
+    Record(R),
+    /// The last fetch found nothing more to read. For `read_committed` an open transaction counts as the end.
+    End,
+    /// The broker has records that are not fetched yet, or its state is not known.
+    Pending,
+}
+
+impl<R> Head<R> {
+    pub fn map<T>(self, change: impl FnOnce(R) -> T) -> Head<T> {
+        match self {
+            Self::Record(record) => Head::Record(change(record)),
+            Self::End => Head::End,
+            Self::Pending => Head::Pending,
+        }
+    }
+}
+
 /// The records of one batch, decoded one by one.
 #[derive(Clone, Debug)]
 pub struct ConsumedBatch {

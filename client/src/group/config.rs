@@ -1,10 +1,10 @@
 //! The settings of a consumer group member. The defaults suit most applications.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use kauri_protocol::wire::Str;
 
-use super::assignor::Assignor;
+use super::assignor::{Assignor, CustomAssignor};
 use crate::consumer::Start;
 
 /// Whether the consumer or the application commits offsets.
@@ -30,6 +30,8 @@ pub struct GroupConfig {
     /// The supported assignors, in order of preference. The group picks one that all members support. Rebalances are
     /// cooperative only if all listed assignors are cooperative.
     pub assignors: Vec<Assignor>,
+    /// If set, it replaces `assignors`.
+    pub custom_assignor: Option<Arc<dyn CustomAssignor>>,
     pub commits: CommitMode,
     /// The start of partitions without a committed offset. The default is the earliest offset, unlike in Kafka's
     /// consumer, so that a new group misses no record written before its first rebalance.
@@ -49,6 +51,7 @@ impl GroupConfig {
             topics: topics.into_iter().map(Str::from).collect(),
             instance_id: None,
             assignors: vec![Assignor::CooperativeSticky],
+            custom_assignor: None,
             commits: CommitMode::Automatic { interval: Duration::from_secs(5) },
             start: Start::Earliest,
             session_timeout: Duration::from_secs(45),
@@ -59,6 +62,6 @@ impl GroupConfig {
 
     /// Whether partitions are kept while the group rebalances.
     pub(super) fn is_cooperative(&self) -> bool {
-        self.assignors.iter().all(|assignor| assignor.is_cooperative())
+        self.custom_assignor.is_some() || self.assignors.iter().all(|assignor| assignor.is_cooperative())
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,7 +22,7 @@ use kauri_protocol::{
 
 use super::{
     GroupError,
-    assignor::{self, Assignor, Member},
+    assignor::{self, Assignor, CustomAssignor, Member},
     config::GroupConfig,
     coordinator::Coordinator,
     protocol::{PROTOCOL_TYPE, Subscription, TopicPartition, decode_assignment, encode_assignment, encode_sticky},
@@ -83,6 +84,8 @@ struct Call {
 #[derive(Debug)]
 struct LeaderState {
     assignor: Assignor,
+    /// If set, it assigns in place of `assignor`.
+    custom: Option<Arc<dyn CustomAssignor>>,
     members: Vec<Member>,
     /// The coordinator keeps the existing assignment (KIP-814).
     skip: bool,
@@ -319,18 +322,19 @@ impl Membership {
     }
 
     fn join(&self, config: &GroupConfig, owned: BTreeSet<TopicPartition>) -> Result<Request, EncodeError> {
-        let protocol = |assignor: &Assignor| {
+        let protocol = |name, user_data| {
+            let (topics, generation) = (config.topics.clone(), self.identity.generation);
+            let subscription = Subscription { topics, user_data, owned: owned.clone(), generation };
+            Ok(JoinGroupRequestProtocol { name, metadata: subscription.encode()? })
+        };
+        let built_in = |assignor: &Assignor| {
             let (last, generation) = &self.last_assignment;
-            let subscription = Subscription {
-                topics: config.topics.clone(),
-                user_data: match assignor {
-                    Assignor::Sticky if *generation >= 0 => Some(encode_sticky(last, *generation)?),
-                    Assignor::Sticky | Assignor::Range | Assignor::RoundRobin | Assignor::CooperativeSticky => None,
-                },
-                owned: owned.clone(),
-                generation: self.identity.generation,
-            };
-            Ok(JoinGroupRequestProtocol { name: assignor.name(), metadata: subscription.encode()? })
+            let sends_last = *assignor == Assignor::Sticky && *generation >= 0;
+            protocol(assignor.name(), sends_last.then(|| encode_sticky(last, *generation)).transpose()?)
+        };
+        let protocols = match &config.custom_assignor {
+            Some(custom) => vec![protocol(custom.name(), Some(custom.user_data()))?],
+            None => config.assignors.iter().map(built_in).collect::<Result<_, EncodeError>>()?,
         };
         let request = JoinGroupRequest {
             group_id: self.identity.group.clone(),
@@ -339,7 +343,7 @@ impl Membership {
             member_id: self.identity.member_id.clone(),
             group_instance_id: self.identity.instance_id.clone(),
             protocol_type: PROTOCOL_TYPE,
-            protocols: config.assignors.iter().map(protocol).collect::<Result<_, EncodeError>>()?,
+            protocols,
             reason: None,
         };
         Ok(request.into())
@@ -488,9 +492,11 @@ impl Membership {
             return Ok(());
         }
         let name = self.protocol.clone().unwrap_or_default();
-        let assignor = config.assignors.iter().find(|assignor| assignor.name() == name);
-        let assignor =
-            *assignor.ok_or_else(|| GroupError::Confused(format!("this consumer has no assignor {name}")))?;
+        let assignor = match &config.custom_assignor {
+            Some(custom) => (custom.name() == name).then_some(Assignor::CooperativeSticky),
+            None => config.assignors.iter().copied().find(|assignor| assignor.name() == name),
+        };
+        let assignor = assignor.ok_or_else(|| GroupError::Confused(format!("this consumer has no assignor {name}")))?;
         let member = |member: JoinGroupResponseMember| {
             // A member with a malformed subscription gets no partitions.
             let subscription = Subscription::decode(member.metadata).unwrap_or_default();
@@ -502,6 +508,7 @@ impl Membership {
         cluster.refresh_metadata();
         self.lead = Some(LeaderState {
             assignor,
+            custom: config.custom_assignor.clone(),
             members,
             skip: response.skip_assignment,
             until: now.monotonic + TOPICS_MAX,
@@ -571,7 +578,10 @@ impl LeaderState {
         if self.skip {
             return Ok(Vec::new());
         }
-        let shares = assignor::assign(self.assignor, self.members.clone(), &self.partitions);
+        let shares = match &self.custom {
+            Some(custom) => assignor::assign_custom(&**custom, self.members.clone(), &self.partitions),
+            None => assignor::assign(self.assignor, self.members.clone(), &self.partitions),
+        };
         let assign =
             |(member_id, share)| Ok(SyncGroupRequestAssignment { member_id, assignment: encode_assignment(&share)? });
         shares.into_iter().map(assign).collect()

@@ -21,9 +21,10 @@ use std::{
 use kauri_protocol::{error::ErrorCode, wire::Str};
 
 pub use self::{
-    assignor::Assignor,
+    assignor::{Assignor, CustomAssignor, Member},
     commits::{CommitError, CommitId},
     config::{CommitMode, GroupConfig},
+    starts::CommittedOffset,
 };
 pub(crate) use self::{
     commits::commit_topics,
@@ -40,7 +41,7 @@ use self::{
 use crate::{
     cluster::ClusterConfig,
     connection::SendError,
-    consumer::{ConsumedBatch, ConsumedRecord, Consumer, ConsumerConfig, PartitionError, Start},
+    consumer::{ConsumedBatch, ConsumedRecord, Consumer, ConsumerConfig, Head, PartitionError, Read, Start},
     io::{Effects, Input, Monotonic, Now},
 };
 
@@ -113,8 +114,8 @@ impl Held {
 /// A partition that starts again after [`GroupConsumer::rewind`].
 #[derive(Clone, Copy, Debug)]
 struct Rewound {
-    /// The start offset if nothing is committed.
-    first: i64,
+    /// The start offset if nothing is committed; `None` if it was not found yet.
+    first: Option<i64>,
     is_paused: bool,
 }
 
@@ -154,6 +155,8 @@ pub struct GroupConsumer {
     starts: OffsetFetcher,
     /// The partitions being read, with their committed offsets if known.
     reading: BTreeMap<TopicPartition, Option<i64>>,
+    /// The committed offset of each partition in `reading` when it was assigned or rewound.
+    started_at: BTreeMap<TopicPartition, CommittedOffset>,
     /// Assigned partitions whose committed offsets are being fetched.
     starting: BTreeSet<TopicPartition>,
     rewound: BTreeMap<TopicPartition, Rewound>,
@@ -188,6 +191,7 @@ impl GroupConsumer {
             starts,
             handed_out_to: GroupMetadata::without_member(&config.group),
             reading: BTreeMap::new(),
+            started_at: BTreeMap::new(),
             starting: BTreeSet::new(),
             rewound: BTreeMap::new(),
             release: None,
@@ -236,8 +240,23 @@ impl GroupConsumer {
     /// Returns to the committed offsets of these partitions, after an aborted transaction. They are reported as
     /// [`Rebalance::Assigned`] again. A partition without a committed offset starts at the given offset.
     pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), i64)>) {
+        self.restart(firsts.into_iter().map(|(place, first)| (place, Some(first))));
+    }
+
+    /// As [`GroupConsumer::rewind`], for all partitions. One without a committed offset keeps its position.
+    pub(crate) fn rewind_all(&mut self) {
+        let position = |place: &TopicPartition| (place.clone(), self.consumer.position(&place.0, place.1));
+        self.restart(self.reading.keys().map(position).collect::<Vec<_>>());
+    }
+
+    fn restart(&mut self, firsts: impl IntoIterator<Item = (TopicPartition, Option<i64>)>) {
         for (place, first) in firsts {
             if self.reading.remove(&place).is_some() || self.starting.contains(&place) {
+                // The partition is reported again once it has started.
+                self.rebalances.retain_mut(|rebalance| match rebalance {
+                    Rebalance::Assigned(partitions) => !(partitions.remove(&place) && partitions.is_empty()),
+                    Rebalance::Revoking(_) | Rebalance::Lost(_) => true,
+                });
                 let is_paused = self.consumer.is_paused(&place.0, place.1);
                 self.consumer.unassign(&place.0, place.1);
                 self.starting.insert(place.clone());
@@ -252,6 +271,20 @@ impl GroupConsumer {
     /// The last known committed offset of an assigned partition.
     pub fn committed(&self, topic: &str, partition: i32) -> Option<i64> {
         self.reading.get(&(Str::from(topic), partition)).copied().flatten()
+    }
+
+    /// What was committed when a partition was last reported as assigned. The outer `None`: it is not assigned.
+    pub(crate) fn started_at(&self, place: &TopicPartition) -> Option<Option<&CommittedOffset>> {
+        self.reading.contains_key(place).then(|| self.started_at.get(place))
+    }
+
+    /// The position of a partition, for a transaction to commit with [`GroupConsumer::group_metadata`]. `None` if the
+    /// position is unknown, or if another member may have owned the partition since the application last looked.
+    pub(crate) fn position_to_commit(&mut self, place: &TopicPartition) -> Option<i64> {
+        self.note_generation();
+        let held = self.release.as_ref().and_then(|release| release.partitions.get(place));
+        let position = held.map_or_else(|| self.consumer.position(&place.0, place.1), |held| held.position);
+        position.filter(|_| !self.has_lost())
     }
 
     /// Why the last request to the coordinator failed, for error messages.
@@ -322,6 +355,21 @@ impl GroupConsumer {
             self.hand_out((run[0].topic.clone(), run[0].partition), run[0].offset);
         }
         records
+    }
+
+    /// The next record of one partition. There is none while a change of the assignment is unread.
+    pub(crate) fn read(&mut self, place: &TopicPartition, read: Read) -> Head {
+        if !self.rebalances.is_empty() {
+            return Head::Pending;
+        }
+        if read == Read::Take {
+            self.come_back();
+        }
+        let head = self.consumer.read(place, read);
+        if let (Head::Record(record), Read::Take) = (&head, read) {
+            self.hand_out(place.clone(), record.offset);
+        }
+        head
     }
 
     /// The next whole batch of any partition. All earlier records count as processed.
@@ -488,6 +536,14 @@ impl GroupConsumer {
     }
 
     fn hand_out(&mut self, place: TopicPartition, offset: i64) {
+        self.note_generation();
+        if self.in_progress.iter().all(|(busy, _)| *busy != place) {
+            self.in_progress.push((place, offset));
+        }
+        self.busy_since = Some(self.polled.monotonic);
+    }
+
+    fn note_generation(&mut self) {
         let known = &mut self.handed_out_to;
         match self.membership.identity() {
             Some(now) if (now.generation, &now.member_id) == (known.generation, &known.member_id) => {}
@@ -498,10 +554,6 @@ impl GroupConsumer {
             // The member is not in the group. An invalid generation makes a transactional commit fail.
             None => known.generation = i32::MAX,
         }
-        if self.in_progress.iter().all(|(busy, _)| *busy != place) {
-            self.in_progress.push((place, offset));
-        }
-        self.busy_since = Some(self.polled.monotonic);
     }
 
     /// The uncommitted positions, excluding records that the application is still processing.
@@ -577,12 +629,15 @@ impl GroupConsumer {
     }
 
     /// Begins to read partitions whose committed offsets are known now.
-    fn start(&mut self, offsets: BTreeMap<TopicPartition, Option<i64>>) {
+    fn start(&mut self, offsets: BTreeMap<TopicPartition, Option<CommittedOffset>>) {
         let mut started = BTreeSet::new();
-        for (place, committed) in offsets {
+        self.started_at.retain(|place, _| self.reading.contains_key(place));
+        for (place, stored) in offsets {
             if self.starting.remove(&place) {
+                let committed = stored.as_ref().map(|stored| stored.offset);
+                self.started_at.extend(stored.map(|stored| (place.clone(), stored)));
                 let rewound = self.rewound.remove(&place);
-                let start = committed.or(rewound.map(|it| it.first)).map_or(self.config.start, Start::Offset);
+                let start = committed.or(rewound.and_then(|it| it.first)).map_or(self.config.start, Start::Offset);
                 self.consumer.assign(&place.0, place.1, start);
                 if rewound.is_some_and(|it| it.is_paused) {
                     self.consumer.pause(&place.0, place.1);

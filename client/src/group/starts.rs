@@ -22,6 +22,17 @@ use crate::{
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// An offset that a consumer group has stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CommittedOffset {
+    /// The offset of the next record to be processed.
+    pub offset: i64,
+    /// Empty if the commit had none.
+    pub metadata: Str,
+}
+
+type CommittedOffsets = BTreeMap<TopicPartition, Option<CommittedOffset>>;
+
 #[derive(Debug, Default)]
 pub(super) struct OffsetFetcher {
     call: Option<CallId>,
@@ -82,7 +93,7 @@ impl OffsetFetcher {
         now: Now,
         coordinator: &mut Coordinator,
         answer: Result<Response, CallError>,
-    ) -> Result<BTreeMap<TopicPartition, Option<i64>>, GroupError> {
+    ) -> Result<CommittedOffsets, GroupError> {
         self.call = None;
         self.not_before = now.monotonic + RETRY_PAUSE;
         let nothing = BTreeMap::new();
@@ -115,9 +126,7 @@ pub(crate) fn fetch_request(group_id: Str, topics: Option<Vec<OffsetFetchRequest
 }
 
 /// The committed offset of each partition, and all error codes of the response.
-pub(crate) fn fetched_offsets(
-    response: OffsetFetchResponse,
-) -> (BTreeMap<TopicPartition, Option<i64>>, BTreeSet<ErrorCode>) {
+pub(crate) fn fetched_offsets(response: OffsetFetchResponse) -> (CommittedOffsets, BTreeSet<ErrorCode>) {
     let (error, topics) = match response.groups.into_iter().next() {
         Some(group) => (group.error_code, group.topics),
         None => (response.error_code, response.topics),
@@ -128,7 +137,8 @@ pub(crate) fn fetched_offsets(
         let name = topic.name.detached();
         for partition in topic.partitions {
             if partition.error_code.is_ok() {
-                let committed = Some(partition.committed_offset).filter(|offset| *offset >= 0);
+                let (offset, metadata) = (partition.committed_offset, partition.metadata.unwrap_or_default());
+                let committed = (offset >= 0).then(|| CommittedOffset { offset, metadata: metadata.detached() });
                 offsets.insert((name.clone(), partition.partition_index), committed);
             }
             errors.insert(partition.error_code);

@@ -15,7 +15,7 @@ use kauri_protocol::wire::Str;
 use super::metrics::Counters;
 use crate::{
     Rebalance, Record, Start,
-    consumer::{Consumer, PartitionError},
+    consumer::{Consumer, Head, PartitionError, Read},
     driver::{Machine, Shared},
     group::{CommitError, CommitId, GroupConsumer, GroupMetadata},
     io::{Effects, Input, Monotonic, Now},
@@ -39,6 +39,13 @@ pub(super) struct Consumed {
     /// The member id and generation as of the first record, so that the commit fails after any later rebalance.
     pub(super) member: GroupMetadata,
     pub(super) offsets: BTreeMap<(Str, i32), Range<i64>>,
+    pub(super) metadata: BTreeMap<(Str, i32), Str>,
+}
+
+impl Consumed {
+    fn new(member: &GroupConsumer) -> Self {
+        Self { member: member.group_metadata().clone(), offsets: BTreeMap::new(), metadata: BTreeMap::new() }
+    }
 }
 
 #[derive(Debug)]
@@ -141,13 +148,43 @@ impl ReaderTask {
         (!records.is_empty()).then_some(records)
     }
 
+    pub(super) fn read(&mut self, place: &(Str, i32), read: Read) -> Head {
+        let head = match &mut self.source {
+            _ if self.holds > 0 => Head::Pending,
+            Source::Group(member) => member.read(place, read),
+            Source::Alone { consumer, .. } => consumer.read(place, read),
+        };
+        if let (Head::Record(record), Read::Take) = (&head, read) {
+            self.hand_out(std::slice::from_ref(record));
+        }
+        head
+    }
+
+    /// Makes the open transaction commit the partition's position. Returns whether this member may commit it.
+    pub(super) fn add_offset(&mut self, place: (Str, i32), metadata: Str) -> bool {
+        let Source::Group(member) = &mut self.source else { return false };
+        let Some(position) = member.position_to_commit(&place) else { return false };
+        let consumed = self.consumed.get_or_insert_with(|| Consumed::new(member));
+        consumed.offsets.entry(place.clone()).or_insert(position..0).end = position;
+        consumed.metadata.insert(place, metadata);
+        self.is_rewound = false;
+        true
+    }
+
+    /// Returns to the committed offsets of all partitions.
+    pub(super) fn rewind(&mut self) {
+        let Source::Group(member) = &mut self.source else { return };
+        let taken = self.consumed.take().into_iter().flat_map(|consumed| consumed.offsets);
+        member.rewind(taken.map(|(place, offsets)| (place, offsets.start)));
+        member.rewind_all();
+    }
+
     fn hand_out(&mut self, records: &[Record]) {
         self.counters.records_received.add(records.len());
         self.counters.bytes_received.add(records.iter().map(Record::payload_bytes).sum());
         if let (Source::Group(member), true) = (&self.source, self.is_transactional) {
             for record in records {
-                let new = || Consumed { member: member.group_metadata().clone(), offsets: BTreeMap::new() };
-                let offsets = &mut self.consumed.get_or_insert_with(new).offsets;
+                let offsets = &mut self.consumed.get_or_insert_with(|| Consumed::new(member)).offsets;
                 let range = offsets.entry((record.topic.clone(), record.partition)).or_insert(record.offset..0);
                 range.end = record.offset.saturating_add(1);
                 self.is_rewound = false;

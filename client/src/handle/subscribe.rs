@@ -15,7 +15,7 @@ use crate::{
     Error, OffsetReset, Result, Start, Subscription,
     admin::take_topic,
     consumer::{Consumer, ConsumerConfig},
-    group::{CommitMode, GroupConfig, GroupConsumer},
+    group::{CommitMode, CustomAssignor, GroupConfig, GroupConsumer},
 };
 
 /// A consumer that restarts after a crash waits this long to get its partitions back. Kafka's default is 45 s.
@@ -122,6 +122,11 @@ impl Subscribe {
     /// The partitions are reassigned if the application requests no records for this long. Default: five minutes.
     pub fn processing_time_max(self, time: Duration) -> Self {
         self.of_group("processing_time_max", |config| config.processing_time_max = time)
+    }
+
+    /// Assigns the group's partitions by a strategy of the application, which all members must use.
+    pub fn assignor(self, assignor: impl CustomAssignor) -> Self {
+        self.of_group("assignor", |config| config.custom_assignor = Some(Arc::new(assignor)))
     }
 
     /// Changes any setting of the membership, such as the assignors.

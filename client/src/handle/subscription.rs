@@ -18,9 +18,9 @@ use kauri_protocol::wire::Str;
 use super::reader::{ReaderTask, Source};
 use crate::{
     Error, Rebalance, Record, Result, Start,
-    consumer::Consumer,
+    consumer::{Consumer, Head, Read},
     driver::{Budget, Owner},
-    group::{CommitId, CommitMode, GroupConsumer},
+    group::{CommitId, CommitMode, CommittedOffset, GroupConsumer},
     io::Now,
     offsets::OffsetAt,
 };
@@ -123,6 +123,44 @@ impl Subscription {
         poll_fn(|context| self.poll_take(context, next)).await.ok_or(Error::Closed)?
     }
 
+    /// Takes the next record of one partition without waiting, for applications that choose the order of partitions.
+    ///
+    /// A partition that had no record is fetched even while the records of others fill the prefetch buffer. Call
+    /// [`Subscription::changed`] regularly: it reports errors, and until it has reported a rebalance every partition is
+    /// [`Head::Pending`]. So is a partition that is not assigned.
+    pub fn take_from(&mut self, topic: &Str, partition: i32) -> Head {
+        self.read(topic, partition, Read::Take)
+    }
+
+    /// As [`Subscription::take_from`], but the record stays the next one.
+    pub fn peek_from(&self, topic: &Str, partition: i32) -> Head {
+        self.read(topic, partition, Read::Peek)
+    }
+
+    /// Waits for a rebalance, which it returns, or until [`Subscription::take_from`] may have another answer for a partition
+    /// that had no record. The records taken so far count as processed once this is polled.
+    ///
+    /// # Errors
+    /// The errors of the stream, and [`Error::Closed`] if it has ended.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a future that is dropped has taken no event.
+    pub async fn changed(&mut self) -> Result<Option<Rebalance>> {
+        let next = |task: &mut ReaderTask| {
+            task.next_rebalance().map(Some).or_else(|| task.consumer().take_news().then_some(None))
+        };
+        poll_fn(|context| self.poll_take(context, next)).await.ok_or(Error::Closed)?
+    }
+
+    /// Returns to the committed offsets in all partitions, and reports them as [`Rebalance::Assigned`] again. An
+    /// aborted transaction does this only for its own partitions. Without a group it does nothing.
+    pub fn rewind(&mut self) {
+        self.task.with(|state| {
+            state.machine.rewind();
+            state.wake_driver();
+        });
+    }
+
     /// Commits all records that were handed out, including the last one.
     ///
     /// # Errors
@@ -190,6 +228,14 @@ impl Subscription {
     /// The offset that the group is known to have committed for an assigned partition.
     pub fn committed(&self, topic: &str, partition: i32) -> Option<i64> {
         self.task.with(|state| state.machine.member()?.committed(topic, partition))
+    }
+
+    /// What the group had committed when the partition was last assigned; `None` if it had nothing. Fails if the
+    /// partition is not assigned.
+    pub fn assigned_at(&self, topic: &str, partition: i32) -> Result<Option<CommittedOffset>> {
+        let place = (Str::from(topic), partition);
+        let committed = self.task.with(|state| Some(state.machine.member()?.started_at(&place)?.cloned()));
+        committed.ok_or(Error::NotAssigned { topic: place.0, partition })
     }
 
     /// The total lag of the assigned partitions, in offsets, as of the last fetches. `None` while no partition is
@@ -273,6 +319,19 @@ impl Subscription {
         let shared = Arc::clone(&self.task);
         drop(self);
         shared.wait_for(|state| state.has_ended.then_some(())).await;
+    }
+
+    fn read(&self, topic: &Str, partition: i32, read: Read) -> Head {
+        self.task.with(|state| {
+            if !state.is_open() {
+                return Head::Pending;
+            }
+            let head = state.machine.read(&(topic.clone(), partition), read);
+            if state.machine.wants_poll() {
+                state.wake_driver();
+            }
+            head
+        })
     }
 
     fn poll_take<T>(

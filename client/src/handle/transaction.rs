@@ -5,11 +5,14 @@
 //! record. Lock order: the producer first, then the subscription.
 
 use std::{
+    collections::BTreeMap,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
+
+use kauri_protocol::wire::Str;
 
 use super::{
     BoxFuture,
@@ -19,8 +22,9 @@ use super::{
     record::record_methods,
 };
 use crate::{
-    Error, NewRecord, Result, Subscription,
+    Delivered, Error, NewRecord, Result, Subscription,
     driver::{Machine, Owner, Shared, State},
+    group::CommittedOffset,
     io::{Effects, Input, Monotonic, Now, earliest},
     producer::{SendError, TransactionConfig, TransactionError, TransactionalProducer},
 };
@@ -58,6 +62,7 @@ impl StartTransactions {
         let task = client.drivers.start(TransactionTask {
             producer: TransactionalProducer::new(client.settings.cluster.clone(), config),
             ending: None,
+            written: BTreeMap::new(),
             is_repeated: false,
             closes_until: None,
             is_given_up: false,
@@ -154,7 +159,10 @@ impl Transactions {
                     .transpose(),
             })
             .await?;
-        self.task.with(|state| state.machine.is_repeated = false);
+        self.task.with(|state| {
+            state.machine.is_repeated = false;
+            state.machine.written.clear();
+        });
         Ok(Transaction { task: &self.task, reader: None, has_records: false, commits: false })
     }
 
@@ -208,6 +216,17 @@ impl Transactions {
     pub async fn last_result(&mut self) -> Result<()> {
         self.task.wait_for(result).await
     }
+
+    /// The offset of the last record that the last transaction wrote to a partition, if it has committed.
+    ///
+    /// `None` if it wrote none there. The offset may be too low or missing if the broker has recognised a repeated
+    /// batch without knowing its offset any more.
+    pub fn last_offset(&self, topic: &str, partition: i32) -> Option<i64> {
+        self.task.with(|state| {
+            let has_committed = state.machine.producer.ended() == Some(&Ok(()));
+            state.machine.written.get(&(topic.into(), partition)).copied().filter(|_| has_committed)
+        })
+    }
 }
 
 impl<'t> Transaction<'t> {
@@ -215,6 +234,22 @@ impl<'t> Transaction<'t> {
     pub fn send<'a>(&'a mut self, topic: &'a str, value: impl Into<NewRecord<'a>>) -> TransactionSending<'a> {
         self.has_records = true;
         TransactionSending { task: self.task, topic, record: Some(value.into()) }
+    }
+
+    /// Commits the subscription's position in a partition with this metadata, even if no record was taken from it.
+    ///
+    /// The group refuses the offsets of a member that it has replaced. So this also fences output that no input record
+    /// has caused, such as a timer's. [`Subscription::assigned_at`] returns the metadata to the partition's next owner.
+    /// Brokers allow 4 KiB by default.
+    ///
+    /// # Errors
+    /// [`Error::NotAssigned`] if the partition was lost or has no position yet: abort the transaction.
+    /// [`Error::Config`] if the transaction was not begun by [`Transactions::begin_with`].
+    pub fn add_offset(&mut self, topic: &str, partition: i32, metadata: &str) -> Result<()> {
+        let alone = || Error::Config("only a transaction of `begin_with` commits offsets".to_owned());
+        let reader = self.reader.as_ref().ok_or_else(alone)?;
+        let is_added = reader.with(|state| state.machine.add_offset((topic.into(), partition), metadata.into()));
+        is_added.then_some(()).ok_or_else(|| Error::NotAssigned { topic: topic.into(), partition })
     }
 
     /// Commits, after all records are acknowledged.
@@ -254,8 +289,10 @@ impl Drop for Transaction<'_> {
             }
             if self.commits && !task.is_repeated {
                 for consumed in ending.consumed.iter() {
-                    for ((topic, partition), offsets) in &consumed.offsets {
-                        task.producer.add_offset(now, &consumed.member, topic, *partition, offsets.end);
+                    for (place, offsets) in &consumed.offsets {
+                        let metadata = consumed.metadata.get(place).cloned().unwrap_or_default();
+                        let offset = CommittedOffset { offset: offsets.end, metadata };
+                        task.producer.add_offset(now, &consumed.member, &place.0, place.1, offset);
                     }
                 }
                 task.producer.commit(now);
@@ -329,6 +366,8 @@ struct Ending {
 struct TransactionTask {
     producer: TransactionalProducer,
     ending: Option<Ending>,
+    /// The highest offset that the open or last transaction wrote to each partition.
+    written: BTreeMap<(Str, i32), i64>,
     /// The last commit was refused: after an abort, the application resent its output without rereading the input.
     is_repeated: bool,
     closes_until: Option<Monotonic>,
@@ -361,9 +400,13 @@ impl Machine for TransactionTask {
 
     fn poll(&mut self, now: Now, effects: &mut Effects) {
         self.producer.poll(now, effects);
-        // Results are only counted, because the commit reports any failure.
+        // Failures are only counted, because the commit reports them.
         while let Some((_, result)) = self.producer.next_result() {
             if result.is_ok() { &self.counters.records_acknowledged } else { &self.counters.records_failed }.add(1);
+            if let Ok(Delivered { topic, partition, offset: Some(offset), .. }) = result {
+                let last = self.written.entry((topic, partition)).or_default();
+                *last = offset.max(*last);
+            }
         }
         if !self.producer.is_in_transaction() {
             self.settle();

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     cluster::{CallError, CallId, ClusterConfig},
     connection::SendError as CallSendError,
-    group::{Coordinator, GroupError, GroupMetadata},
+    group::{CommittedOffset, Coordinator, GroupError, GroupMetadata},
     io::{Effects, Input, Monotonic, Now, milliseconds},
 };
 
@@ -108,7 +108,7 @@ enum Stage {
 #[derive(Debug)]
 struct GroupOffsets {
     member: GroupMetadata,
-    offsets: BTreeMap<Str, BTreeMap<i32, i64>>,
+    offsets: BTreeMap<Str, BTreeMap<i32, CommittedOffset>>,
 }
 
 /// A transactional producer without I/O. Drive it like a [`Producer`].
@@ -181,7 +181,14 @@ impl TransactionalProducer {
 
     /// Commits `offset`, that of the next record to be processed, with the open transaction. The transaction aborts if
     /// the group has rebalanced since the first such call: another member may have processed the same records.
-    pub fn add_offset(&mut self, now: Now, member: &GroupMetadata, topic: &Str, partition: i32, offset: i64) {
+    pub fn add_offset(
+        &mut self,
+        now: Now,
+        member: &GroupMetadata,
+        topic: &Str,
+        partition: i32,
+        offset: CommittedOffset,
+    ) {
         if matches!(self.stage, Stage::Open) {
             let new = || GroupOffsets { member: member.clone(), offsets: BTreeMap::new() };
             let group = self.offsets.entry(member.group.clone()).or_insert_with(new);
@@ -405,9 +412,10 @@ impl TransactionalProducer {
 impl GroupOffsets {
     /// The request, without the producer's fields.
     fn request(&self) -> TxnOffsetCommitRequest {
-        let partition = |(&partition_index, &committed_offset)| TxnOffsetCommitRequestPartition {
+        let partition = |(&partition_index, committed): (_, &CommittedOffset)| TxnOffsetCommitRequestPartition {
             partition_index,
-            committed_offset,
+            committed_offset: committed.offset,
+            committed_metadata: Some(committed.metadata.clone()),
             ..Default::default()
         };
         let topics = self.offsets.iter().map(|(name, offsets)| TxnOffsetCommitRequestTopic {

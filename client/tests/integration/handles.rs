@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, future::try_join_all};
 use kauri_client::{
-    Builder, Client, Error, ErrorKind, Event, NewRecord, OffsetReset, Payload, Rebalance, Start, Subscription,
+    Builder, Client, Error, ErrorKind, Event, Head, NewRecord, OffsetReset, Payload, Rebalance, Start, Subscription,
 };
 use kauri_protocol::{messages::Request, records::Compression};
 
@@ -552,6 +552,72 @@ fn a_stream_that_is_always_ready_lets_other_tasks_run() {
         let mut records = stage.connect(|builder| builder).await.subscribe("t").await.unwrap();
         stage.sleep(SECOND).await;
         assert!((100..200).contains(&std::iter::from_fn(|| records.next().now_or_never()).count()));
+    });
+}
+
+/// The offset of the next record of one partition, or `None` at its end.
+async fn take(records: &mut Subscription, partition: i32) -> Option<i64> {
+    let topic = "t".into();
+    loop {
+        let peeked = records.peek_from(&topic, partition);
+        assert_eq!(records.take_from(&topic, partition), peeked);
+        match peeked {
+            Head::Record(record) => return Some(record.offset),
+            Head::End => return None,
+            Head::Pending => drop(records.changed().await.unwrap()),
+        }
+    }
+}
+
+#[test]
+fn one_partition_is_read_to_its_end_while_another_fills_the_prefetch_buffer() {
+    run(world(500), async |stage| {
+        let small =
+            |builder: Builder| builder.consumer_config(|it| (it.prefetch_bytes, it.partition_bytes) = (300, 2000));
+        let mut records = stage.connect(small).await.subscribe("t").group("g").await.unwrap();
+        assert_eq!(take(&mut records, 0).await, Some(0));
+        for offset in (0..500).map(Some).chain([None]) {
+            assert_eq!(stage.timeout(5 * SECOND, take(&mut records, 1)).await, Some(offset));
+        }
+        assert_eq!(stage.timeout(5 * SECOND, records.changed()).await, None);
+        fill(&mut stage.world(), 1, 1, 1);
+        assert_eq!(stage.timeout(5 * SECOND, records.changed()).await, Some(Ok(None)));
+        assert_eq!(take(&mut records, 1).await, Some(500));
+        let next = records.next().await.unwrap().unwrap();
+        assert_eq!((next.partition, next.offset), (0, 1), "both ways of reading share the position");
+    });
+}
+
+#[test]
+fn taking_from_one_partition_never_skips_a_rebalance() {
+    run(world(10), async |stage| {
+        let (_kauri, mut records) = member(stage).await;
+        assert_eq!(take(&mut records, 0).await, Some(0));
+        revoke_partition_1(stage).await;
+        assert_eq!(records.take_from(&"t".into(), 0), Head::Pending);
+        assert_eq!(records.changed().await, Ok(Some(Rebalance::Revoking(places("t1")))));
+        assert_eq!(take(&mut records, 0).await, Some(1));
+    });
+}
+
+#[test]
+fn rewinding_returns_every_partition_to_its_commit_and_reports_it_once() {
+    run(world(10), async |stage| {
+        let kauri = stage.connect(|builder| builder).await;
+        stage.world().brokers.group.as_mut().unwrap().committed.insert(("t".into(), 0), 3);
+        let mut records = kauri.subscribe("t").group("g").transactional().await.unwrap();
+        for _ in 0..2 {
+            assert_eq!((take(&mut records, 0).await, take(&mut records, 1).await), (Some(3), Some(0)));
+            records.rewind();
+            stage.sleep(SECOND).await;
+            records.rewind();
+            assert_eq!(records.assigned_at("t", 0).unwrap_err().kind(), ErrorKind::NotAssigned);
+            stage.sleep(SECOND).await;
+            assert_eq!(records.changed().await, Ok(Some(Rebalance::Assigned(places("t0 t1")))));
+            assert_eq!(stage.timeout(SECOND, records.changed()).await, None);
+            assert_eq!(records.assigned_at("t", 0).unwrap().map(|committed| committed.offset), Some(3));
+            assert_eq!(records.assigned_at("t", 1), Ok(None));
+        }
     });
 }
 

@@ -10,8 +10,10 @@ mod sticky;
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    fmt,
 };
 
+use bytes::Bytes;
 use kauri_protocol::wire::Str;
 
 use super::protocol::{Subscription, TopicPartition, decode_sticky};
@@ -48,27 +50,50 @@ impl Assignor {
     }
 }
 
+/// An assignment strategy of the application; see [`Subscribe::assignor`](crate::Subscribe::assignor).
+///
+/// It is cooperative (KIP-429): a partition that moves is withheld until its owner has revoked it, and the group then
+/// rebalances again. The methods run while the subscription is locked, so they must be quick and must not use it.
+pub trait CustomAssignor: fmt::Debug + Send + Sync + 'static {
+    /// The protocol name, which all members of the group must share.
+    fn name(&self) -> Str;
+
+    /// The bytes that this member sends whenever it joins. The leader gets them as [`Member::user_data`].
+    fn user_data(&self) -> Bytes {
+        Bytes::new()
+    }
+
+    /// Runs on the group's leader. `partitions` has the partition count of each subscribed topic that exists.
+    ///
+    /// Returns the owner of each partition as an index into `members`. A partition is not read if it is left out, or
+    /// if its owner does not exist or does not subscribe to its topic.
+    fn assign(&self, members: &[Member], partitions: &BTreeMap<Str, i32>) -> BTreeMap<(Str, i32), usize>;
+}
+
 /// A member as the leader sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Member {
-    pub(super) id: Str,
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Member {
+    pub id: Str,
     /// Set for a static member.
-    pub(super) instance_id: Option<Str>,
-    pub(super) topics: BTreeSet<Str>,
+    pub instance_id: Option<Str>,
+    pub topics: BTreeSet<Str>,
     /// The member's current or previous assignment, from `generation`.
-    pub(super) owned: BTreeSet<TopicPartition>,
-    pub(super) generation: i32,
+    pub owned: BTreeSet<(Str, i32)>,
+    pub generation: i32,
+    /// See [`CustomAssignor::user_data`]. It comes from another process, and may be malformed.
+    pub user_data: Bytes,
 }
 
 impl Member {
     pub(super) fn new(assignor: Assignor, id: Str, instance_id: Option<Str>, subscription: Subscription) -> Self {
         let Subscription { topics, user_data, owned, generation } = subscription;
+        let user_data = user_data.unwrap_or_default();
         let (owned, generation) = match assignor {
             // If the user data is malformed, treat the member as having had no partitions.
-            Assignor::Sticky => user_data.and_then(|data| decode_sticky(data).ok()).unwrap_or((BTreeSet::new(), -1)),
+            Assignor::Sticky => decode_sticky(user_data.clone()).unwrap_or((BTreeSet::new(), -1)),
             Assignor::Range | Assignor::RoundRobin | Assignor::CooperativeSticky => (owned, generation),
         };
-        Self { id, instance_id, topics, owned, generation }
+        Self { id, instance_id, topics, owned, generation, user_data }
     }
 }
 
@@ -91,6 +116,25 @@ pub(super) fn assign(
     if assignor.is_cooperative() {
         withhold_owned_partitions(&members, &mut shares);
     }
+    members.into_iter().map(|member| member.id).zip(shares).collect()
+}
+
+/// As [`assign`], with an assignor of the application.
+pub(super) fn assign_custom(
+    assignor: &dyn CustomAssignor,
+    mut members: Vec<Member>,
+    partitions: &BTreeMap<Str, i32>,
+) -> BTreeMap<Str, BTreeSet<TopicPartition>> {
+    members.sort_by(|a, b| a.id.cmp(&b.id));
+    let owners = assignor.assign(&members, partitions);
+    let mut shares = vec![BTreeSet::new(); members.len()];
+    for place in partitions.iter().flat_map(places) {
+        let reads = |owner: &&usize| members.get(**owner).is_some_and(|member| member.topics.contains(&place.0));
+        if let Some(owner) = owners.get(&place).filter(reads) {
+            shares[*owner].insert(place);
+        }
+    }
+    withhold_owned_partitions(&members, &mut shares);
     members.into_iter().map(|member| member.id).zip(shares).collect()
 }
 

@@ -8,13 +8,8 @@ use super::*;
 fn members(members: &[&str]) -> Vec<Member> {
     let member = |text: &&str| {
         let (id, topics) = text.split_once(':').unwrap();
-        Member {
-            id: id.into(),
-            instance_id: None,
-            topics: topics.split_whitespace().map(Str::from).collect(),
-            owned: BTreeSet::new(),
-            generation: -1,
-        }
+        let topics = topics.split_whitespace().map(Str::from).collect();
+        Member { id: id.into(), topics, generation: -1, ..Member::default() }
     };
     members.iter().map(member).collect()
 }
@@ -39,6 +34,26 @@ fn next(mut members: Vec<Member>, shares: &BTreeMap<Str, BTreeSet<TopicPartition
         member.generation = generation;
     }
     members
+}
+
+#[test]
+fn a_custom_assignment_is_cooperative_and_its_mistakes_assign_nothing() {
+    #[derive(Debug)]
+    struct ByNumber;
+    impl CustomAssignor for ByNumber {
+        fn name(&self) -> Str {
+            "by-number".into()
+        }
+
+        fn assign(&self, _: &[Member], _: &BTreeMap<Str, i32>) -> BTreeMap<TopicPartition, usize> {
+            let all = topics(&[("t", 3), ("u", 2), ("missing", 1)]);
+            all.iter().flat_map(places).map(|place| (place.clone(), place.1 as usize)).collect()
+        }
+    }
+    let (mut group, all) = (members(&["b: t", "a: t u missing"]), topics(&[("t", 3), ("u", 2)]));
+    assert_eq!(text(&assign_custom(&ByNumber, group.clone(), &all)), "a: t0 u0 | b: t1");
+    group[0].owned.insert(("t".into(), 0));
+    assert_eq!(text(&assign_custom(&ByNumber, group, &all)), "a: u0 | b: t1");
 }
 
 #[test]
@@ -135,10 +150,10 @@ fn any_group() -> impl Strategy<Value = (Vec<Member>, BTreeMap<Str, i32>)> {
         for (index, (topics, owned, generation)) in drawn.into_iter().enumerate() {
             members.push(Member {
                 id: format!("m{index}").into(),
-                instance_id: None,
                 topics: topics.into_iter().map(|topic| names[topic].into()).collect(),
                 owned: owned.into_iter().map(|(topic, partition)| (names[topic].into(), partition)).collect(),
                 generation,
+                ..Member::default()
             });
         }
         (members, names.iter().map(|name| Str::from(*name)).zip(counts).collect())
@@ -199,7 +214,7 @@ proptest! {
         members.iter_mut().for_each(|member| member.owned.clear());
         let mut shares = assign(Assignor::CooperativeSticky, members.clone(), &partitions);
         members = next(members, &shares, 1);
-        members.push(Member { id: "new".into(), instance_id: None, topics: partitions.keys().cloned().collect(), owned: BTreeSet::new(), generation: -1 });
+        members.push(Member { id: "new".into(), topics: partitions.keys().cloned().collect(), generation: -1, ..Member::default() });
         for generation in 2.. {
             prop_assert!(generation < 5, "still moving");
             let more = assign(Assignor::CooperativeSticky, members.clone(), &partitions);
