@@ -8,7 +8,7 @@
 pub mod cluster;
 pub mod kafka;
 pub mod polling;
-mod process;
+pub mod process;
 pub mod rate;
 pub mod scenario;
 pub mod tables;

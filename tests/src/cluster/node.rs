@@ -132,24 +132,17 @@ impl Node {
 
     /// The most memory the process ever had resident (VmHWM).
     pub fn peak_memory_bytes(&self) -> u64 {
-        self.memory("VmHWM")
+        self.process().memory_bytes("VmHWM")
     }
 
     /// The memory the process has resident (VmRSS).
     pub fn memory_bytes(&self) -> u64 {
-        self.memory("VmRSS")
+        self.process().memory_bytes("VmRSS")
     }
 
     /// The processor time that the process has used, of all its threads.
     pub fn processor_time(&self) -> Duration {
-        let text = fs::read_to_string(format!("/proc/{}/stat", self.pid())).expect("a running process has counters");
-        // Skip the program name, which may contain any character and ends at the last parenthesis; see proc(5).
-        let (_, fields) = text.rsplit_once(") ").expect("the kernel puts the name in parentheses");
-        let ticks = |number: usize| -> u64 {
-            let field = fields.split(' ').nth(number - 3).expect("the kernel tells it of every process");
-            field.parse().expect("a counter is a number")
-        };
-        Duration::from_secs(ticks(14) + ticks(15)) / rustix::param::clock_ticks_per_second() as u32
+        self.process().processor_time()
     }
 
     pub fn connect(&self) -> Connection {
@@ -179,19 +172,6 @@ impl Node {
 
     fn process(&self) -> &Process {
         self.process.as_ref().expect("the node runs")
-    }
-
-    fn memory(&self, name: &str) -> u64 {
-        let text = self.status(name);
-        let kibibytes = text.strip_suffix("kB").expect("the kernel counts in kB").trim();
-        kibibytes.parse::<u64>().expect("an amount of memory is a number") << 10
-    }
-
-    fn status(&self, name: &str) -> String {
-        let status =
-            fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("a running process has a status");
-        let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        line.expect("the kernel tells it of every process").trim().to_owned()
     }
 }
 
