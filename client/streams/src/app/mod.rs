@@ -1,0 +1,236 @@
+//! An application on a cluster: its settings, its start, and the handle of a running instance.
+//!
+//! Invariant: workers start only after the topology, the topics and the state directory have passed their checks.
+
+mod assignor;
+mod instance;
+mod layout;
+mod restore;
+mod worker;
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use kauri_client::{Client, ErrorCode, ErrorKind};
+use tokio::{sync::Mutex, task::JoinSet};
+
+use self::{instance::Instance, layout::Layout};
+use crate::{
+    Codec, Error, Metrics, Result, Storage, Store, Topology, View, record::milliseconds, store::Memory, topology::Graph,
+};
+
+/// How long [`Running::close`] waits for the cluster.
+const CLOSE_MAX: Duration = Duration::from_secs(30);
+
+/// A topology with a name and settings. All instances with the same name share the work.
+///
+/// The name is that of the consumer group, and the prefix of the transactional ids and the internal topics.
+#[must_use = "nothing runs until `run` or `start` is awaited"]
+pub struct App {
+    graph: Result<Arc<Graph>>,
+    open_storage: OpenStorage,
+    settings: Settings,
+}
+
+/// Gets the application's name.
+type OpenStorage = Box<dyn FnOnce(&str) -> Result<Arc<dyn Storage>> + Send + Sync>;
+
+#[derive(Clone, Copy, Debug)]
+struct Settings {
+    workers: usize,
+    commit_interval: Duration,
+    transaction_timeout: Duration,
+    session_timeout: Duration,
+    /// In milliseconds.
+    idle_after: Option<i64>,
+}
+
+impl App {
+    /// Builds the topology. Its mistakes are reported by [`App::start`].
+    pub fn new(name: &str, topology: impl FnOnce(&Topology)) -> Self {
+        Self {
+            graph: Topology::build(name, topology).map(Arc::new),
+            open_storage: Box::new(|_| Ok(Arc::new(Memory::default()))),
+            settings: Settings {
+                workers: 1,
+                commit_interval: Duration::from_millis(100),
+                transaction_timeout: Duration::from_secs(10),
+                session_timeout: Duration::from_secs(10),
+                idle_after: None,
+            },
+        }
+    }
+
+    /// Keeps state on disk, in a subdirectory with the application's name. Each instance needs its own directory.
+    ///
+    /// A restart then reads only the end of each changelog. The directory is a cache: if it is lost or damaged, it is
+    /// rebuilt. Without one, state is in memory. Needs the feature `disk`, which is a default.
+    #[cfg(feature = "disk")]
+    pub fn state_directory(self, directory: impl Into<std::path::PathBuf>) -> Self {
+        let directory = directory.into();
+        let open = move |name: &str| Ok(Arc::new(crate::store::disk::Disk::open(&directory.join(name))?) as _);
+        Self { open_storage: Box::new(open), ..self }
+    }
+
+    /// Keeps state in a storage of your own, as a simulation does.
+    pub fn storage(self, storage: impl Storage) -> Self {
+        Self { open_storage: Box::new(|_| Ok(Arc::new(storage))), ..self }
+    }
+
+    /// How many tokio tasks process records, each as a member of the group. Default: 1.
+    pub fn workers(mut self, count: usize) -> Self {
+        self.settings.workers = count;
+        self
+    }
+
+    /// How long a transaction gathers work. Output is visible only after its commit. Default: 100 ms.
+    pub fn commit_interval(mut self, interval: Duration) -> Self {
+        self.settings.commit_interval = interval;
+        self
+    }
+
+    /// A longer transaction aborts, and its work is repeated. After a crash, readers of the output wait this long at
+    /// most. Default: 10 s.
+    pub fn transaction_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.transaction_timeout = timeout;
+        self
+    }
+
+    /// How long the tasks of a crashed instance wait before they move. Default: 10 s; brokers require at least 6 s.
+    pub fn session_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.session_timeout = timeout;
+        self
+    }
+
+    /// Lets windows close without further input.
+    ///
+    /// When all inputs of a task have been read to their ends and silent for this long, its stream times advance by the
+    /// length of the silence, and then with the clock. Records that arrive afterwards may be late. By default only
+    /// records advance stream time.
+    pub fn idle_after(mut self, silence: Duration) -> Self {
+        self.settings.idle_after = Some(milliseconds(silence));
+        self
+    }
+
+    /// Runs an instance until it fails. See [`App::start`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the instance and aborts its open transactions, which loses nothing.
+    pub async fn run(self, kauri: &Client) -> Result<()> {
+        self.run_until(kauri, std::future::pending::<()>()).await
+    }
+
+    /// As [`App::run`], and [closes](Running::close) the instance when `stop` ends, such as `tokio::signal::ctrl_c()`.
+    pub async fn run_until(self, kauri: &Client, stop: impl Future) -> Result<()> {
+        let running = self.start(kauri).await?;
+        tokio::select! {
+            error = running.failed() => return Err(error),
+            _ = stop => {}
+        }
+        running.close().await
+    }
+
+    /// Checks the topics, creates the internal ones, and starts the workers on the current tokio runtime.
+    ///
+    /// # Errors
+    /// [`Error::Config`] for a wrong topology or setting, [`Error::Topics`] if an input is missing or the topics do not
+    /// fit, [`Error::Storage`] if the state directory cannot be used, and [`Error::Client`] if the cluster refuses.
+    pub async fn start(self, kauri: &Client) -> Result<Running> {
+        let Self { graph, open_storage, settings } = self;
+        let graph = graph?;
+        if settings.workers == 0 {
+            return Err(Error::Config("`workers` is zero; use one or more".to_owned()));
+        }
+        if settings.commit_interval > settings.transaction_timeout / 2 {
+            return Err(Error::Config("`commit_interval` may be half of `transaction_timeout` at most".to_owned()));
+        }
+        let storage = open_storage(&graph.app)?;
+        let layout = Arc::new(Layout::prepare(kauri, &graph).await?);
+        let instance = Instance::new(kauri.clone(), graph, settings, storage);
+        let mut supervisor = JoinSet::new();
+        supervisor.spawn(Arc::clone(&instance).supervise(Arc::clone(&layout)));
+        Ok(Running { instance, layout, supervisor: Mutex::new((supervisor, Ok(()))) })
+    }
+
+    /// Deletes the offsets and the internal topics of a stopped application, so that it starts again from the first
+    /// input record without state. Output topics stay. Instances discard their local state at their next start.
+    ///
+    /// # Errors
+    /// [`Error::Topics`] while an instance runs; nothing is deleted then. After any other error, call it again.
+    pub async fn reset(self, kauri: &Client) -> Result<()> {
+        let (graph, admin) = (self.graph?, kauri.admin());
+        let unless_missing = |result: kauri_client::Result<()>| match result {
+            Err(error) if error.code() == Some(ErrorCode::NonEmptyGroup) => Err(Error::Topics(format!(
+                "the application {} is running; stop all instances, and after a crash wait for the session timeout",
+                graph.app
+            ))),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(()),
+        };
+        // The group goes first, because that fails while it has members.
+        unless_missing(admin.delete_group(&graph.app).await)?;
+        for topic in graph.internal_topics() {
+            unless_missing(admin.delete_topic(topic).await)?;
+        }
+        Ok(())
+    }
+}
+
+/// A running instance. Dropping it stops the instance and aborts its open transactions, which loses nothing.
+#[must_use = "the instance stops when this is dropped"]
+pub struct Running {
+    instance: Arc<Instance>,
+    /// As of the start. The partition counts of stores cannot change later.
+    layout: Arc<Layout>,
+    /// The supervisor's task, and its result once it has ended.
+    supervisor: Mutex<(JoinSet<Result<()>>, Result<()>)>,
+}
+
+impl Running {
+    pub fn metrics(&self) -> Metrics {
+        self.instance.metrics()
+    }
+
+    /// Reads a store's committed entries. The view may outlive this handle, and then serves no partition.
+    pub fn view<K: Codec, V: Codec>(&self, store: Store<K, V>) -> View<K, V> {
+        View::new(&self.instance.local, &self.instance.graph, |subtopology| self.layout.tasks(subtopology), store)
+    }
+
+    /// Waits until the instance has stopped by itself, which only an error causes.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn failed(&self) -> Error {
+        self.join().await.expect_err("only `close` stops an instance without an error")
+    }
+
+    /// Commits the open transactions and leaves the group, so that other instances take over at once. If the cluster
+    /// does not respond for 30 seconds, the uncommitted work is left to them.
+    ///
+    /// # Errors
+    /// The error that has stopped the instance, if any.
+    pub async fn close(self) -> Result<()> {
+        self.instance.close();
+        tokio::time::timeout(CLOSE_MAX, self.join()).await.unwrap_or(Ok(()))
+    }
+
+    async fn join(&self) -> Result<()> {
+        let (supervisor, result) = &mut *self.supervisor.lock().await;
+        if let Some(ended) = supervisor.join_next().await {
+            *result = instance::joined(ended);
+        }
+        result.clone()
+    }
+}
+
+impl fmt::Debug for App {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.graph.as_ref().map(|graph| &graph.app);
+        f.debug_struct("App").field("name", &name).field("settings", &self.settings).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Running {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Running").field("name", &self.instance.graph.app).finish_non_exhaustive()
+    }
+}

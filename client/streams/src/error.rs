@@ -1,0 +1,58 @@
+//! The error type of the crate.
+
+use std::fmt;
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Any error of a codec, a storage or a function of the application.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Why an application did not start or has stopped. Failed brokers and rebalances are no errors: workers retry.
+///
+/// `Debug` prints the message, because that is what `main` and `unwrap` show.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The topology or a setting is wrong.
+    #[error("{0}")]
+    Config(String),
+    /// The topics or the consumer group in the cluster do not fit the topology.
+    #[error("{0}")]
+    Topics(String),
+    /// An input record is malformed, or its processing has failed. Nothing of it has taken effect, and the next start
+    /// reads it again.
+    #[error("cannot process offset {offset} in partition {partition} of topic {topic}: {reason}")]
+    Record { topic: String, partition: i32, offset: i64, reason: String },
+    /// A function or a codec has failed outside of a record's processing, as in a timer or a view.
+    #[error("{0}")]
+    Function(String),
+    /// The local state cannot be read or written.
+    #[error("{0}")]
+    Storage(String),
+    /// The key belongs to a partition that another instance has, or that this one is still restoring.
+    #[error("the key is in partition {partition}, which this instance does not serve now; ask another, or try again")]
+    NotHere { partition: i32 },
+    #[error(transparent)]
+    Client(#[from] kauri_client::Error),
+}
+
+impl Error {
+    /// Keeps an error of this crate that the application has passed on with `?`.
+    pub(crate) fn of_function(error: BoxError) -> Self {
+        error.downcast().map_or_else(|other| Self::Function(other.to_string()), |own| *own)
+    }
+
+    pub(crate) fn of_storage(error: BoxError) -> Self {
+        Self::Storage(format!("the local state cannot be used: {error}; check the disk and its free space"))
+    }
+
+    pub(crate) fn is_retriable(&self) -> bool {
+        matches!(self, Self::Client(error) if error.is_retriable())
+    }
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

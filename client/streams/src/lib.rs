@@ -1,0 +1,94 @@
+//! Counts, windows and joins topics of Kauri or Apache Kafka 4, exactly once. More instances share the work, and state
+//! survives them.
+//!
+//! ```
+//! use kauri_streams::{App, MINUTE, Store, TestDriver, Topic, Topology, Tumbling, Windowed};
+//!
+//! const CLICKS: Topic<String, String> = Topic::new("clicks");
+//! const COUNTS: Topic<Windowed<String>, u64> = Topic::new("click-counts");
+//! const COUNTED: Store<Windowed<String>, u64> = Store::new("counted");
+//!
+//! fn clicks(t: &Topology) {
+//!     t.stream(CLICKS).window(Tumbling::of(MINUTE)).count(COUNTED).updates().to(COUNTS);
+//! }
+//!
+//! // In production:
+//! async fn run(kauri: &kauri_client::Client) -> kauri_streams::Result<()> {
+//!     App::new("site", clicks).run(kauri).await
+//! }
+//!
+//! // In a test, without a broker or a runtime:
+//! let mut test = TestDriver::new(clicks);
+//! test.at(1_000).send(CLICKS, "ann", "/home");
+//! assert_eq!(test.receive(COUNTS)[0].value, 1);
+//! ```
+//!
+//! | To | Start at |
+//! |---|---|
+//! | declare topics, stores and formats | [`Topic`], [`Store`], [`Codec`] |
+//! | transform, repartition, aggregate | [`Topology`], [`Stream`] |
+//! | aggregate by time | [`Stream::window`] |
+//! | keep the latest value of each key | [`Table`] |
+//! | join | [`Stream::join`], [`Stream::join_within`], [`Table::join`] |
+//! | write any other logic, with state and timers | [`Stream::process`] |
+//! | run, observe and query | [`App`], [`Running`], [`View`] |
+//! | test | [`TestDriver`] |
+//!
+//! # Guarantee
+//!
+//! Output, state and input offsets commit in one transaction, so each record takes effect once for `read_committed`
+//! consumers. A function may be *called* more than once for a record. Keep functions free of side effects.
+//!
+//! The guide is `docs/guide/streams.md` in Kauri's repository. The crate emits `tracing` events: tasks that start at
+//! `INFO`, and skipped records and rebuilt state at `WARN`.
+#![forbid(unsafe_code)]
+
+// What users declare.
+mod codec;
+mod error;
+mod record;
+mod topic;
+
+// The graph, and the synchronous code that runs it.
+mod operator;
+mod store;
+mod task;
+mod topology;
+
+// The two ways to run tasks, and what both report.
+mod app;
+mod metrics;
+mod test_driver;
+mod view;
+
+#[doc(hidden)]
+pub mod planted;
+
+use std::time::Duration;
+
+pub use kauri_client::Bytes;
+
+pub use self::{
+    app::{App, Running},
+    codec::{Codec, Json},
+    error::{BoxError, Error, Result},
+    metrics::Metrics,
+    operator::{
+        join::Within,
+        process::{Context, Process, Timer},
+        stream::{Partitioned, Rekeyed, Stream},
+        table::{Deletes, GroupedTable, NoDeletes, Table},
+        window::{Hopping, Session, TimeWindows, Tumbling, Windowed, WindowedStream, Windows},
+    },
+    record::{Headers, Record},
+    store::{Entry, Storage, Write},
+    test_driver::{IntoItem, TestDriver},
+    topic::{Store, Topic},
+    topology::Topology,
+    view::View,
+};
+
+pub const SECOND: Duration = Duration::from_secs(1);
+pub const MINUTE: Duration = Duration::from_secs(60);
+pub const HOUR: Duration = Duration::from_secs(60 * 60);
+pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -1,0 +1,53 @@
+//! The numbers that an instance reports.
+
+/// The state of one instance. Records are counted when their transaction commits, so none is counted twice. Counters
+/// start at zero with the instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// Records read from input and repartition topics.
+    pub processed: u64,
+    /// Records that came too late for a window or a join.
+    pub late: u64,
+    /// Records dropped by `or_skip`, and for a null key or value.
+    pub skipped: u64,
+    /// Records of an inner stream-table join whose key was not in the table.
+    pub unmatched: u64,
+    /// Records written by `or_dead_letter`.
+    pub dead_letters: u64,
+    pub commits: u64,
+    /// Transactions whose work was repeated, as after a rebalance.
+    pub aborts: u64,
+    /// Changelog records read to restore state.
+    pub restored: u64,
+
+    /// Tasks that are processing now.
+    pub tasks: u64,
+    /// Tasks that are assigned, and are restoring or waiting to.
+    pub restoring_tasks: u64,
+    /// Offsets that the running restores have yet to read.
+    pub left_to_restore: u64,
+    /// Offsets that the assigned partitions have yet to be read; `None` until that is known.
+    pub lag: Option<u64>,
+}
+
+impl Metrics {
+    /// Adds the record counts of a task.
+    pub(crate) fn add(&mut self, counts: Counts) {
+        self.processed += counts.processed;
+        self.late += counts.late;
+        self.skipped += counts.skipped;
+        self.unmatched += counts.unmatched;
+        self.dead_letters += counts.dead_letters;
+    }
+}
+
+/// What a task has counted since its last commit; see [`Metrics`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counts {
+    pub(crate) processed: u64,
+    pub(crate) late: u64,
+    pub(crate) skipped: u64,
+    pub(crate) unmatched: u64,
+    pub(crate) dead_letters: u64,
+}

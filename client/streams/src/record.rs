@@ -1,0 +1,57 @@
+//! The record that passes between operators, and the range of its timestamp.
+
+use std::time::Duration;
+
+use kauri_client::Bytes;
+
+/// The limit of timestamps and durations in milliseconds: nine million years. Sums of a few cannot overflow.
+pub(crate) const TIME_MAX: i64 = 1 << 58;
+
+/// Names and values, in their order. A name may be repeated.
+pub type Headers = Vec<(String, Option<Bytes>)>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record<K, V> {
+    pub key: K,
+    pub value: V,
+    /// Milliseconds since 1970.
+    pub timestamp: i64,
+    pub headers: Headers,
+}
+
+/// A record as it is in a topic.
+pub(crate) type Raw = Record<Option<Bytes>, Option<Bytes>>;
+
+impl<K, V> Record<K, V> {
+    /// A record without headers.
+    pub fn new(key: K, value: V, timestamp: i64) -> Self {
+        Self { key, value, timestamp, headers: Headers::new() }
+    }
+
+    /// Replaces key and value, and keeps timestamp and headers.
+    pub(crate) fn map<L, W>(self, change: impl FnOnce(K, V) -> (L, W)) -> Record<L, W> {
+        let (key, value) = change(self.key, self.value);
+        Record { key, value, timestamp: self.timestamp, headers: self.headers }
+    }
+
+    /// Another record with this one's timestamp and headers.
+    pub(crate) fn derive<L, W>(&self, key: L, value: W) -> Record<L, W> {
+        Record { key, value, timestamp: self.timestamp, headers: self.headers.clone() }
+    }
+
+    pub(crate) fn at(self, timestamp: i64) -> Self {
+        Self { timestamp, ..self }
+    }
+}
+
+/// Whole milliseconds, and [`TIME_MAX`] at most.
+pub(crate) const fn milliseconds(duration: Duration) -> i64 {
+    if duration.as_millis() < TIME_MAX as u128 { duration.as_millis() as i64 } else { TIME_MAX }
+}
+
+pub(crate) fn check_timestamp(timestamp: i64) -> Result<i64, String> {
+    match timestamp {
+        0..=TIME_MAX => Ok(timestamp),
+        _ => Err(format!("the timestamp {timestamp} is not a time in milliseconds since 1970")),
+    }
+}

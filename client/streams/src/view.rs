@@ -1,0 +1,164 @@
+//! Reads the committed state of a store from outside of the topology.
+//!
+//! Invariant: a view reads only partitions whose tasks run in this instance, so never one that is half restored.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    ops::RangeBounds,
+    sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
+};
+
+use kauri_client::producer::partition_of_key;
+
+use crate::{
+    Codec, Error, Result, Store,
+    operator::window::KEY_START,
+    store::{EXPIRING_END, Entry, KeyRange, Storage, StorePartition},
+    task::TaskId,
+    topology::{Graph, StoreKind},
+};
+
+/// How many entries [`View::range`] reads from each partition at a time.
+const PAGE_ENTRIES: usize = 1000;
+
+/// The local state of an instance, and the tasks whose part of it is complete.
+pub(crate) struct Local {
+    /// Weak, so that a view does not keep the state directory locked after its instance has ended.
+    storage: Weak<dyn Storage>,
+    running: RwLock<BTreeSet<TaskId>>,
+}
+
+impl Local {
+    pub(crate) fn new(storage: &Arc<dyn Storage>) -> Arc<Self> {
+        Arc::new(Self { storage: Arc::downgrade(storage), running: RwLock::default() })
+    }
+
+    /// A task cannot end while the guard lives.
+    pub(crate) fn running(&self) -> RwLockReadGuard<'_, BTreeSet<TaskId>> {
+        self.running.read().expect("nothing panics while the set changes")
+    }
+
+    pub(crate) fn running_mut(&self) -> RwLockWriteGuard<'_, BTreeSet<TaskId>> {
+        self.running.write().expect("nothing panics while the set changes")
+    }
+}
+
+/// The committed entries of a store that this instance has; made by [`Running::view`](crate::Running::view).
+///
+/// It follows each commit within moments. Windows are there until they close. Clones are cheap.
+pub struct View<K, V> {
+    local: Arc<Local>,
+    store: Store<K, V>,
+    place: Result<Place>,
+}
+
+#[derive(Clone, Copy)]
+struct Place {
+    subtopology: usize,
+    partitions: i32,
+    has_windows: bool,
+}
+
+impl<K: Codec, V: Codec> View<K, V> {
+    /// `tasks` gives the number of tasks of a subtopology.
+    pub(crate) fn new(local: &Arc<Local>, graph: &Graph, tasks: impl Fn(usize) -> i32, store: Store<K, V>) -> Self {
+        let place = match graph.store(store.name()) {
+            None => Err(Error::Config(format!("the topology has no store {}", store.name()))),
+            Some(spec) if spec.kind == StoreKind::Join => {
+                Err(Error::Config(format!("the store {} belongs to a join of streams, which has no view", spec.name)))
+            }
+            Some(spec) => Ok(Place {
+                subtopology: spec.subtopology,
+                partitions: tasks(spec.subtopology),
+                has_windows: spec.kind == StoreKind::Windows,
+            }),
+        };
+        Self { local: Arc::clone(local), store, place }
+    }
+
+    /// The value of a key.
+    ///
+    /// # Errors
+    /// [`Error::NotHere`] if this instance lacks the key and does not serve its partition. That partition is right if
+    /// the input was partitioned by the same key bytes, as Kafka's Java client and Kauri's SDK do it.
+    pub fn get(&self, key: &K::Item) -> Result<Option<V::Item>> {
+        let (place, key) = (self.place.clone()?, self.store.encode_key(key)?);
+        let record_key = if place.has_windows { key.get(KEY_START..).unwrap_or_default() } else { &key };
+        let home = partition_of_key(record_key, place.partitions);
+        let running = self.local.running();
+        let is_served =
+            |partition: &i32| running.contains(&TaskId { partition: *partition, subtopology: place.subtopology });
+        // Another partitioner, or a function of `process`, may have put the key into any partition.
+        for partition in (home..place.partitions).chain(0..home).filter(is_served) {
+            if let Some(value) = self.partition(partition)?.get(&key)? {
+                return Ok(Some(self.store.decode_value(&value)?.0));
+            }
+        }
+        if is_served(&home) { Ok(None) } else { Err(Error::NotHere { partition: home }) }
+    }
+
+    /// The entries with these keys in [this instance's partitions](Self::partitions), in the order of the keys' bytes.
+    ///
+    /// It reads pages while it is iterated, so it may see several commits. It ends with [`Error::NotHere`] if one of
+    /// the partitions goes away meanwhile.
+    pub fn range(&self, keys: impl RangeBounds<K::Item>) -> impl Iterator<Item = Result<(K::Item, V::Item)>> {
+        let partitions = self.partitions();
+        let mut rest = Some(self.place.clone().and_then(|place| {
+            let KeyRange { from, to } = self.store.encode_range(keys)?;
+            // Behind the windows, a session store has lists of its own.
+            let end = place.has_windows.then(|| EXPIRING_END.to_vec());
+            Ok((place, KeyRange { from, to: to.into_iter().chain(end).min() }))
+        }));
+        let pages = std::iter::from_fn(move || {
+            Some(rest.take()?.and_then(|(place, range)| {
+                let page = self.page(place, &partitions, &range)?;
+                rest = page.last().map(|(last, _)| Ok((place, KeyRange { from: KeyRange::after(last), ..range })));
+                Ok(page)
+            }))
+        });
+        pages.flat_map(|page| match page {
+            Ok(entries) => entries.iter().map(|(key, value)| self.store.decode_entry(key, value)).collect(),
+            Err(error) => vec![Err(error)],
+        })
+    }
+
+    /// The partitions that this instance serves now.
+    pub fn partitions(&self) -> Vec<i32> {
+        let is_own = |task: &&TaskId| self.place.as_ref().is_ok_and(|place| place.subtopology == task.subtopology);
+        self.local.running().iter().filter(is_own).map(|task| task.partition).collect()
+    }
+
+    fn page(&self, Place { subtopology, .. }: Place, partitions: &[i32], range: &KeyRange) -> Result<Vec<Entry>> {
+        let (running, mut entries) = (self.local.running(), Vec::new());
+        for &partition in partitions {
+            if !running.contains(&TaskId { partition, subtopology }) {
+                return Err(Error::NotHere { partition });
+            }
+            entries.extend(self.partition(partition)?.range(range, PAGE_ENTRIES)?);
+        }
+        entries.sort_by(|one, other| one.0.cmp(&other.0));
+        // Behind this key, a partition may have entries that were not read.
+        if let Some((last, _)) = entries.get(PAGE_ENTRIES - 1) {
+            entries.truncate(entries.partition_point(|(key, _)| key <= last));
+        }
+        Ok(entries)
+    }
+
+    fn partition(&self, partition: i32) -> Result<StorePartition> {
+        let storage = self.local.storage.upgrade().ok_or(Error::NotHere { partition })?;
+        Ok(StorePartition::new(&storage, self.store.name(), partition))
+    }
+}
+
+impl<K, V: Codec> Clone for View<K, V> {
+    fn clone(&self) -> Self {
+        Self { local: Arc::clone(&self.local), store: self.store, place: self.place.clone() }
+    }
+}
+
+impl<K, V: Codec> fmt::Debug for View<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("View").field(&self.store).finish()
+    }
+}

@@ -1,0 +1,4 @@
+//! Tests of topologies in the `TestDriver`.
+
+mod operators;
+mod oracle;

@@ -1,0 +1,236 @@
+//! What Kafka Streams cannot judge: bad input, wrong topologies, idleness, timers, views and large windows.
+
+use std::time::Duration;
+
+use kauri_streams::{
+    Bytes, Error, HOUR, Hopping, Json, MINUTE, Record, SECOND, Session, Store, TestDriver, Timer, Topic, Topology,
+    Tumbling, Windowed, Within,
+};
+
+type RawTopic = Topic<Option<Bytes>, Option<Bytes>>;
+
+const IN: Topic<String, u64> = Topic::new("in");
+const OTHER: Topic<String, u64> = Topic::new("other");
+const OUT: Topic<String, u64> = Topic::new("out");
+const CLOSED: Topic<Windowed<String>, u64> = Topic::new("closed");
+const SUMS: Store<String, u64> = Store::new("sums");
+const WINDOWS: Store<Windowed<String>, u64> = Store::new("windows");
+
+fn values<K>(records: Vec<Record<K, u64>>) -> Vec<u64> {
+    records.into_iter().map(|record| record.value).collect()
+}
+
+fn raw(
+    key: Option<&'static [u8]>,
+    value: Option<&'static [u8]>,
+    timestamp: i64,
+) -> Record<Option<Bytes>, Option<Bytes>> {
+    Record::new(key.map(Bytes::from), value.map(Bytes::from), timestamp)
+}
+
+fn malformed() -> [(Record<Option<Bytes>, Option<Bytes>>, &'static str); 6] {
+    [
+        (raw(Some(b"k"), Some(b"short"), 0), "the value is malformed: it has 5 bytes"),
+        (raw(Some(b"k"), None, 0), "the value is malformed: it is null"),
+        (raw(None, Some(&[0; 8]), 0), "the key is malformed: it is null"),
+        (raw(Some(&[0xff]), Some(&[0; 8]), 0), "the key is malformed: invalid utf-8"),
+        (raw(Some(b"k"), Some(&[0; 8]), -1), "the timestamp -1 is not"),
+        (raw(Some(b"k"), Some(&[0; 8]), i64::MAX), "the timestamp 9223372036854775807 is not"),
+    ]
+}
+
+#[test]
+fn a_malformed_record_stops_the_application_and_is_named() {
+    let mut test = TestDriver::new(|t| t.stream(IN).to(OUT));
+    for (number, (record, expected)) in (0..).zip(malformed()) {
+        let Err(Error::Record { topic, partition: 0, offset, reason }) = test.try_send(RawTopic::new("in"), record)
+        else {
+            panic!("{expected}");
+        };
+        assert_eq!((&*topic, offset), ("in", number));
+        assert!(reason.starts_with(expected) && reason.ends_with("Topic::or_dead_letter"), "{reason}");
+    }
+    assert_eq!(test.receive(OUT), []);
+}
+
+#[test]
+fn malformed_records_follow_the_rule_of_their_topic_and_are_counted() {
+    let mut test = TestDriver::new(|t| t.stream(IN.or_dead_letter("bad")).merge(t.stream(OTHER.or_skip())).to(OUT));
+    for (offset, (mut record, expected)) in malformed().into_iter().enumerate() {
+        record.headers.push(("trace".into(), Some("7".into())));
+        test.try_send(RawTopic::new("in"), record.clone()).unwrap();
+        test.try_send(RawTopic::new("other"), record.clone()).unwrap();
+        let [letter] = &test.receive(RawTopic::new("bad"))[..] else { panic!("{expected}") };
+        assert_eq!((&letter.key, &letter.value), (&record.key, &record.value));
+        let headers =
+            letter.headers.iter().map(|(name, value)| (name, str::from_utf8(value.as_ref().unwrap()).unwrap()));
+        let headers: Vec<String> = headers.map(|(name, value)| format!("{name}={value}")).collect();
+        assert!(headers[0] == "trace=7" && headers[1].starts_with(&format!("__streams.errors.message={expected}")));
+        let place = ["topic=in", "partition=0", &format!("offset={offset}")].map(|it| format!("__streams.errors.{it}"));
+        assert_eq!(headers[2..], place);
+    }
+    assert_eq!(values(test.send(IN, "k", 1).receive(OUT)), [1]);
+    let metrics = test.metrics();
+    assert_eq!((metrics.processed, metrics.skipped, metrics.dead_letters), (13, 6, 6));
+}
+
+#[test]
+fn errors_of_functions_follow_the_rule_of_their_stream() {
+    let mut test = TestDriver::new(|t| {
+        let halves = t.stream(IN).map_values(|it| if it % 2 == 0 { Ok(it / 2) } else { Err("it is odd") });
+        halves.clone().or_skip().to(OUT);
+        halves.or_dead_letter("bad").to(OTHER);
+    });
+    test.send(IN, "k", 3).send(IN, "k", 4);
+    assert_eq!((values(test.receive(OUT)), values(test.receive(OTHER))), (vec![2], vec![2]));
+    assert_eq!(values(test.receive(Topic::<String, u64>::new("bad"))), [3]);
+    assert_eq!((test.metrics().skipped, test.metrics().dead_letters), (1, 1));
+}
+
+#[test]
+fn a_record_that_fails_or_panics_leaves_no_trace() {
+    let mut test = TestDriver::new(|t| {
+        let input = t.stream(IN);
+        input.clone().window(Tumbling::of(SECOND)).count(WINDOWS).on_close().to(CLOSED);
+        let sums = input.reduce(SUMS, |sum, value| sum + value).updates();
+        sums.clone().to(OUT);
+        let checked = sums.inspect(|_, sum| assert!(*sum < 100, "far too much"));
+        drop(checked.map_values(|sum| if sum < 10 { Ok(sum) } else { Err("too much") }).or_fail());
+    });
+    test.send(IN, "k", 1);
+    for (value, expected) in [(10, "too much; to go on"), (100, "a function has panicked: far too much")] {
+        let error = test.try_send(IN, Record::new("k".into(), value, 5_000)).unwrap_err().to_string();
+        assert!(error.contains("in partition 0 of topic in: ") && error.contains(expected), "{error}");
+    }
+    test.send(IN, "k", 2).at(5_000).send(IN, "k", 3);
+    assert_eq!((values(test.receive(OUT)), values(test.receive(CLOSED))), (vec![1, 3, 6], vec![2]));
+    assert_eq!(test.metrics().processed, 3);
+}
+
+#[test]
+fn a_key_that_no_storage_takes_is_an_error() {
+    let mut test = TestDriver::new(|t| drop(t.stream(IN).count(SUMS)));
+    let error = test.try_send(IN, Record::new("k".repeat(70_000), 1, 0)).unwrap_err();
+    assert!(error.to_string().contains("store sums cannot be encoded: a key has 70000 bytes"), "{error}");
+}
+
+#[test]
+fn whatever_an_operator_drops_is_counted() {
+    const NULLS: Topic<Option<String>, Option<u64>> = Topic::new("nulls");
+    let mut test = TestDriver::new(|t| {
+        drop(t.stream(NULLS).skip_null_keys().count(SUMS));
+        t.stream(IN).join(t.table(OTHER, Store::<String, u64>::new("table")), |a, b| a + b).to(OUT);
+        let hopping = t.stream(IN).window(Hopping::of(SECOND * 2, SECOND)).late_to(Topic::<String, u64>::new("late"));
+        drop(hopping.count(WINDOWS));
+    });
+    test.send(NULLS, None, Some(1)).send(NULLS, "k", None);
+    test.send(OTHER, "k", 10)
+        .at(5_000)
+        .send(IN, "k", 1)
+        .delete(OTHER, "k")
+        .at(4_999)
+        .send(IN, "k", 2)
+        .at(0)
+        .send(IN, "k", 3);
+    assert_eq!(values(test.receive(OUT)), [11]);
+    assert_eq!(values(test.receive(Topic::<String, u64>::new("late"))), [2, 3], "2 has missed one of its windows");
+    let metrics = test.metrics();
+    assert_eq!((metrics.skipped, metrics.unmatched, metrics.late), (2, 2, 2));
+}
+
+#[test]
+fn all_mistakes_of_a_topology_are_reported_by_name() {
+    let text = Topology::describe(|t| {
+        drop(t.stream(IN).count(SUMS));
+        drop(t.stream(IN).repartition::<String, u64>("twice").repartition::<String, u64>("twice").count(SUMS));
+        drop(t.stream(IN).window(Hopping::of(SECOND, MINUTE)).count(WINDOWS));
+        drop(t.stream(IN).window(Session::with_gap(Duration::ZERO)).count(Store::<Windowed<String>, u64>::new("a b")));
+    });
+    for part in ["the store sums", "named twice", "windows of windows", "sessions of a b", "\"app-a b-changelog\""] {
+        assert!(text.contains(part), "{text}");
+    }
+    assert!(Topology::describe(|_| {}).contains("it reads no topic"));
+}
+
+#[test]
+fn a_description_shows_subtopologies_topics_and_stores() {
+    let text = Topology::describe(|t| {
+        let table = t.table(OTHER, SUMS);
+        t.stream(IN).rekey(|_, it| it.to_string()).repartition::<String, u64>("by").join(table, |a, _| a).to(OUT);
+    });
+    let expected = "subtopology 0\n  0: from other\n  1: table [store sums] <- 0\n  5: from app-by-repartition\n  \
+                    6: join <- 5, 1\n  7: to out <- 6\nsubtopology 1\n  2: from in\n  3: rekey <- 2\n  \
+                    4: to app-by-repartition <- 3\n";
+    assert_eq!(text, expected);
+}
+
+#[test]
+fn event_time_and_headers_pass_through_a_repartition() {
+    const TIMED: Topic<String, Json<(i64, u64)>> = Topic::new("timed").timestamp_by(|(at, _): &(i64, u64)| *at);
+    let mut test = TestDriver::new(|t| {
+        t.stream(TIMED).map(|key, (_, it)| (key, it)).repartition::<String, u64>("r").count(SUMS).updates().to(OUT);
+    });
+    let headers = vec![("trace".to_owned(), None)];
+    test.try_send(TIMED, Record { key: "k".into(), value: (42, 7), timestamp: 1, headers: headers.clone() }).unwrap();
+    assert_eq!(test.receive(OUT), [Record { key: "k".into(), value: 1, timestamp: 42, headers }]);
+}
+
+#[test]
+fn silence_closes_windows_and_joins_only_with_idle_after() {
+    let topology = |t: &Topology| {
+        t.stream(IN).window(Tumbling::of(MINUTE)).count(WINDOWS).on_close().to(CLOSED);
+        let stores = (SUMS, Store::<String, u64>::new("right"));
+        t.stream(IN).left_join_within(t.stream(OTHER), Within::of(SECOND * 5), stores, |left, _| *left).to(OUT);
+    };
+    let mut test = TestDriver::new(topology);
+    test.at(50_000).send(IN, "k", 7).advance_wall_clock(HOUR);
+    assert_eq!((test.receive(CLOSED), test.receive(OUT)), (vec![], vec![]));
+
+    let mut test = TestDriver::new(topology).idle_after(SECOND * 8);
+    let after = |test: &mut TestDriver, seconds| {
+        test.advance_wall_clock(SECOND * seconds);
+        (values(test.receive(OUT)), values(test.receive(CLOSED)))
+    };
+    test.at(50_000).send(IN, "k", 7);
+    assert_eq!(after(&mut test, 7), (vec![], vec![]));
+    assert_eq!(after(&mut test, 1), (vec![7], vec![]));
+    assert_eq!(after(&mut test, 1), (vec![], vec![]));
+    assert_eq!(after(&mut test, 1), (vec![], vec![1]));
+    assert_eq!(test.restart().send(IN, "k", 8).metrics().late, 1);
+}
+
+#[test]
+fn a_timer_of_the_wall_clock_fires_once_in_an_interval_across_restarts() {
+    let mut test = TestDriver::new(|t| {
+        let process = t.stream(IN).process(SUMS, |_, _, _| Ok(()));
+        let ticks = process.every(Timer::WallClock(MINUTE), |context| {
+            context.send("tick".to_owned(), context.timestamp() as u64 / 1000);
+            Ok(())
+        });
+        ticks.outputs().to(OUT);
+    });
+    for seconds in [59, 1, 30, 29, 200, 1] {
+        test.advance_wall_clock(SECOND * seconds).restart();
+    }
+    assert_eq!(values(test.receive(OUT)), [60, 319]);
+}
+
+#[test]
+fn many_windows_close_in_order_and_leave_the_view() {
+    const KEYS: usize = 2_500;
+    let mut test =
+        TestDriver::new(|t| t.stream(IN).window(Session::with_gap(SECOND)).count(WINDOWS).on_close().to(CLOSED));
+    let window = |number: usize| Windowed { key: format!("{number:04}"), start: 0, end: 0 };
+    for number in (0..KEYS).rev() {
+        test.send(IN, window(number).key, 1);
+    }
+    let view = test.view(WINDOWS);
+    assert!(view.range(..).map(Result::unwrap).eq((0..KEYS).map(|number| (window(number), 1))));
+    assert_eq!((view.range(window(5)..=window(9)).count(), view.range(window(9)..window(5)).count()), (5, 0));
+    assert_eq!(view.get(&window(7)), Ok(Some(1)));
+
+    test.at(1_001).send(IN, "later", 1);
+    assert!(test.receive(CLOSED).into_iter().map(|record| record.key).eq((0..KEYS).map(window)));
+    assert_eq!((view.get(&window(7)), view.range(..).count()), (Ok(None), 1));
+    assert_eq!(test.view(SUMS).get(&String::new()), Err(Error::Config("the topology has no store sums".into())));
+}
