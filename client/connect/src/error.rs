@@ -52,3 +52,10 @@ impl std::error::Error for Error {}
 pub(crate) fn join(errors: &[Error]) -> String {
     errors.iter().map(Error::to_string).collect::<Vec<_>>().join("; ")
 }
+
+/// Some Cargo features add conversions. With this one, the compiler infers the same types without those features.
+impl From<std::convert::Infallible> for Error {
+    fn from(never: std::convert::Infallible) -> Self {
+        match never {}
+    }
+}

@@ -2,6 +2,10 @@
 //!
 //! A connector speaks to the other system and nothing else. The worker owns topics, offsets, retries and dead letters.
 
+#[cfg(any(feature = "postgres", feature = "mysql", feature = "s3"))]
+mod calendar;
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+mod database;
 #[cfg(feature = "elasticsearch")]
 mod elasticsearch;
 #[cfg(feature = "file")]
@@ -9,6 +13,8 @@ mod file;
 #[cfg(feature = "http")]
 mod http;
 mod registry;
+#[cfg(feature = "s3")]
+mod s3;
 #[cfg(any(feature = "http", feature = "elasticsearch"))]
 mod web;
 
@@ -28,6 +34,14 @@ impl Connectors {
         let all = all.sink::<http::HttpSink>();
         #[cfg(feature = "elasticsearch")]
         let all = all.sink::<elasticsearch::ElasticsearchSink>();
+        #[cfg(feature = "postgres")]
+        let all = all.source::<database::PostgresSource>();
+        #[cfg(feature = "mysql")]
+        let all = all.source::<database::MySqlSource>();
+        #[cfg(any(feature = "postgres", feature = "mysql"))]
+        let all = all.sink::<database::SqlSink>();
+        #[cfg(feature = "s3")]
+        let all = all.sink::<s3::S3Sink>();
         all
     }
 }

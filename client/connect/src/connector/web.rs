@@ -45,7 +45,7 @@ pub(super) fn secret_header(setting: &str, value: &str) -> Result<HeaderValue> {
 pub(super) fn write_json(value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
     match value {
         Value::Bytes(bytes) => {
-            Value::from_json(bytes).map_err(|error| format!("it is not JSON: {error}"))?.write_json(out)
+            Value::from_json(bytes).map_err(|error| format!("it is not JSON: {error}"))?.write_json(out);
         }
         value => value.write_json(out),
     }

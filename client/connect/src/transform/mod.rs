@@ -78,7 +78,7 @@ pub(crate) const KINDS: &[Kind] = &[
     },
     Kind {
         name: "RegexRouter",
-        description: "Renames the topic. For a sink, the topic names the table, the index or the directory.",
+        description: "Renames the topic. For a sink, the topic names the table or the index.",
         settings: &[
             Setting::text("regex", "A topic is renamed if this matches all of it.").required(),
             Setting::text("replacement", "The new name. `$1` is the first group.").required(),

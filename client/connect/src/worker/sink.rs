@@ -42,7 +42,7 @@ pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()
         let subscribe = subscribe.consumer_config(|consumer| {
             (consumer.prefetch_bytes, consumer.fetch_bytes) = (PREFETCH_BYTES, PREFETCH_BYTES / 2);
         });
-        Ok((sink, dead_letters.map(str::to_owned), subscribe.await.map_err(cluster_error)?))
+        Ok::<_, Error>((sink, dead_letters.map(str::to_owned), subscribe.await.map_err(cluster_error)?))
     };
     let (sink, dead_letters, subscription) = tokio::select! {
         started = start => started?,

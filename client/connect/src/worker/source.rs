@@ -23,7 +23,7 @@ pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<
         let position = stored.as_deref().map(serde_json::from_slice).transpose().map_err(|error| {
             Error::fatal(format!("the stored position is not one of this class ({error}); delete the offsets"))
         })?;
-        Ok((transactions, stored, S::open(&config.settings, position).await?))
+        Ok::<_, Error>((transactions, stored, S::open(&config.settings, position).await?))
     };
     let (mut transactions, mut stored, mut source) = tokio::select! {
         started = start => started?,

@@ -1,0 +1,41 @@
+//! Dates and times as numbers since 1970 and as text, in the proleptic Gregorian calendar and in UTC.
+//!
+//! PostgreSQL's dates reach the year 5,874,897, far beyond the range of the usual crates.
+
+/// Days in 400 years, after which the calendar repeats.
+const ERA_DAYS: i64 = 146_097;
+/// Days from 0000-03-01 to 1970-01-01. Years that begin in March have their leap day last.
+const EPOCH_DAYS: i64 = 719_468;
+
+/// The year, month and day of a number of days since 1970. The year before 1 is 0.
+pub(super) fn date(days: i64) -> (i64, i64, i64) {
+    let (era, day) = ((days + EPOCH_DAYS).div_euclid(ERA_DAYS), (days + EPOCH_DAYS).rem_euclid(ERA_DAYS));
+    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    (era * 400 + year + i64::from(month >= 10), (month + 2) % 12 + 1, day - (153 * month + 2) / 5 + 1)
+}
+
+/// The inverse of [`date`].
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+pub(super) fn days(year: i64, month: i64, day: i64) -> i64 {
+    let (year, month) = (year - i64::from(month <= 2), (month + 9) % 12);
+    let (era, year) = (year.div_euclid(400), year.rem_euclid(400));
+    era * ERA_DAYS + 365 * year + year / 4 - year / 100 + (153 * month + 2) / 5 + day - 1 - EPOCH_DAYS
+}
+
+#[cfg(all(test, any(feature = "postgres", feature = "mysql")))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_and_dates_are_inverse() {
+        for (number, (year, month, day)) in [(0, (1970, 1, 1)), (11_016, (2000, 2, 29)), (-719_163, (0, 12, 31))] {
+            assert_eq!((date(number), days(year, month, day)), ((year, month, day), number));
+        }
+        for number in (-2_500_000..2_500_000).step_by(97) {
+            let (year, month, day) = date(number);
+            assert_eq!(days(year, month, day), number);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Turns PostgreSQL's text of a value into Debezium's value. Snapshots and the log both come through here.
+
+use bytes::Bytes;
+use tokio_postgres::types::Type as Pg;
+
+use crate::{
+    Schema, Type, Value,
+    connector::{
+        calendar,
+        database::{
+            capture::UNAVAILABLE,
+            temporal::{self, DAY_MICROS, SECOND_MICROS},
+        },
+    },
+};
+
+/// How the text of a column is read. Times have their number of digits after the point.
+#[derive(Clone, Debug)]
+pub(super) enum Kind {
+    Boolean,
+    Integer(Type),
+    Float32,
+    Float64,
+    Numeric,
+    /// With the name of its logical type.
+    Text(Option<&'static str>),
+    Bytes,
+    Date,
+    Time(u8),
+    ZonedTime,
+    Timestamp(u8),
+    ZonedTimestamp(u8),
+}
+
+impl Kind {
+    pub(super) const ENUM: Self = Self::Text(Some("io.debezium.data.Enum"));
+
+    /// `None` for a type that a user or an extension has defined.
+    pub(super) fn built_in(oid: u32, modifier: i32) -> Option<Self> {
+        let digits = u8::try_from(modifier).unwrap_or(6);
+        Some(match Pg::from_oid(oid)? {
+            Pg::BOOL => Self::Boolean,
+            Pg::INT2 => Self::Integer(Type::Int16),
+            Pg::INT4 => Self::Integer(Type::Int32),
+            Pg::INT8 | Pg::OID => Self::Integer(Type::Int64),
+            Pg::FLOAT4 => Self::Float32,
+            Pg::FLOAT8 => Self::Float64,
+            Pg::NUMERIC => Self::Numeric,
+            Pg::BYTEA => Self::Bytes,
+            Pg::UUID => Self::Text(Some("io.debezium.data.Uuid")),
+            Pg::JSON | Pg::JSONB => Self::Text(Some("io.debezium.data.Json")),
+            Pg::DATE => Self::Date,
+            Pg::TIME => Self::Time(digits),
+            Pg::TIMETZ => Self::ZonedTime,
+            Pg::TIMESTAMP => Self::Timestamp(digits),
+            Pg::TIMESTAMPTZ => Self::ZonedTimestamp(digits),
+            _ => Self::Text(None),
+        })
+    }
+
+    pub(super) fn schema(&self) -> Schema {
+        let (kind, name) = match self {
+            Self::Boolean => (Type::Boolean, None),
+            Self::Integer(kind) => (kind.clone(), None),
+            Self::Float32 => (Type::Float32, None),
+            Self::Float64 => (Type::Float64, None),
+            Self::Numeric => (Type::String, None),
+            Self::Text(name) => (Type::String, *name),
+            Self::Bytes => (Type::Bytes, None),
+            Self::Date => (Type::Int32, Some(temporal::DATE)),
+            Self::Time(..=3) => (Type::Int32, Some(temporal::TIME)),
+            Self::Time(_) => (Type::Int64, Some(temporal::MICRO_TIME)),
+            Self::ZonedTime => (Type::String, Some("io.debezium.time.ZonedTime")),
+            Self::Timestamp(digits) => return temporal::timestamp_schema(*digits),
+            Self::ZonedTimestamp(_) => (Type::String, Some(temporal::ZONED_TIMESTAMP)),
+        };
+        Schema { name: name.map(str::to_owned), ..Schema::optional(kind) }
+    }
+
+    /// What stands for an unchanged TOAST value. Only text and bytes are that large.
+    pub(super) fn unavailable(&self) -> Value {
+        if let Self::Bytes = self {
+            Value::Bytes(Bytes::from_static(UNAVAILABLE.as_bytes()))
+        } else {
+            UNAVAILABLE.into()
+        }
+    }
+
+    /// `None` if the text is malformed, or the value does not fit its type.
+    pub(super) fn value(&self, text: &str) -> Option<Value> {
+        Some(match (self, text) {
+            (Self::Boolean, _) => Value::Boolean(text == "t"),
+            (Self::Integer(_), _) => Value::Integer(text.parse().ok()?),
+            (Self::Float32, _) => Value::Float32(text.parse().ok()?),
+            (Self::Float64, _) => Value::Float64(text.parse().ok()?),
+            (Self::Numeric, "NaN") => "NAN".into(),
+            (Self::Numeric, "Infinity") => "POSITIVE_INFINITY".into(),
+            (Self::Numeric, "-Infinity") => "NEGATIVE_INFINITY".into(),
+            (Self::Numeric | Self::Text(_), _) | (Self::ZonedTimestamp(_), "infinity" | "-infinity") => text.into(),
+            (Self::Bytes, _) => {
+                let digit = |byte: u8| char::from(byte).to_digit(16);
+                let pairs = text.strip_prefix("\\x")?.as_bytes().as_chunks().0.iter();
+                Value::Bytes(
+                    pairs.map(|&[high, low]| Some((digit(high)? << 4 | digit(low)?) as u8)).collect::<Option<_>>()?,
+                )
+            }
+            (Self::Date, "infinity") => Value::Integer(i32::MAX.into()),
+            (Self::Date, "-infinity") => Value::Integer(i32::MIN.into()),
+            (Self::Date, _) => Value::Integer(date_and_time(text)?.0),
+            (Self::Time(digits), _) => temporal::in_unit(time(text)?, *digits),
+            (Self::ZonedTime, _) => {
+                let (local, zone) = text.split_at(text.find(['+', '-'])?);
+                let offset = time(&zone[1..])? * if zone.starts_with('-') { -1 } else { 1 };
+                let text = temporal::time_text((time(local)? - offset).rem_euclid(DAY_MICROS), 6);
+                format!("{}Z", text.trim_end_matches('0').trim_end_matches('.')).into()
+            }
+            (Self::Timestamp(_), "infinity") => Value::Integer(temporal::INFINITY),
+            (Self::Timestamp(_), "-infinity") => Value::Integer(temporal::NEGATIVE_INFINITY),
+            (Self::Timestamp(digits), _) => temporal::in_unit(timestamp(text)?, *digits),
+            (Self::ZonedTimestamp(digits), _) => temporal::zoned_timestamp(timestamp(text)?, *digits),
+        })
+    }
+}
+
+/// Microseconds since 1970.
+fn timestamp(text: &str) -> Option<i64> {
+    let (days, rest) = date_and_time(text)?;
+    days.checked_mul(DAY_MICROS)?.checked_add(time(rest.strip_suffix("+00").unwrap_or(rest))?)
+}
+
+/// Splits `YYYY-MM-DD[ time][ BC]` into days since 1970 and the time.
+fn date_and_time(text: &str) -> Option<(i64, &str)> {
+    let (text, is_bc) = text.strip_suffix(" BC").map_or((text, false), |text| (text, true));
+    let (date, time) = text.split_once(' ').unwrap_or((text, ""));
+    let mut parts = date.split('-').map(|part| part.parse::<u32>().ok().map(i64::from));
+    let (year, month, day) = (parts.next()??, parts.next()??, parts.next()??);
+    Some((calendar::days(if is_bc { 1 - year } else { year }, month, day), time))
+}
+
+/// The microseconds of `HH[:MM[:SS[.ffffff]]]`.
+fn time(text: &str) -> Option<i64> {
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let mut micros = i64::from(fraction.parse::<u32>().ok()?) * 10_i64.pow(6_usize.checked_sub(fraction.len())? as u32);
+    for (part, seconds) in whole.split(':').zip([3600, 60, 1]) {
+        micros += i64::from(part.parse::<u8>().ok()?) * seconds * SECOND_MICROS;
+    }
+    Some(micros)
+}

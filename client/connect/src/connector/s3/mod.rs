@@ -1,0 +1,198 @@
+//! `s3-sink`: writes records into objects of JSON lines or Parquet, exactly once.
+//!
+//! Invariant: an object is named by its first offset, is never replaced, and says at which offset the next one begins.
+//! So all tasks follow one chain of objects, whichever of them wrote each, and however they cut their batches.
+
+mod parquet;
+
+use std::{io::Write, time::Duration};
+
+use flate2::{Compression, write::GzEncoder};
+use object_store::{
+    Attribute, ClientOptions, GetOptions, ObjectStore, PutMode, PutOptions, PutPayload, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder},
+    path::Path,
+};
+use serde::Serialize;
+
+use super::calendar;
+use crate::{Class, Error, Partition, Record, Result, Setting, Settings, Sink, Value, Written};
+
+const DAY_MILLIS: i64 = 86_400_000;
+/// An empty object that shows whether the store refuses to replace objects. Query engines skip names with `_`.
+const PROBE: &str = "_kauri-connect";
+const NEXT_OFFSET: &str = "next-offset";
+/// Tells an object of this topic from one of a deleted topic with the same name.
+const FIRST_TIMESTAMP: &str = "first-timestamp";
+
+pub(crate) struct S3Sink {
+    store: AmazonS3,
+    prefix: Path,
+    is_parquet: bool,
+}
+
+/// One line of JSON. Parquet has the same columns.
+#[derive(Serialize)]
+struct Line<'a> {
+    partition: i32,
+    offset: i64,
+    timestamp: Option<i64>,
+    key: &'a Value,
+    value: &'a Value,
+}
+
+impl Sink for S3Sink {
+    const CLASS: Class = Class {
+        name: "s3-sink",
+        description: "Writes objects named `<prefix>/<topic>/date=<day>/<partition>-<first offset>`, exactly once. Each \
+                      row has `partition`, `offset`, `timestamp`, `key` and `value`. The store must support conditional \
+                      writes, as Amazon S3 and MinIO do.",
+        settings: &[
+            Setting::url("url", "`s3://bucket/prefix`.").required(),
+            Setting::url("endpoint", "The address of a store other than Amazon's."),
+            Setting::text("region", "The bucket's region. The default is `AWS_REGION`, or `us-east-1`."),
+            Setting::text("access.key.id", "Without it, the worker's `AWS_` variables or its role apply."),
+            Setting::secret("secret.access.key", "The secret of `access.key.id`."),
+            Setting::choice(
+                "format",
+                &["json", "parquet"],
+                "JSON lines with gzip, or Parquet with Snappy. Parquet rejects values without a schema.",
+            )
+            .default("json"),
+        ],
+        defaults: &[("batch.size", "100000"), ("batch.bytes", "8388608"), ("linger.ms", "60000")],
+    };
+
+    async fn check(settings: &Settings) -> Result<()> {
+        let sink = Self::new(settings)?;
+        // A GET, because only its response names the error. Without the right to list, a missing object is denied.
+        let Err(error) = sink.store.get_opts(&sink.path(&[PROBE]), GetOptions::default()).await else { return Ok(()) };
+        match error.to_string() {
+            text if text.contains("NoSuchKey") || text.contains("AccessDenied") => Ok(()),
+            text if text.contains("InvalidAccessKeyId") => {
+                Err(Error::setting("access.key.id", "the store does not know it"))
+            }
+            text if text.contains("SignatureDoesNotMatch") => Err(Error::setting("secret.access.key", "it is wrong")),
+            _ => Err(failure(error)),
+        }
+    }
+
+    async fn open(settings: &Settings) -> Result<Self> {
+        let sink = Self::new(settings)?;
+        for _ in 0..2 {
+            match sink.store.put_opts(&sink.path(&[PROBE]), PutPayload::new(), PutMode::Create.into()).await {
+                Ok(_) => {}
+                Err(object_store::Error::AlreadyExists { .. }) => return Ok(sink),
+                Err(error) => return Err(failure(error)),
+            }
+        }
+        Err(Error::setting(
+            "endpoint",
+            "the store ignores If-None-Match, so records could repeat: use one that obeys it",
+        ))
+    }
+
+    async fn write(&mut self, partition: &Partition, records: &[Record]) -> Result<Written> {
+        let first = &records[0];
+        let day_of = |record: &Record| record.timestamp.unwrap_or_default().div_euclid(DAY_MILLIS);
+        let records = &records[..records.iter().take_while(|record| day_of(record) <= day_of(first)).count()];
+        let (extension, (bytes, count)) = if self.is_parquet {
+            match parquet::encode(partition.index, records) {
+                Ok(encoded) => ("parquet", encoded),
+                Err(reason) => return Ok(Written::rejecting(first, reason)),
+            }
+        } else {
+            ("jsonl.gz", (json_lines(partition.index, records).await, records.len()))
+        };
+
+        let (year, month, day) = calendar::date(day_of(first));
+        let name = format!("{}-{:020}.{extension}", partition.index, first.offset);
+        // Not the topic after transforms: two topics that are routed to one name have the same offsets.
+        let path = self.path(&[&partition.topic, &format!("date={year:04}-{month:02}-{day:02}"), &name]);
+        let (written, timestamp) = (Written::through(&records[count - 1]), first.timestamp.unwrap_or_default());
+        let metadata = [(NEXT_OFFSET, written.next_offset), (FIRST_TIMESTAMP, timestamp)];
+        let attributes = metadata.map(|(name, number)| (Attribute::Metadata(name.into()), number.to_string()));
+        let options =
+            PutOptions { mode: PutMode::Create, attributes: attributes.into_iter().collect(), ..PutOptions::default() };
+        match self.store.put_opts(&path, bytes.into(), options).await {
+            Ok(_) => return Ok(written),
+            Err(object_store::Error::AlreadyExists { .. }) => {}
+            Err(error) => return Err(failure(error)),
+        }
+
+        let existing = self.store.get_opts(&path, GetOptions::new().with_head(true)).await.map_err(failure)?.attributes;
+        let number = |name: &'static str| existing.get(&Attribute::Metadata(name.into()))?.parse::<i64>().ok();
+        match number(NEXT_OFFSET) {
+            Some(next) if next > first.offset && number(FIRST_TIMESTAMP) == Some(timestamp) => Ok(Written::until(next)),
+            _ => Err(Error::setting(
+                "url",
+                format!("{path} exists, and holds other records: move it, or choose another prefix"),
+            )),
+        }
+    }
+}
+
+impl S3Sink {
+    fn new(settings: &Settings) -> Result<Self> {
+        let malformed = || Error::setting("url", "write it as s3://bucket/prefix");
+        let place = settings.text("url").strip_prefix("s3://").ok_or_else(malformed)?;
+        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+        let mut builder = match (settings.optional("access.key.id"), settings.optional("secret.access.key")) {
+            (Some(id), Some(secret)) => AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret),
+            (None, None) => AmazonS3Builder::from_env(),
+            _ => return Err(Error::setting("secret.access.key", "set both it and `access.key.id`, or neither")),
+        };
+        if let Some(region) =
+            settings.optional("region").map(str::to_owned).or_else(|| std::env::var("AWS_REGION").ok())
+        {
+            builder = builder.with_region(region);
+        }
+        if let Some(endpoint) = settings.optional("endpoint") {
+            builder = builder.with_endpoint(endpoint);
+        }
+        crate::tls_provider();
+        let client = ClientOptions::new()
+            .with_allow_http(settings.optional("endpoint").is_some_and(|endpoint| endpoint.starts_with("http://")))
+            .with_timeout(Duration::from_secs(120));
+        // The worker retries for longer, and shows the error meanwhile.
+        let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
+        let store = builder.with_bucket_name(bucket).with_client_options(client).with_retry(retry).build();
+        Ok(Self {
+            store: store.map_err(|error| Error::setting("url", error))?,
+            prefix: Path::parse(prefix).map_err(|error| Error::setting("url", error))?,
+            is_parquet: settings.text("format") == "parquet",
+        })
+    }
+
+    fn path(&self, parts: &[&str]) -> Path {
+        self.prefix.parts().chain(parts.iter().map(|&part| part.into())).collect()
+    }
+}
+
+async fn json_lines(partition: i32, records: &[Record]) -> Vec<u8> {
+    let mut gzip = GzEncoder::new(Vec::new(), Compression::new(3));
+    let mut lines = Vec::new();
+    for chunk in records.chunks(256) {
+        for Record { offset, timestamp, key, value, .. } in chunk {
+            let line = Line { partition, offset: *offset, timestamp: *timestamp, key: &key.value, value: &value.value };
+            serde_json::to_writer(&mut lines, &line).expect("a decimal is the text of a JSON number");
+            lines.push(b'\n');
+        }
+        gzip.write_all(&lines).expect("a vector takes all bytes");
+        lines.clear();
+        // Other tasks and heartbeats share this thread.
+        tokio::task::yield_now().await;
+    }
+    gzip.finish().expect("a vector takes all bytes")
+}
+
+/// Everything but a missing bucket may pass: the store is down or busy, or credentials rotate.
+fn failure(error: object_store::Error) -> Error {
+    let text = error.to_string();
+    if text.contains("NoSuchBucket") {
+        return Error::setting("url", "the bucket does not exist: create it");
+    }
+    // A response to a wrong signature quotes the request, with its session token.
+    let end = text.find("</Message>").unwrap_or(text.len());
+    Error::retriable(format!("S3: {}", &text[..end]))
+}
