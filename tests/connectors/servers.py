@@ -173,10 +173,11 @@ class Postgres(Database):
         listen = ["-h", "127.0.0.1", "-p", self.port, "-k", self.directory]
         return [*as_user("nobody"), f"{programs}/postgres", "-D", data, *listen, *settings]
 
-    def connect(self, user="cdc", database="shop"):
+    def connect(self, user="cdc", database="shop", **options):
         import psycopg
 
-        return psycopg.connect(host=str(self.directory), port=self.port, user=user, dbname=database, autocommit=True)
+        place = {"host": str(self.directory), "port": self.port}
+        return psycopg.connect(**place, user=user, dbname=database, autocommit=True, **options)
 
     def ready(self):
         import psycopg
@@ -297,7 +298,7 @@ class Worker(Server):
 
     def __init__(self, cluster, *arguments):
         self.arguments = arguments
-        self.environment = {"KAURI_SDK_BOOTSTRAP": cluster.bootstrap, "CONNECT_PASSWORD": PASSWORD}
+        self.environment = {"KAURI_SDK_BOOTSTRAP": cluster.bootstrap, "CONNECT_PASSWORD": PASSWORD, "CONNECT_WRONG": "not-the-secret"}
 
     def prepare(self):
         self.url = f"http://127.0.0.1:{self.port}"
@@ -338,7 +339,7 @@ class Topics:
         import confluent_kafka
 
         settings = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "isolation.level": "read_committed"}
-        self.consumer = confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "test", **settings})
+        self.consumer = confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "test", "log_level": 2, **settings})
         until(f"{names} exist", lambda: set(names) <= set(self.consumer.list_topics().topics))
         topics = self.consumer.list_topics().topics
         self.consumer.assign([confluent_kafka.TopicPartition(name, one, -2) for name in names for one in topics[name].partitions])

@@ -1,0 +1,139 @@
+"""debezium.py [postgres|mysql]: our change capture beside Debezium's, on the same database and cluster.
+
+Both must give equal keys, `before`, `after` and `op`. Ours must need at most half of Debezium's CPU time and a quarter
+of its memory. Both run at once, exactly once, with JSON without schemas. A snapshot and a first round warm them up.
+"""
+
+import datetime
+import os
+import statistics
+import struct
+import sys
+
+from servers import PASSWORD, TOOLS, MySql, Postgres, Topics, Worker, documented, kauri
+from tables import PLAIN, Orders
+
+SNAPSHOT_ROWS = 5_000
+CHANGES = int(os.environ.get("CHANGES", 100_000))
+ROUNDS = 3
+
+
+class Debezium(Worker):
+    # Those of connect-distributed.sh.
+    JVM = "-Xms256M -Xmx2G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:MaxInlineLevel=15"
+
+    def prepare(self):
+        self.url = f"http://127.0.0.1:{self.port}"
+        settings = {
+            "bootstrap.servers": self.environment["KAURI_SDK_BOOTSTRAP"],
+            "group.id": "debezium",
+            "listeners": self.url,
+            "plugin.discovery": "service_load",
+            "exactly.once.source.support": "enabled",
+        }
+        for part in "key", "value":
+            settings |= {f"{part}.converter": "org.apache.kafka.connect.json.JsonConverter", f"{part}.converter.schemas.enable": "false"}
+        for part in "config", "offset", "status":
+            settings |= {f"{part}.storage.topic": f"debezium-{part}", f"{part}.storage.replication.factor": 1}
+        (self.directory / "settings").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+        java = ["java", *self.JVM.split(), "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{TOOLS}/debezium/*"]
+        return [*java, "org.apache.kafka.connect.cli.ConnectDistributed", self.directory / "settings"]
+
+    def ready(self):
+        return self.rest("GET", "/health")[0] == 200
+
+
+def debezium_config(cluster, database):
+    config = {
+        "database.hostname": "127.0.0.1",
+        "database.port": database.port,
+        "database.user": "cdc",
+        "database.password": PASSWORD,
+        "topic.prefix": "theirs",
+        "decimal.handling.mode": "string",
+    }
+    if isinstance(database, Postgres):
+        return config | {
+            "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
+            "database.dbname": "shop",
+            "plugin.name": "pgoutput",
+            "publication.autocreate.mode": "filtered",
+            "table.include.list": "public.orders",
+        }
+    database.sql("GRANT SHOW DATABASES ON *.* TO cdc")
+    return config | {
+        "connector.class": "io.debezium.connector.mysql.MySqlConnector",
+        "database.server.id": 77,
+        "database.connectionTimeZone": "UTC",
+        "table.include.list": "shop.orders",
+        "include.schema.changes": "false",
+        "schema.history.internal.kafka.bootstrap.servers": cluster.bootstrap,
+        "schema.history.internal.kafka.topic": "debezium-history",
+    }
+
+
+def content(record):
+    key, value = record
+    if value is None:
+        return key, None
+    for row in value["before"], value["after"]:
+        # Java and Rust may print other digits for the same 32 bits.
+        if row and row["single"] is not None:
+            row["single"] = struct.pack("f", row["single"])
+        # Debezium's snapshots of MySQL drop zeros that its stream writes. We write them in both, or keys could differ.
+        if row and value["op"] == "r" and row["zoned6"]:
+            row["zoned6"] = datetime.datetime.fromisoformat(row["zoned6"])
+    return key, value["op"], value["before"], value["after"]
+
+
+def differences(one, other):
+    rows = [pair for pair in zip(one[2:], other[2:]) if all(pair)]
+    return [(name, ours[name], theirs.get(name)) for ours, theirs in rows for name in ours if ours[name] != theirs.get(name)]
+
+
+def compare(topics, count):
+    for start in range(0, count, 5000):
+        ours, theirs = (map(content, topic.take(min(5000, count - start), 600)) for topic in topics)
+        for one, other in zip(ours, theirs, strict=True):
+            assert one == other, f"ours and Debezium's differ in {differences(one, other)}:\n{one}\n{other}"
+
+
+def measure(database):
+    """Prints the report, and returns whether it meets the targets."""
+    is_postgres = isinstance(database, Postgres)
+    orders = Orders(database)
+    orders.change(SNAPSHOT_ROWS, "i")
+    with kauri() as cluster, Worker(cluster, "distributed", "--group", "ours") as ours, Debezium(cluster) as theirs:
+        ours.create("ours", documented("shop" if is_postgres else "store", url=database.url, topic_prefix="ours", **PLAIN))
+        theirs.create("theirs", debezium_config(cluster, database))
+        topics = [Topics(cluster, f"{prefix}.{'public' if is_postgres else 'shop'}.orders") for prefix in ("ours", "theirs")]
+        compare(topics, SNAPSHOT_ROWS)
+        compare(topics, orders.change(CHANGES // 5))
+        seconds, records = [], 0
+        for round in range(ROUNDS):
+            began = [worker.cpu_seconds() for worker in (ours, theirs)]
+            count = orders.change(CHANGES // ROUNDS + (round < CHANGES % ROUNDS))
+            compare(topics, count)
+            seconds.append([worker.cpu_seconds() - before for worker, before in zip((ours, theirs), began)])
+            records += count
+            if round == 0:
+                orders.add_column()
+            elif round == 1 and is_postgres:
+                database.sql("ALTER TABLE orders REPLICA IDENTITY FULL")
+        memory = [worker.peak_mebibytes() for worker in (ours, theirs)]
+
+    cpu = [statistics.median(column) for column in zip(*seconds)]
+    print(f"{type(database).__name__}: {CHANGES} changes gave {records} equal records, after a snapshot and a warm-up that were equal too")
+    print(f"  CPU seconds of each round, ours and Debezium's: {', '.join(f'{one:.2f} and {other:.2f}' for one, other in seconds)}")
+    print(f"  median: {cpu[0]:.2f} and {cpu[1]:.2f} s ({cpu[0] / cpu[1]:.0%})")
+    print(f"  peak memory: {memory[0]:.0f} and {memory[1]:.0f} MiB ({memory[0] / memory[1]:.0%})", flush=True)
+    return cpu[0] <= cpu[1] / 2 and memory[0] <= memory[1] / 4
+
+
+if __name__ == "__main__":
+    met = True
+    for name, kind in ("postgres", Postgres), ("mysql", MySql):
+        if name in sys.argv[1:] or not sys.argv[1:]:
+            with kind() as database:
+                met &= measure(database)
+    sys.exit(0 if met else "a target was missed")

@@ -1,0 +1,183 @@
+"""mysql.py [TEST...]: `mysql-source` and `sql-sink` with a real MySQL, by the configurations of the guide."""
+
+import itertools
+import json
+
+from servers import MySql, Topics, Worker, documented, kauri, until
+from tables import PLAIN, Orders, assert_refused, certificate, duration, run, start_again, stop, summary, until_copied, until_failed
+
+
+def capture(worker, database, name, **changes):
+    """Captures the table `name` into `<name>.shop.<name>`, and waits for the end of the snapshot."""
+    worker.create(name, documented("store", url=database.url, tables=f"shop.{name}", topic_prefix=name, **changes))
+    until("the stream", lambda: '"snapshot": false' in json.dumps(worker.rest("GET", f"/connectors/{name}/offsets")))
+
+
+def copy(worker, database, name, **changes):
+    config = documented("copy", url=database.url, topics=f"{name}.shop.{name}", table=f"{name}_copy", **changes)
+    worker.create(f"{name}-copy", config)
+
+
+def script(database, *statements):
+    with database.connect() as connection, connection.cursor() as cursor:
+        for statement in statements:
+            cursor.execute(statement)
+
+
+def a_table_follows_another(cluster, database, worker):
+    """Every type, an added column, and a kill of the worker and of the database."""
+    orders = Orders(database)
+    orders.create("orders_copy")
+    expected = orders.change(1000, "i")
+    worker.create("store", documented("store", url=database.url))
+    worker.create("copy", documented("copy", url=database.url, topics="store.shop.orders"))
+    until_copied(database, "orders", "orders_copy")
+
+    expected += orders.change(1000)
+    orders.add_column("orders_copy")
+    expected += orders.change(500)
+    database.kill()
+    database.start()
+    expected += orders.change(1000)
+    worker.kill()
+    expected += orders.change(500)
+    worker.start()
+    database.sql("INSERT INTO orders (id) VALUES (-100)")
+    until_copied(database, "orders", "orders_copy")
+    last_key, _ = Topics(cluster, "store.shop.orders").take(expected + 1)[-1]
+    assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
+
+
+def rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, database, worker):
+    columns = [(f"clock{digits}", f"time({digits})", duration) for digits in range(7)] + [
+        ("huge", "bigint unsigned", lambda r: r.randrange(2**64)),
+        ("born", "year", lambda r: r.choice([0, 1901])),
+        ("filled", "decimal(8, 2) zerofill", lambda r: r.randrange(1000) / 4),
+        ("embedding", "vector(2)", lambda r: b"\0\0\x80\x3f" * 2),
+        ("place", "geometry", lambda r: b"\0\0\0\0\1\1\0\0\0" + b"\0" * 16),
+        ("western", "enum('é', '€') CHARACTER SET latin1", lambda r: r.choice("é€")),
+        ("note", "varchar(9) CHARACTER SET latin1", lambda r: "é€"),
+        ("emoji", "tinytext", lambda r: "😀"),
+        ("bits", "bit(64)", lambda r: r.randrange(2**64)),
+    ]
+    rare = Orders(database, "rare", columns)
+    rare.create("rare_copy")
+    rare.change(200, "i")
+    capture(worker, database, "rare")
+    copy(worker, database, "rare")
+    database.sql("UPDATE rare SET id = -id ORDER BY id")
+    records = [value["payload"] | {"schema": value["schema"]} for _, value in Topics(cluster, "rare.shop.rare").take(800) if value]
+    for read, deleted in zip(records[:200], records[200::2], strict=True):
+        assert (read["after"], read["schema"]) == (deleted["before"], deleted["schema"]), (read["after"], deleted["before"])
+    until_copied(database, "rare", "rare_copy")
+
+
+def keys_are_compared_exactly(cluster, database, worker):
+    """As floats the numbers would be equal, and as UTF-8 the bytes."""
+    for table in "exact", "exact_copy":
+        database.sql(f"CREATE TABLE {table} (id bigint unsigned, d decimal(30, 9), b varbinary(2), PRIMARY KEY (d, b, id))")
+    keys = list(itertools.product([2**64 - 1, 2**64 - 2], [f"{10**20}.000000001", f"{10**20}.000000002"], [b"\xfe", b"\xff"]))
+    for key in keys:
+        database.sql("INSERT INTO exact VALUES (%s, %s, %s)", key)
+    capture(worker, database, "exact")
+    copy(worker, database, "exact")
+    database.sql("DELETE FROM exact LIMIT 1")
+    database.sql("INSERT INTO exact VALUES (0, 0, '')")
+    until_copied(database, "exact", "exact_copy")
+
+
+def every_kind_of_transaction_is_read_once(cluster, database, worker):
+    script(database, "CREATE TABLE kinds (id int PRIMARY KEY, day date)", "INSERT INTO kinds (id) VALUES (0)")
+    capture(worker, database, "kinds", **PLAIN)
+    topic = Topics(cluster, "kinds.shop.kinds")
+    insert = "INSERT INTO kinds (id) VALUES ({})".format
+    script(database, "BEGIN", insert(1), "SAVEPOINT kinds", insert(9), "ROLLBACK TO kinds", insert(2), "COMMIT")
+    script(database, "SET gtid_next = 'AUTOMATIC:night'", insert(3))
+    script(database, "SET binlog_transaction_compression = ON", "BEGIN", insert(4), insert(5), "COMMIT")
+    script(database, "CREATE TABLE other SELECT * FROM kinds", "XA START 'x'", "DELETE FROM other", "XA END 'x'", "XA PREPARE 'x'", "XA COMMIT 'x'")
+    script(database, "SET sql_mode = ''", "INSERT INTO kinds VALUES (6, '0000-00-00')")
+    records = topic.take(7)
+    assert summary(records) == [(0, "r"), *[(id, "c") for id in range(1, 7)]]
+    assert records[-1][1]["after"] == {"id": 6, "day": None}
+    stop(worker, "kinds")
+    script(database, "FLUSH BINARY LOGS", insert(7))
+    worker.rest("PUT", "/connectors/kinds/resume")
+    assert summary(topic.take(1)) == [(7, "c")]
+
+    count = 8
+    for statements, words in [
+        (["XA START 'y'", insert(10), "XA END 'y'", "XA PREPARE 'y'", "XA ROLLBACK 'y'"], "an XA transaction"),
+        (["SET binlog_row_image = MINIMAL", "UPDATE kinds SET day = '2020-01-01'"], "binlog_row_image"),
+        (["SET binlog_format = STATEMENT", "UPDATE kinds SET day = NULL"], "binlog_format=STATEMENT"),
+    ]:
+        script(database, *statements)
+        until_failed(worker, "kinds", words)
+        start_again(worker, "kinds")
+        assert summary(topic.take(count)) == [(id, "r") for id in range(count)]
+
+    stop(worker, "kinds")
+    script(database, insert(8), "FLUSH BINARY LOGS")
+
+    def is_purged():
+        database.sql(f"PURGE BINARY LOGS TO '{database.sql('SHOW BINARY LOG STATUS')[0][0]}'")
+        return len(database.sql("SHOW BINARY LOGS")) == 1
+
+    until("the log is purged", is_purged)
+    worker.rest("PUT", "/connectors/kinds/resume")
+    until_failed(worker, "kinds", "has purged")
+
+
+def rejected_records_change_no_row(cluster, database, worker):
+    """MySQL's upsert would overwrite the row that has the same `mail`, and by default cuts what is too long."""
+    script(
+        database,
+        "CREATE TABLE picky (id int PRIMARY KEY, mail text)",
+        "CREATE TABLE picky_copy (id int AUTO_INCREMENT PRIMARY KEY, mail varchar(3) UNIQUE)",
+        "INSERT INTO picky VALUES (0, 'ann'), (1, 'ann'), (2, 'barbara'), (3, 'cy')",
+        "SET GLOBAL sql_mode = ''",
+    )
+    capture(worker, database, "picky")
+    copy(worker, database, "picky", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
+    assert [key["payload"]["id"] for key, _ in Topics(cluster, "dead").take(2)] == [1, 2]
+    until("the other rows", lambda: database.sql("SELECT * FROM picky_copy ORDER BY id") == [(0, "ann"), (3, "cy")])
+
+
+def mistakes_are_named_before_anything_starts(cluster, database, worker):
+    script(database, "CREATE TABLE fine (id int PRIMARY KEY)", "CREATE TABLE old (id int PRIMARY KEY) ENGINE = MyISAM")
+    database.sql("CREATE TABLE greek (id int PRIMARY KEY, name text CHARACTER SET greek)")
+    source = documented("store", url=database.url, tables="shop.fine")
+    sink = documented("copy", url=database.url, table="fine")
+    for config in source, sink:
+        assert_refused(worker, config | {"password": "${env:CONNECT_WRONG}"}, "Access denied")
+    assert_refused(worker, source | {"tables": "shop.absent"}, "shop.absent")
+    assert_refused(worker, source | {"tables": "shop.greek"}, "utf8mb4")
+    assert_refused(worker, sink | {"table": "old"}, "InnoDB")
+    database.sql("SET GLOBAL binlog_row_metadata = MINIMAL")
+    assert_refused(worker, source, "SET PERSIST binlog_row_metadata = FULL")
+    database.sql("SET GLOBAL binlog_row_metadata = FULL")
+
+
+def tls_verifies_the_server(cluster, database, worker):
+    authority, chain, key = certificate(database.directory)
+    script(database, f"SET GLOBAL ssl_ca = '{authority}', ssl_cert = '{chain}', ssl_key = '{key}'", "ALTER INSTANCE RELOAD TLS")
+    script(database, "ALTER USER cdc REQUIRE SSL", "CREATE TABLE private (id int PRIMARY KEY)")
+    assert_refused(worker, documented("store", url=database.url, tables="shop.private", tls="true"), "certificate")
+    capture(worker, database, "private", tls_ca=f"${{file:{authority}}}", **PLAIN)
+    database.sql("INSERT INTO private VALUES (1)")
+    assert summary(Topics(cluster, "private.shop.private").take(1)) == [(1, "c")]
+
+
+TESTS = [
+    a_table_follows_another,
+    rare_values_are_the_same_in_the_snapshot_and_in_the_log,
+    keys_are_compared_exactly,
+    every_kind_of_transaction_is_read_once,
+    rejected_records_change_no_row,
+    mistakes_are_named_before_anything_starts,
+    tls_verifies_the_server,
+]
+
+if __name__ == "__main__":
+    with kauri() as cluster, MySql() as database:
+        with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
+            run(TESTS, cluster, database, worker)

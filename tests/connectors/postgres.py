@@ -1,0 +1,176 @@
+"""postgres.py [TEST...]: `postgres-source` and `sql-sink` with a real PostgreSQL, by the configurations of the guide."""
+
+import shutil
+
+from servers import Postgres, Topics, Worker, documented, kauri, until
+from tables import PLAIN, Orders, assert_refused, certificate, run, start_again, stop, summary, until_copied, until_failed
+
+UNAVAILABLE = "__debezium_unavailable_value"
+
+
+def capture(worker, database, name, **changes):
+    """Captures the table `name` into `<name>.public.<name>`, and waits for the end of the snapshot."""
+    worker.create(name, documented("shop", url=database.url, tables=f"public.{name}", topic_prefix=name, **changes))
+    until("the stream", lambda: database.sql("SELECT 1 FROM pg_stat_activity WHERE query LIKE %s", [f'START_R%"kauri_{name}"%']))
+
+
+def copy(worker, database, name, **changes):
+    config = documented("copy", url=database.url, topics=f"{name}.public.{name}", table=f"{name}_copy", **changes)
+    worker.create(f"{name}-copy", config)
+
+
+def a_table_follows_another(cluster, database, worker):
+    """Every type, an added column, and a kill of the worker and of the database."""
+    orders = Orders(database)
+    orders.create("orders_copy")
+    expected = orders.change(1000, "i")
+    edges = "INSERT INTO orders (id, single, wide, free, day, clock6, at6, zoned6) VALUES (%s, %s, %s, %s, %s, '24:00', %s, %s)"
+    for id, (number, day) in enumerate([("NaN", "0044-03-15 BC"), ("Infinity", "infinity"), ("-Infinity", "-infinity"), ("0", "12345-01-01")]):
+        database.sql(edges, [-id, *[number] * 3, *[day] * 3])
+        expected += 1
+    worker.create("shop", documented("shop", url=database.url))
+    worker.create("copy", documented("copy", url=database.url))
+    until_copied(database, "orders", "orders_copy")
+
+    expected += orders.change(1000)
+    orders.add_column("orders_copy")
+    expected += orders.change(500)
+    database.kill()
+    database.start()
+    expected += orders.change(1000)
+    worker.kill()
+    expected += orders.change(500)
+    worker.start()
+    database.sql("INSERT INTO orders (id) VALUES (-100)")
+    until_copied(database, "orders", "orders_copy")
+    last_key, _ = Topics(cluster, "shop.public.orders").take(expected + 1)[-1]
+    assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
+
+
+def changes_come_in_the_order_of_commits(cluster, database, worker):
+    database.sql("CREATE TABLE race (id int PRIMARY KEY); INSERT INTO race VALUES (0)")
+    capture(worker, database, "race", **PLAIN)
+    topic = Topics(cluster, "race.public.race")
+    with database.connect() as slow:
+        slow.execute("BEGIN; INSERT INTO race VALUES (1)")
+        database.sql("INSERT INTO race VALUES (2)")
+        assert summary(topic.take(2)) == [(0, "r"), (2, "c")]
+        # The row of the open transaction has a smaller LSN than the position from which the task starts again.
+        stop(worker, "race")
+        slow.execute("COMMIT")
+    worker.rest("PUT", "/connectors/race/resume")
+    database.sql("BEGIN; INSERT INTO race VALUES (9); ROLLBACK")
+    database.sql("UPDATE race SET id = 3 WHERE id = 2; DELETE FROM race WHERE id = 0")
+    assert summary(topic.take(6)) == [(1, "c"), (2, "d"), (2, None), (3, "c"), (0, "d"), (0, None)]
+
+    stop(worker, "race")
+    until("the slot is free", lambda: database.sql("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'kauri_race' AND NOT active"))
+    database.sql("INSERT INTO race VALUES (4)")
+    database.sql("SELECT pg_replication_slot_advance('kauri_race', pg_current_wal_lsn())")
+    worker.rest("PUT", "/connectors/race/resume")
+    until_failed(worker, "race", "changes are missing")
+    start_again(worker, "race")
+    assert sorted(summary(topic.take(3))) == [(1, "r"), (3, "r"), (4, "r")]
+
+
+def large_values_are_left_alone(cluster, database, worker):
+    for table in "toast", "toast_copy":
+        database.sql(f"CREATE TABLE {table} (id int PRIMARY KEY, n int, body text NOT NULL, bytes bytea)")
+    large = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 1000) n)"
+    database.sql(f"INSERT INTO toast VALUES (1, 0, {large}, {large}::bytea)")
+    capture(worker, database, "toast")
+    copy(worker, database, "toast")
+    database.sql("UPDATE toast SET n = 1")
+    assert Topics(cluster, "toast.public.toast").take(2)[1][1]["payload"]["after"]["body"] == UNAVAILABLE
+    until_copied(database, "toast", "toast_copy")
+    database.sql("ALTER TABLE toast REPLICA IDENTITY FULL; UPDATE toast SET id = 2")
+    until_copied(database, "toast", "toast_copy")
+    database.sql("ALTER TABLE toast REPLICA IDENTITY DEFAULT; UPDATE toast SET id = 3")
+    until_failed(worker, "toast-copy", "REPLICA IDENTITY FULL")
+
+
+def partitions_and_odd_names(cluster, database, worker):
+    columns = '(id int, "a ""b" int, price cents, list int[], twice int GENERATED ALWAYS AS (id * 2) STORED, PRIMARY KEY ("a ""b", id))'
+    database.sql(f"""CREATE DOMAIN cents AS bigint; CREATE TABLE parts_copy {columns};
+        CREATE TABLE parts {columns} PARTITION BY RANGE (id);
+        CREATE TABLE low PARTITION OF parts FOR VALUES FROM (0) TO (10); CREATE TABLE high PARTITION OF parts DEFAULT;
+        INSERT INTO parts VALUES (1, 1, 5, '{{1,2}}'), (2, 1, 6, NULL), (11, 1, 7, '{{}}')""")
+    capture(worker, database, "parts")
+    copy(worker, database, "parts")
+    database.sql("UPDATE parts SET id = 12 WHERE id = 1; DELETE FROM parts WHERE id = 11; UPDATE parts SET price = price + 1")
+    until_copied(database, "parts", "parts_copy")
+
+
+def rejected_records_fail_the_task_or_become_dead_letters(cluster, database, worker):
+    database.sql("""CREATE TABLE picky (id int PRIMARY KEY, n bigint); CREATE TABLE picky_copy (id int, n smallint CHECK (n <> 77));
+        INSERT INTO picky SELECT n, CASE n WHEN 150 THEN 100000 ELSE n END FROM generate_series(1, 300) n""")
+    capture(worker, database, "picky")
+    copy(worker, database, "picky", insert_mode="insert")
+    until_failed(worker, "picky-copy", "check constraint")
+    copy(worker, database, "picky", insert_mode="insert", errors_tolerance="all", errors_deadletterqueue_topic_name="dead")
+    assert [key["payload"]["id"] for key, _ in Topics(cluster, "dead").take(2)] == [77, 150]
+    stored = lambda: [id for (id,) in database.sql("SELECT id FROM picky_copy ORDER BY id")]
+    until("the last row", lambda: stored()[-1:] == [300])
+    assert stored() == [id for id in range(1, 301) if id not in (77, 150)]
+
+    # As after a crash between the database's commit and that of the offsets: the table is ahead of the consumer group.
+    stop(worker, "picky-copy")
+    database.sql("INSERT INTO picky VALUES (301, 0), (302, 0), (303, 0)")
+    database.sql("UPDATE kauri_connect_positions SET next_offset = %s WHERE connector = 'picky-copy'", [offset_of(cluster, 303)])
+    worker.rest("PUT", "/connectors/picky-copy/resume")
+    until("the last row", lambda: stored()[-1] == 303)
+    assert stored()[-2:] == [300, 303]
+
+
+def offset_of(cluster, id):
+    topic = Topics(cluster, "picky.public.picky")
+    return until("the record", lambda: [one.offset() for one in topic.poll() if f'"id":{id}'.encode() in one.key()])[0]
+
+
+def mistakes_are_named_before_anything_starts(cluster, database, worker):
+    database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
+    source = documented("shop", url=database.url, tables="public.fine")
+    sink = documented("copy", url=database.url, table="fine")
+    for config in source, sink:
+        assert_refused(worker, config | {"password": "${env:CONNECT_WRONG}"}, "password authentication failed")
+        assert_refused(worker, config | {"tls": "true"}, "has no TLS")
+    assert_refused(worker, source | {"tables": "public.absent"}, "public.absent")
+    assert_refused(worker, source | {"tables": "public.keyless"}, "REPLICA IDENTITY FULL")
+    assert_refused(worker, sink | {"table": "absent"}, "no table absent")
+    assert_refused(worker, sink | {"table": "keyless"}, "primary key")
+    with Postgres(wal_level="replica") as other:
+        assert_refused(worker, source | {"url": other.url}, "ALTER SYSTEM SET wal_level = logical")
+    assert not database.sql("SELECT 1 FROM pg_publication WHERE pubname = 'kauri_refused'")
+
+
+def tls_verifies_the_server(cluster, database, worker):
+    authority, chain, key = certificate(database.directory)
+    shutil.chown(key, (database.directory / "data").owner())
+    for statement in f"ssl_cert_file = '{chain}'", f"ssl_key_file = '{key}'", "ssl = on":
+        database.sql(f"ALTER SYSTEM SET {statement}", user="postgres")
+    database.sql("SELECT pg_reload_conf()", user="postgres")
+    until("the server has TLS", lambda: database.sql("SHOW ssl") == [("on",)])
+    database.sql("CREATE TABLE private (id int PRIMARY KEY)")
+    assert_refused(worker, documented("shop", url=database.url, tables="public.private", tls="true"), "certificate")
+    capture(worker, database, "private", tls_ca=f"${{file:{authority}}}", **PLAIN)
+    database.sql("INSERT INTO private VALUES (1)")
+    assert summary(Topics(cluster, "private.public.private").take(1)) == [(1, "c")]
+    assert database.sql("SELECT count(*) FROM pg_stat_ssl WHERE ssl") == [(2,)]
+
+
+TESTS = [
+    a_table_follows_another,
+    changes_come_in_the_order_of_commits,
+    large_values_are_left_alone,
+    partitions_and_odd_names,
+    rejected_records_fail_the_task_or_become_dead_letters,
+    mistakes_are_named_before_anything_starts,
+    tls_verifies_the_server,
+]
+
+if __name__ == "__main__":
+    # The defaults of this server would give other texts for dates, floats and bytes than the source parses.
+    odd = {"datestyle": "German", "timezone": "Asia/Kolkata", "bytea_output": "escape", "extra_float_digits": 0}
+    with kauri() as cluster, Postgres(**odd) as database:
+        with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
+            run(TESTS, cluster, database, worker)

@@ -1,0 +1,134 @@
+"""s3.py [TEST...]: `s3-sink` with MinIO, by the configuration of the guide. pyarrow reads what it writes."""
+
+import base64
+import datetime
+import decimal
+import gzip
+import io
+import json
+
+import confluent_kafka
+import pyarrow.parquet
+
+from servers import Minio, Topics, Worker, documented, kauri, until
+from tables import assert_refused, run, start_again, until_failed
+
+DAY = 86_400_000
+
+
+def stored(store, prefix):
+    """The rows of all objects, by partition and offset. Rows that are there twice stay."""
+    rows = []
+    for name, data in store.objects(prefix).items():
+        if name.endswith(".parquet"):
+            rows += pyarrow.parquet.read_table(io.BytesIO(data)).to_pylist()
+        elif name.endswith(".jsonl.gz"):
+            rows += map(json.loads, gzip.decompress(data).splitlines())
+    return sorted(rows, key=lambda row: (row["partition"], row["offset"]))
+
+
+def until_stored(store, prefix, count):
+    until(f"{count} rows", lambda: len(stored(store, prefix)) >= count)
+    return stored(store, prefix)
+
+
+def send(cluster, topic, values, timestamp=0):
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap})
+    for value in values:
+        producer.produce(topic, None if value is None else json.dumps(value), b"k", partition=0, timestamp=timestamp)
+    assert producer.flush(60) == 0
+
+
+def sink(store, topic, **changes):
+    config = documented("lake", endpoint=store.url, topics=topic, linger_ms=200, key_converter="string", **changes)
+    return {name: value for name, value in config.items() if name != "key.converter.schemas.enable"}
+
+
+def parquet_keeps_types_and_nesting(cluster, store, worker):
+    def field(name, type, /, **more):
+        return {"field": name, "type": type, "optional": True, **more}
+
+    line = field("", "struct", fields=[field("sku", "string"), field("sizes", "array", items=field("", "int16"))])
+    fields = [
+        field("price", "bytes", name="org.apache.kafka.connect.data.Decimal", parameters={"scale": "2"}),
+        field("day", "int32", name="io.debezium.time.Date"),
+        field("at", "int64", name="io.debezium.time.MicroTimestamp"),
+        field("paid", "boolean"),
+        field("weight", "float"),
+        field("raw", "bytes"),
+        field("lines", "array", items=line),
+        field("tags", "map", keys=field("", "string", optional=False), values=field("", "double")),
+    ]
+    lines = [{"sku": "a", "sizes": [1, None, -3]}, None, {"sku": None, "sizes": []}, {"sku": "b", "sizes": None}]
+    price = base64.b64encode((-(10**30) - 1).to_bytes(14, "big", signed=True)).decode()
+    full = {"price": price, "day": 1, "at": 1, "paid": True, "weight": 0.5, "raw": "AP8=", "lines": lines, "tags": {"x": 0.1, "y": None}}
+    nulls = dict.fromkeys(full)
+    envelope = lambda fields, payload: {"schema": field("", "struct", fields=fields), "payload": payload}
+    too_long = full | {"price": base64.b64encode((10**39).to_bytes(17, "big")).decode()}
+    payloads = [full, nulls, too_long, nulls | {"lines": [], "tags": {}}]
+    send(cluster, "typed", [None, *(envelope(fields, payload) for payload in payloads), envelope(fields[3:4], {"paid": False})])
+    worker.create("typed", sink(store, "typed", errors_tolerance="all", errors_deadletterqueue_topic_name="dead"))
+
+    rows = until_stored(store, "changes/typed", 5)
+    read = full | {
+        "price": decimal.Decimal(f"-1{'0' * 28}.01"),
+        "day": datetime.date(1970, 1, 2),
+        "at": datetime.datetime(1970, 1, 1, microsecond=1),
+        "raw": b"\0\xff",
+        "tags": [("x", 0.1), ("y", None)],
+    }
+    expected = [(0, None), (1, read), (2, nulls), (4, nulls | {"lines": [], "tags": []}), (5, {"paid": False})]
+    assert [(row["offset"], row["value"]) for row in rows] == expected, rows
+    assert {row["key"] for row in rows} == {"k"}
+    assert until("the dead letter", Topics(cluster, "dead").poll)[0].value().count(too_long["price"].encode())
+
+
+def other_batches_write_no_record_again(cluster, store, worker):
+    today = int(datetime.datetime.now().timestamp()) * 1000
+    send(cluster, "lines", range(100), today - DAY)
+    send(cluster, "lines", range(100, 200), today)
+    send(cluster, "lines", range(200, 210), today - DAY)
+    config = sink(store, "lines", format="json", value_converter_schemas_enable="false")
+    worker.create("lines", config | {"batch.size": "70"})
+    until_stored(store, "changes/lines", 210)
+    name = "lake/changes/lines/date={}/0-{:020}.jsonl.gz".format
+    days = [datetime.datetime.fromtimestamp(at / 1000, datetime.timezone.utc).date() for at in (today - DAY, today)]
+    assert {name(days[0], 0), name(days[1], 100)} <= set(store.objects("changes/lines"))
+
+    # Without its offsets the sink reads everything again, and cuts it differently. The store is down meanwhile.
+    for size in 30, 500:
+        worker.create("lines", config | {"batch.size": str(size)})
+        start_again(worker, "lines")
+        count = len(stored(store, "changes/lines"))
+        store.kill()
+        send(cluster, "lines", range(count, count + 5), today)
+        store.start()
+        until("the new rows", lambda: stored(store, "changes/lines")[-1]["offset"] == count + 4)
+        assert [(row["offset"], row["value"]) for row in stored(store, "changes/lines")] == [(n, n) for n in range(count + 5)]
+
+
+def an_object_of_other_records_is_not_taken_for_ours(cluster, store, worker):
+    send(cluster, "taken", [1])
+    day = datetime.datetime.now(datetime.timezone.utc).date()
+    for date in day, day - datetime.timedelta(1):
+        store.files().open_output_stream(f"lake/changes/taken/date={date}/0-{0:020}.jsonl.gz", compression=None).close()
+    worker.create("taken", sink(store, "taken", format="json", value_converter_schemas_enable="false"))
+    until_failed(worker, "taken", "holds other records")
+
+
+def mistakes_are_named_before_anything_starts(cluster, store, worker):
+    assert_refused(worker, sink(store, "t", secret_access_key="${env:CONNECT_WRONG}"), "secret.access.key")
+    assert_refused(worker, sink(store, "t", access_key_id="nobody"), "access.key.id")
+    assert_refused(worker, sink(store, "t", url="s3://absent/x"), "bucket does not exist")
+
+
+TESTS = [
+    parquet_keeps_types_and_nesting,
+    other_batches_write_no_record_again,
+    an_object_of_other_records_is_not_taken_for_ours,
+    mistakes_are_named_before_anything_starts,
+]
+
+if __name__ == "__main__":
+    with kauri() as cluster, Minio() as store, Worker(cluster, "distributed", "--group", "test") as worker:
+        run(TESTS, cluster, store, worker)
