@@ -192,7 +192,7 @@ impl<S: Sink> Running<'_, S> {
 
     /// Calls the sink until it succeeds. Returns `None` if the partition has moved or the task stops.
     async fn store(&mut self, key: &Key, partition: &Partition, records: &[Record]) -> Result<Option<Written>> {
-        while !self.task.is_stopping() {
+        while !self.task.is_stopping() && self.subscription.assignment().contains(key) {
             let attempt = async {
                 let mut sink = match self.sink.take() {
                     Some(sink) => sink,
