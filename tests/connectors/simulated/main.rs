@@ -1,0 +1,191 @@
+//! Three workers with model sources and sinks, under crashes, pauses, broker faults and changes of configuration.
+//!
+//! Every row must arrive once and in order, and all tasks must run after the faults. The patches in `mistakes/` plant
+//! bugs in the worker, which this test must find: `tests/soak connectors` applies them to a copy.
+
+mod models;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kauri_client::{Builder, Client};
+use kauri_connect::{Config, Connectors, Setup, State, Target, Worker};
+use kauri_sim_services::{Instance, Run, Simulation};
+use tokio::time::sleep;
+
+use self::models::{KEYS, ModelSink, ModelSource, ROWS, WORLD, is_malformed, is_refused, text_of};
+
+type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
+
+/// Two, so that the open transaction of one holds back the offsets of the other.
+const SOURCES: [&str; 2] = ["left", "right"];
+const SINKS: [&str; 2] = ["exact", "plain"];
+
+#[derive(Clone, Copy)]
+enum Change {
+    /// With this `tasks.max`, which restarts a source too.
+    Put(&'static str, usize),
+    Set(&'static str, Target),
+    Restart(&'static str),
+    Delete(&'static str),
+}
+
+/// The connectors with their tasks, at the start and at the end.
+const CONNECTORS: [(&str, usize); 4] = [("left", 1), ("right", 1), ("exact", 2), ("plain", 2)];
+const CHANGES: [Change; 12] = [
+    Change::Put("exact", 4),
+    Change::Restart("right"),
+    Change::Set("right", Target::Paused),
+    Change::Set("right", Target::Running),
+    Change::Set("plain", Target::Stopped),
+    Change::Set("plain", Target::Running),
+    Change::Delete("left"),
+    Change::Put("left", 1),
+    Change::Put("plain", 1),
+    Change::Restart("exact"),
+    Change::Put("exact", 2),
+    Change::Put("plain", 2),
+];
+
+#[test]
+fn every_row_arrives_once_and_in_order() {
+    Simulation::new()
+        .topic("left", 3)
+        .topic("right", 1)
+        .service("worker", 3, async |instance| work(instance).await)
+        .service("database", 1, async |_| insert_rows().await)
+        .service("operator", 1, async |_| operate().await)
+        .until(|_| WORLD.lock().is_done)
+        .seeds(0..2)
+        .check(check);
+}
+
+async fn worker(name: &str) -> Result<Worker> {
+    let setup = Setup::new(Connectors::default().source::<ModelSource>().sink::<ModelSink>());
+    Ok(setup.distributed(Builder::from_env()?, "workers", name).await?)
+}
+
+/// Runs a worker, and notes what its REST API would say about the tasks.
+async fn work(instance: Instance) -> Result {
+    let worker = worker(instance.name()).await?;
+    let watch = async {
+        loop {
+            let all_run = all_tasks_run(&worker);
+            WORLD.lock().sees_all_run[instance.index()] = all_run;
+            sleep(Duration::from_secs(1)).await;
+        }
+    };
+    worker.run(watch).await;
+    Ok(())
+}
+
+/// It takes longer than the faults, so the last rows pass only if the tasks run after them.
+async fn insert_rows() -> Result {
+    while WORLD.lock().rows < ROWS {
+        sleep(Duration::from_millis(220)).await;
+        WORLD.call_sync(|world| world.rows += 1).ok();
+    }
+    Ok(())
+}
+
+fn config(name: &str, tasks: usize) -> Config {
+    let mut config = vec![("name", name.to_owned()), ("tasks.max", tasks.to_string())];
+    if SOURCES.contains(&name) {
+        config.push(("connector.class", "model-source".to_owned()));
+    } else {
+        config.extend([
+            ("connector.class", "model-sink".to_owned()),
+            ("exact", (name == "exact").to_string()),
+            ("topics", SOURCES.join(",")),
+            ("batch.size", "8".to_owned()),
+            ("linger.ms", "700".to_owned()),
+            ("errors.tolerance", "all".to_owned()),
+            ("errors.deadletterqueue.topic.name", format!("{name}-dead")),
+        ]);
+    }
+    config.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Changes connectors as the REST API does, through a worker that runs no tasks. Then it waits for the end.
+async fn operate() -> Result {
+    let worker = worker("operator").await?;
+    let changes: Vec<_> = CONNECTORS.map(|(name, tasks)| Change::Put(name, tasks)).into_iter().chain(CHANGES).collect();
+    let made = WORLD.lock().changes;
+    for (index, change) in changes.iter().enumerate().skip(made) {
+        if index >= CONNECTORS.len() {
+            sleep(Duration::from_secs(3)).await;
+        }
+        match *change {
+            Change::Put(name, tasks) => worker.put(config(name, tasks), None).await?,
+            Change::Set(name, target) => worker.set_target(name, target).await?,
+            Change::Restart(name) => worker.restart(name, [0]).await?,
+            Change::Delete(name) => worker.delete(name).await?,
+        }
+        WORLD.call_sync(|world| world.changes += 1).ok();
+    }
+    let client = Builder::from_env()?.connect().await?;
+    while !(sinks_are_done(&client).await? && WORLD.lock().sees_all_run == [true; 3]) {
+        sleep(Duration::from_secs(1)).await;
+    }
+    WORLD.call_sync(|world| world.is_done = true).ok();
+    Ok(())
+}
+
+fn all_tasks_run(worker: &Worker) -> bool {
+    CONNECTORS.iter().all(|(name, tasks)| {
+        let statuses = worker.statuses(name);
+        statuses.len() == *tasks
+            && statuses.iter().all(|status| status.state == State::Running && status.trace.is_none())
+    })
+}
+
+/// Whether each sink has stored the last row of each key, and has committed all that it has stored.
+async fn sinks_are_done(client: &Client) -> Result<bool> {
+    let stored = WORLD.lock().stored.clone();
+    let mut last_rows = BTreeSet::new();
+    for ((sink, partition), rows) in &stored {
+        last_rows.extend(rows.iter().filter(|(_, row)| *row >= ROWS - KEYS).map(|it| (sink, &partition.topic, it.1)));
+    }
+    let is_good = |row: &i64| !is_malformed(*row) && !is_refused(*row);
+    assert!((ROWS - KEYS..ROWS).all(|row| is_good(&row)), "choose ROWS so that sinks store the last rows");
+    if last_rows.len() < SINKS.len() * SOURCES.len() * KEYS as usize {
+        return Ok(false);
+    }
+    for ((sink, partition), rows) in &stored {
+        let committed = client.admin().group_offsets(&format!("connect-{sink}")).await?;
+        let committed = committed.get(&(partition.topic.as_str().into(), partition.index));
+        if committed <= rows.iter().map(|(offset, _)| offset).max() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn check(run: &Run) {
+    let number = |bytes: &[u8]| -> i64 { str::from_utf8(bytes).unwrap().trim_start_matches("row ").parse().unwrap() };
+    for source in SOURCES {
+        run.assert_exactly_once(source, (0..ROWS).map(text_of));
+        let is_in_order = run.records(source).is_sorted_by_key(|record| (record.partition, number(record.bytes())));
+        assert!(is_in_order, "the rows of {source} are out of order");
+    }
+    for (sink, source) in SINKS.into_iter().flat_map(|sink| SOURCES.map(|source| (sink, source))) {
+        let is_bad = |row: &i64| is_malformed(*row) || is_refused(*row);
+        let world = WORLD.lock();
+        let mut stored = Vec::new();
+        for (_, rows) in world.stored.iter().filter(|((name, partition), _)| name == sink && partition.topic == source)
+        {
+            // The plain sink may get rows again, but the first arrivals are in order.
+            let mut seen = BTreeSet::new();
+            stored.extend(rows.iter().map(|(_, row)| *row).filter(|row| sink == "exact" || seen.insert(*row)));
+        }
+        let expected: Vec<_> =
+            run.records(source).iter().map(|record| number(record.bytes())).filter(|row| !is_bad(row)).collect();
+        let missing: Vec<_> = expected.iter().filter(|row| !stored.contains(row)).collect();
+        assert!(missing.is_empty(), "{sink} lacks the rows {missing:?} of {source}");
+        assert_eq!(stored, expected, "{sink} has rows of {source} twice or out of order");
+
+        let letters = run.records(&format!("{sink}-dead")).iter();
+        let letters = letters.filter(|letter| letter.header("__connect.errors.topic").unwrap() == source);
+        let letters: BTreeSet<_> = letters.map(|letter| number(letter.bytes())).collect();
+        assert_eq!(letters, (0..ROWS).filter(is_bad).collect(), "wrong dead letters of {sink} for {source}");
+    }
+}
