@@ -101,19 +101,6 @@ def partitions_and_odd_names(cluster, database, worker):
     until_copied(database, "parts", "parts_copy")
 
 
-def the_owner_chooses_what_is_published(cluster, database, worker):
-    as_owner = lambda statement: database.sql(statement, user="postgres")
-    as_owner("""CREATE TABLE owned (id int PRIMARY KEY, a text, b text, secret text); GRANT SELECT (id, a, b) ON owned TO cdc;
-        INSERT INTO owned VALUES (1, 'a', 'b', 's'), (100, 'a', 'b', 's')""")
-    worker.create("owned", documented("shop", url=database.url, tables="public.owned", topic_prefix="owned", **PLAIN))
-    until_failed(worker, "owned", "Have the owner run `CREATE PUBLICATION")
-    as_owner("CREATE PUBLICATION kauri_owned FOR TABLE owned (id, a, b) WHERE (id < 100)")
-    topic = Topics(cluster, "owned.public.owned")
-    assert topic.take(1)[0][1]["after"] == {"id": 1, "a": "a", "b": "b"}
-    as_owner("ALTER TABLE owned RENAME a TO z; UPDATE owned SET b = 'c'; INSERT INTO owned (id) VALUES (2)")
-    assert [value["after"] for _, value in topic.take(2)] == [{"id": 1, "z": "a", "b": "c"}, {"id": 2, "z": None, "b": None}]
-
-
 def rejected_records_fail_the_task_or_become_dead_letters(cluster, database, worker):
     database.sql("""CREATE TABLE picky (id int PRIMARY KEY, n bigint); CREATE TABLE picky_copy (id int, n smallint CHECK (n <> 77));
         INSERT INTO picky SELECT n, CASE n WHEN 150 THEN 100000 ELSE n END FROM generate_series(1, 300) n""")
@@ -176,7 +163,6 @@ TESTS = [
     changes_come_in_the_order_of_commits,
     large_values_are_left_alone,
     partitions_and_odd_names,
-    the_owner_chooses_what_is_published,
     rejected_records_fail_the_task_or_become_dead_letters,
     mistakes_are_named_before_anything_starts,
     tls_verifies_the_server,

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tempfile
 
+from confluent_kafka import TopicPartition
 from files import Receiver
 from kafka_connect import KafkaConnect
 from servers import PASSWORD, ROOT, Topics, Worker, documented, kauri, until
@@ -169,6 +170,7 @@ def a_client_of_javas_api_works(cluster, directory):
 
         writer.create_connector({"name": "logs", "config": source})
         writer.update_connector("hook", sink)
+        reader.update_connector("hook", sink)
         assert reader.list_connectors() == ["hook", "logs"] and reader.get_connector_config("hook") == sink | {"name": "hook"}
         tasks_are("hook", ("RUNNING", "one"), ("RUNNING", "two"))
         until("the lines arrive", lambda: lines() >= 3)
@@ -192,9 +194,13 @@ def a_client_of_javas_api_works(cluster, directory):
         reader.delete_all_connectors()
         assert reader.list_connectors() == []
 
-    internal, values = Topics(cluster, "pair-configs", "pair-status", "pair-offsets"), []
-    until("the workers' topics are read", lambda: values.extend(found := internal.poll()) or values and not found)
+    names = "pair-configs", "pair-status"
+    internal, values = Topics(cluster, *names), []
+    ends = {name: internal.consumer.get_watermark_offsets(TopicPartition(name, 0))[1] for name in names}
+    is_read = lambda: all(it.offset >= ends[it.topic] for it in internal.consumer.position(internal.consumer.assignment()))  # noqa: E731
+    until("the workers' topics are read", lambda: values.extend(internal.poll()) or is_read())
     assert not any(PASSWORD.encode() in (record.value() or b"") for record in values)
+    assert sum(record.key() == b"config/hook" and bool(record.value()) for record in values) == 1, "an equal one was stored"
     print("kafka-connect-py works with two workers")
 
 

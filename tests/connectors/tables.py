@@ -100,17 +100,16 @@ MYSQL_COLUMNS = [
 
 
 class Orders:
-    """A table whose key is `id`, and seeded changes to it. `nulls` is the share of values that are null."""
+    """A table whose key is `id`, and seeded changes to it."""
 
-    def __init__(self, database, name="orders", columns=None, exists=False, nulls=0.1):
+    def __init__(self, database, name="orders", columns=None, seed=1):
         is_postgres = isinstance(database, Postgres)
-        self.database, self.name, self.nulls, self.random = database, name, nulls, random.Random(1)
+        self.database, self.name, self.random = database, name, random.Random(seed)
         self.columns = list(columns or (POSTGRES_COLUMNS if is_postgres else MYSQL_COLUMNS))
         self.ids, self.next_id = [], 1
         if is_postgres and not database.sql("SELECT to_regtype('mood')")[0][0]:
             database.sql("CREATE TYPE mood AS ENUM ('sad', 'so so', 'glad')")
-        if not exists:
-            self.create(name)
+        self.create(name)
 
     def create(self, name):
         """Creates an empty table like this one."""
@@ -135,7 +134,7 @@ class Orders:
 
     def change_one(self, cursor, operation):
         names = [column[0] for column in self.columns]
-        values = [None if self.random.random() < self.nulls else column[2](self.random) for column in self.columns]
+        values = [None if self.random.random() < 0.1 else column[2](self.random) for column in self.columns]
         new = self.next_id = self.next_id + 1
         if operation == "i":
             cursor.execute(f"INSERT INTO {self.name} (id, {', '.join(names)}) VALUES (%s{', %s' * len(names)})", [new, *values])

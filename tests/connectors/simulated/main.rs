@@ -22,7 +22,7 @@ const SINKS: [&str; 2] = ["exact", "plain"];
 
 #[derive(Clone, Copy)]
 enum Change {
-    /// With this `tasks.max`, which restarts a source too.
+    /// With this `tasks.max`.
     Put(&'static str, usize),
     Set(&'static str, Target),
     Restart(&'static str),

@@ -102,8 +102,12 @@ async fn store(worker: &Worker, config: Config, target: Option<Target>) -> Reply
         return Err(Refusal::bad_request(format!("Connector configuration is invalid: {}", join(&errors))));
     }
     let name = config["name"].clone();
-    let is_new = worker.connector(&name).is_none();
-    worker.put(config, target).await?;
+    let stored = worker.connector(&name);
+    let is_new = stored.is_none();
+    // Deployment tools send the same configuration again and again, and a restart would interrupt a snapshot.
+    if stored.is_none_or(|stored| stored.config != config) {
+        worker.put(config, target).await?;
+    }
     let info = Json(info_json(&find(worker, &name)?));
     let location = [(LOCATION, format!("/connectors/{name}"))];
     Ok(if is_new { (StatusCode::CREATED, location, info).into_response() } else { info.into_response() })

@@ -76,9 +76,7 @@ impl Connection {
         let sql = "SELECT pubinsert AND pubupdate AND pubdelete FROM pg_publication WHERE pubname = $1";
         match self.query(sql, &[&publication]).await?.pop() {
             None => {
-                let all = tables.iter().map(Captured::sql).collect::<Vec<_>>().join(", ");
-                self.as_owner(&format!("CREATE PUBLICATION {name} FOR TABLE {all} WITH (publish_via_partition_root)"))
-                    .await?;
+                self.query(&format!("CREATE PUBLICATION {name} WITH (publish_via_partition_root)"), &[]).await?;
             }
             Some(row) if row.get(0) => {}
             Some(_) => return Err(Error::setting("publication.name", "it must publish inserts, updates and deletes")),
@@ -88,7 +86,12 @@ impl Connection {
             if self.published(publication, table).await?.is_some() {
                 continue;
             }
-            self.as_owner(&format!("ALTER PUBLICATION {name} ADD TABLE {}", table.sql())).await?;
+            let statement = format!("ALTER PUBLICATION {name} ADD TABLE {}", table.sql());
+            let refused = |error| match error {
+                Error::Fatal { .. } => Error::fatal(format!("{error}. Have the table's owner run `{statement}`")),
+                Error::Retriable { .. } => error,
+            };
+            self.query(&statement, &[]).await.map_err(refused)?;
             if self.published(publication, table).await?.is_none() {
                 let why = "partitions are published through their root table, with publish_via_partition_root";
                 return Err(Error::setting("tables", format!("{name} does not publish {}: {why}", table.name)));
@@ -96,13 +99,6 @@ impl Connection {
             added.push(table.name.to_string());
         }
         Ok(added)
-    }
-
-    async fn as_owner(&self, statement: &str) -> Result<()> {
-        match self.query(statement, &[]).await {
-            Err(error @ Error::Fatal { .. }) => Err(Error::fatal(format!("{error}. Have the owner run `{statement}`"))),
-            result => result.map(drop),
-        }
     }
 
     /// The columns that the log has of a table, and the condition that its rows meet.

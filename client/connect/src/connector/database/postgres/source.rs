@@ -212,11 +212,11 @@ impl Capture {
         output: &mut Output<Position>,
     ) -> Result<()> {
         let import = exported.map(|name| format!("SET TRANSACTION SNAPSHOT '{name}';")).unwrap_or_default();
-        let locks: String = self.tables.iter().map(|table| format!("SELECT FROM {} LIMIT 0;", table.sql())).collect();
-        // Row security would hide rows that the log has. Without a lock, a rewritten table would look empty.
+        let tables = self.tables.iter().map(Captured::sql).collect::<Vec<_>>().join(", ");
+        // Row security would hide rows that the log has. A table that is rewritten looks empty to older snapshots.
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; {import} SET LOCAL row_security = off; \
-             SET LOCAL idle_in_transaction_session_timeout = 0; {locks}"
+             SET LOCAL idle_in_transaction_session_timeout = 0; LOCK {tables} IN ACCESS SHARE MODE"
         );
         within(STATEMENT_TIMEOUT, "locks", self.sql.client.batch_execute(&begin)).await?;
         let origin = Origin { time: capture::now(), place: [Value::Null, Value::Integer(position.lsn as i64)] };
