@@ -2,17 +2,20 @@
 
 use std::{env, fs, io, path::Path};
 
-const PAGES: [(&str, &str); 3] = [
-    ("readme", "../../README.md"),
-    ("sdk_readme", "../../client/README.md"),
-    ("testing_your_service", "../../docs/guide/testing-your-service.md"),
+/// The module, its page, and the first line of its code blocks.
+const PAGES: [(&str, &str, &str); 5] = [
+    ("readme", "../../README.md", "rust\n"),
+    ("readme_streams", "../../README.md", "rust,streams\n"),
+    ("sdk_readme", "../../client/README.md", "rust\n"),
+    ("streams", "../../docs/guide/streams.md", "rust\n"),
+    ("testing_your_service", "../../docs/guide/testing-your-service.md", "rust\n"),
 ];
 
 fn main() -> io::Result<()> {
     let mut modules = String::new();
-    for (module, page) in PAGES {
+    for (module, page, fence) in PAGES {
         println!("cargo::rerun-if-changed={page}");
-        let code: String = fs::read_to_string(page)?.split("```").filter_map(|it| it.strip_prefix("rust\n")).collect();
+        let code: String = fs::read_to_string(page)?.split("```").filter_map(|it| it.strip_prefix(fence)).collect();
         assert!(!code.is_empty(), "{page} has no Rust block");
         modules += &format!("mod {module} {{\n{code}}}\n");
     }

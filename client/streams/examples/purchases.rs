@@ -16,7 +16,7 @@ struct Event {
 }
 
 const EVENTS: Topic<String, Json<Event>> = Topic::new("raw-events");
-const COUNTS: Topic<Json<Windowed<String>>, u64> = Topic::new("purchase-counts");
+const COUNTS: Topic<Json<Windowed<String>>, Json<u64>> = Topic::new("purchase-counts");
 const PURCHASES: Store<Windowed<String>, u64> = Store::new("purchases");
 
 fn purchases(t: &Topology) {

@@ -197,12 +197,14 @@ fn a_second_simulation_in_one_test_is_refused() {
 }
 
 #[test]
-fn the_server_does_not_depend_on_the_simulator() {
+fn the_server_depends_on_neither_the_simulator_nor_streams_nor_connect() {
     let arguments = ["tree", "--offline", "-p", "kauri", "--edges", "normal,build", "--format", "{p} {f}"];
     let output = Command::new(env!("CARGO")).args(arguments).output().unwrap();
     let tree = String::from_utf8_lossy(&output.stdout);
     assert!(tree.contains("tokio v1"), "{output:?}");
-    assert!(!tree.contains("kauri-sim") && !tree.contains("test-util"), "{tree}");
+    for name in ["kauri-sim", "test-util", "kauri-streams", "fjall", "kauri-connect"] {
+        assert!(!tree.contains(name), "{name} is in {tree}");
+    }
 }
 
 #[test]
