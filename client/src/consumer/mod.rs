@@ -605,6 +605,8 @@ impl Consumer {
                 rack_id: self.followers.rack(now.monotonic, &self.config),
                 ..Default::default()
             };
+            let without_ends = wants.keys().filter(|place| !self.partitions[*place].has_current_ends);
+            without_ends.for_each(|place| broker.session.require_response(place));
             broker.session.fill(&mut request, &wants);
             let topics = wants.iter().map(|(place, want)| (want.topic_id, place.0.clone())).collect();
             let followed = wants.keys().filter(|place| self.followers.has(place)).cloned().collect();

@@ -65,7 +65,7 @@ pub(super) struct Partition {
     pub(super) high_watermark: Option<i64>,
     pub(super) last_stable_offset: Option<i64>,
     /// Whether the high watermark and last stable offset were reported after the last seek.
-    has_current_ends: bool,
+    pub(super) has_current_ends: bool,
     chunks: VecDeque<Chunk>,
     /// The batch of the first chunk that records are being taken from.
     pub(super) current: Option<ConsumedBatch>,

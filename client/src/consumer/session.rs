@@ -38,7 +38,7 @@ impl FetchSession {
     pub(super) fn fill(&mut self, request: &mut FetchRequest, wants: &BTreeMap<TopicPartition, FetchParameters>) {
         request.session_id = self.id;
         request.session_epoch = self.epoch;
-        if self.id == 0 {
+        if self.epoch == 0 {
             self.known.clear();
         }
         let mut topics: BTreeMap<(&Str, Uuid), Vec<FetchPartition>> = BTreeMap::new();
@@ -79,6 +79,14 @@ impl FetchSession {
         let forgotten =
             forgotten.into_iter().map(|((topic, topic_id), partitions)| ForgottenTopic { topic, topic_id, partitions });
         request.forgotten_topics_data = forgotten.collect();
+    }
+
+    /// Makes sure that the next response names this partition. An incremental one omits it if nothing has changed, so
+    /// the next request replaces a session that has it.
+    pub(super) fn require_response(&mut self, place: &TopicPartition) {
+        if self.known.contains_key(place) {
+            self.epoch = 0;
+        }
     }
 
     /// Handles a successful response.

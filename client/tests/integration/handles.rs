@@ -589,6 +589,18 @@ fn one_partition_is_read_to_its_end_while_another_fills_the_prefetch_buffer() {
 }
 
 #[test]
+fn a_partition_that_starts_again_at_its_end_learns_that_it_is_there() {
+    run(world(10), async |stage| {
+        let mut records = stage.connect(|builder| builder).await.subscribe("t").await.unwrap();
+        // The fetch session has the partition at this offset already, so an incremental response would omit it.
+        for _ in 0..3 {
+            records.seek("t", 0, Start::Offset(10)).unwrap();
+            assert_eq!(stage.timeout(5 * SECOND, take(&mut records, 0)).await, Some(None));
+        }
+    });
+}
+
+#[test]
 fn taking_from_one_partition_never_skips_a_rebalance() {
     run(world(10), async |stage| {
         let (_kauri, mut records) = member(stage).await;
