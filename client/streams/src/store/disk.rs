@@ -1,26 +1,36 @@
-//! The storage in a state directory: one fjall keyspace, which is never synced.
+//! The storage in a state directory: one fjall keyspace, which is never synced, behind a cache of recent writes.
 //!
 //! fjall detects damaged tables by their checksums, but takes a damaged journal or a lost manifest for a crash and goes
-//! on without those writes. So every commit also writes its number. Invariant: an open database has all commits from
-//! the first to some point, and one that has a gap is deleted.
+//! on without those writes. So every batch also writes its number. Invariant: an open database has all commits from the
+//! first to some point, and one that has a gap is deleted.
 
 use std::{
+    collections::HashMap,
     fs::{self, File, TryLockError},
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::{Mutex, RwLock},
+    time::Duration,
 };
 
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use kauri_client::Bytes;
+use tokio::time::Instant;
 
 use super::{Entry, Storage, Write};
 use crate::{BoxError, Error, Result, codec::split_i64};
 
-const CACHE_BYTES: u64 = 32 << 20;
+/// The cache of recent writes is emptied when it exceeds this size.
+const CACHE_BYTES: usize = 32 << 20;
+const CACHED_OVERHEAD_BYTES: usize = 128;
+/// Commits gather for this long, so that a key that changes often is written once. A crash loses them.
+const BATCH_AGE_MAX: Duration = Duration::from_secs(2);
+/// Gathering saves nothing while the keys do not repeat, so a batch also ends after this many new ones.
+const NEW_KEYS_MAX: usize = 10_000;
+const BLOCK_CACHE_BYTES: u64 = 16 << 20;
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// The numbers of this many recent commits are kept, and of older ones its multiples. A gap that a journal leaves is
+/// The numbers of this many recent batches are kept, and of older ones its multiples. A gap that a journal leaves is
 /// recent, and one that the tables leave begins at zero.
 const NUMBERS_KEPT: i64 = 1024;
 const UNPOISONED: &str = "no panic has left the database half changed";
@@ -36,7 +46,26 @@ pub(crate) struct Disk {
 struct Open {
     keyspace: Keyspace,
     database: Database,
-    next_commit: Mutex<i64>,
+    cache: RwLock<HashMap<Vec<u8>, Cached>>,
+    /// Locked before `cache`.
+    batch: Mutex<Batch>,
+}
+
+struct Cached {
+    value: Option<Bytes>,
+    /// The number of the batch that has it.
+    batch: i64,
+}
+
+/// The commits that the database does not have yet. They are written atomically.
+struct Batch {
+    number: i64,
+    keys: Vec<Vec<u8>>,
+    /// How many of the keys the cache did not have.
+    new_keys: usize,
+    began: Instant,
+    /// The size of the whole cache.
+    cached_bytes: usize,
 }
 
 impl Disk {
@@ -76,9 +105,9 @@ fn catch_damage<T>(act: impl FnOnce() -> Result<T, BoxError>) -> Result<T, BoxEr
 
 impl Open {
     fn new(path: &Path) -> Result<Self, BoxError> {
-        let database = Database::builder(path).cache_size(CACHE_BYTES).open()?;
-        let keyspace =
-            database.keyspace("stores", || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES))?;
+        let database = Database::builder(path).cache_size(BLOCK_CACHE_BYTES).open()?;
+        let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES);
+        let keyspace = database.keyspace("stores", options)?;
         let mut numbers = Vec::new();
         for entry in keyspace.prefix([0]) {
             numbers.push(split_i64(&entry.key()?[1..])?.0);
@@ -87,42 +116,104 @@ impl Open {
         let recent = (next - NUMBERS_KEPT).max(0);
         let expected = (0..recent).step_by(NUMBERS_KEPT as usize).chain(recent..next);
         if !expected.eq(numbers) {
-            return Err("some commits are missing".into());
+            return Err("some batches are missing".into());
         }
-        Ok(Self { keyspace, database, next_commit: Mutex::new(next) })
+        let batch = Batch { number: next, keys: Vec::new(), new_keys: 0, began: Instant::now(), cached_bytes: 0 };
+        Ok(Self { keyspace, database, cache: RwLock::default(), batch: Mutex::new(batch) })
+    }
+
+    fn commit(&self, writes: Vec<Write>) -> fjall::Result<()> {
+        let mut batch = self.batch.lock().expect(UNPOISONED);
+        if batch.keys.is_empty() {
+            batch.began = Instant::now();
+        }
+        let mut cache = self.cache.write().expect(UNPOISONED);
+        let bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
+        for (key, value) in writes {
+            batch.cached_bytes += bytes(&value);
+            let written = Cached { value, batch: batch.number };
+            if let Some(cached) = cache.get_mut(&key) {
+                let old = std::mem::replace(cached, written);
+                batch.cached_bytes -= bytes(&old.value);
+                if old.batch != batch.number {
+                    batch.keys.push(key);
+                }
+            } else {
+                batch.cached_bytes += CACHED_OVERHEAD_BYTES + key.len();
+                batch.new_keys += 1;
+                batch.keys.push(key.clone());
+                cache.insert(key, written);
+            }
+        }
+        drop(cache);
+        let is_due = batch.began.elapsed() >= BATCH_AGE_MAX || batch.new_keys >= NEW_KEYS_MAX;
+        if is_due || batch.cached_bytes > CACHE_BYTES { self.write(&mut batch) } else { Ok(()) }
+    }
+
+    /// Writes the commits that only the cache has.
+    fn write(&self, batch: &mut Batch) -> fjall::Result<()> {
+        if batch.keys.is_empty() {
+            return Ok(());
+        }
+        let (keyspace, mut writes) = (&self.keyspace, self.database.batch());
+        // The memtable takes sorted keys faster.
+        batch.keys.sort_unstable();
+        let cache = self.cache.read().expect(UNPOISONED);
+        for key in batch.keys.drain(..) {
+            match &cache[&key].value {
+                Some(value) => writes.insert(keyspace, key, &**value),
+                None => writes.remove(keyspace, key),
+            }
+        }
+        drop(cache);
+        writes.insert(keyspace, number_key(batch.number), []);
+        if batch.number >= NUMBERS_KEPT && batch.number % NUMBERS_KEPT != 0 {
+            writes.remove(keyspace, number_key(batch.number - NUMBERS_KEPT));
+        }
+        (batch.number, batch.new_keys) = (batch.number + 1, 0);
+        writes.commit()?;
+        if batch.cached_bytes > CACHE_BYTES {
+            self.cache.write().expect(UNPOISONED).clear();
+            batch.cached_bytes = 0;
+        }
+        Ok(())
+    }
+
+    fn flush(&self) -> fjall::Result<()> {
+        self.write(&mut self.batch.lock().expect(UNPOISONED))
+    }
+}
+
+fn number_key(number: i64) -> Vec<u8> {
+    [&[0][..], &number.to_be_bytes()].concat()
+}
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        // After a failure the next start reads more of the changelogs.
+        let _ = self.with(Open::flush);
     }
 }
 
 impl Storage for Disk {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, BoxError> {
-        self.with(|open| Ok(open.keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value))))
+        self.with(|open| {
+            let cached = open.cache.read().expect(UNPOISONED).get(key).map(|cached| cached.value.clone());
+            cached.map_or_else(|| Ok(open.keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value))), Ok)
+        })
     }
 
     fn range(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Entry>, BoxError> {
         self.with(|open| {
+            // The cache has no order.
+            open.flush()?;
             let entries = open.keyspace.range(from..to).take(limit).map(|entry| entry.into_inner());
             entries.map(|entry| entry.map(|(key, value)| (key.to_vec(), Bytes::copy_from_slice(&value)))).collect()
         })
     }
 
     fn commit(&self, writes: Vec<Write>) -> Result<(), BoxError> {
-        self.with(|Open { keyspace, database, next_commit }| {
-            let mut batch = database.batch();
-            for (key, value) in writes {
-                match value {
-                    Some(value) => batch.insert(keyspace, key, &*value),
-                    None => batch.remove(keyspace, key),
-                }
-            }
-            let key = |number: i64| [&[0][..], &number.to_be_bytes()].concat();
-            let mut number = next_commit.lock().expect(UNPOISONED);
-            batch.insert(keyspace, key(*number), []);
-            if *number >= NUMBERS_KEPT && *number % NUMBERS_KEPT != 0 {
-                batch.remove(keyspace, key(*number - NUMBERS_KEPT));
-            }
-            *number += 1;
-            batch.commit()
-        })
+        self.with(|open| open.commit(writes))
     }
 
     fn clear(&self) -> Result<(), BoxError> {
@@ -151,6 +242,7 @@ mod tests {
         let disk = Disk::open(directory).unwrap();
         for number in 0..COMMITS {
             disk.commit(vec![([&[1][..], &number.to_be_bytes()].concat(), Some("value".into()))]).unwrap();
+            disk.with(Open::flush).unwrap();
             if number % 1200 == 1199 {
                 disk.with(|open| open.keyspace.rotate_memtable_and_wait()).unwrap();
             }
@@ -209,9 +301,36 @@ mod tests {
         for lost in [0, 1024, i64::from(COMMITS) - 2] {
             let directory = tempfile::tempdir().unwrap();
             fill(directory.path());
-            let key = [&[0][..], &lost.to_be_bytes()].concat();
-            Disk::open(directory.path()).unwrap().with(|open| open.keyspace.remove(key)).unwrap();
+            Disk::open(directory.path()).unwrap().with(|open| open.keyspace.remove(number_key(lost))).unwrap();
             assert_eq!(commits(directory.path()), 0);
+        }
+    }
+
+    #[test]
+    fn reads_see_the_last_commit_before_and_after_the_cache_is_written_or_emptied() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut disk = Disk::open(directory.path()).unwrap();
+        let mut model = std::collections::BTreeMap::new();
+        for number in 0..300usize {
+            let key = vec![1, (number * 7 % 50) as u8];
+            let value = (number % 4 != 0).then(|| Bytes::from(vec![number as u8; 9]));
+            disk.commit(vec![(key.clone(), value.clone())]).unwrap();
+            model.insert(key, value);
+            if number == 100 {
+                drop(disk);
+                disk = Disk::open(directory.path()).unwrap();
+            } else if number % 90 == 0 {
+                let live = model.iter().filter_map(|(key, value)| Some((key.clone(), value.clone()?)));
+                assert!(live.eq(disk.range(&[1], &[2], usize::MAX).unwrap()));
+            }
+            assert!(model.iter().all(|(key, value)| disk.get(key).unwrap() == *value));
+            if number == 170 {
+                disk.with(|open| {
+                    open.batch.lock().unwrap().cached_bytes += CACHE_BYTES;
+                    Ok(())
+                })
+                .unwrap();
+            }
         }
     }
 
