@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use kauri_client::NewRecord;
+use kauri_client::{NewRecord, NewTopic};
 use kauri_sim_services::{Failure, Outside, Run, Simulation};
 use kauri_streams::{
     App, BoxError, Bytes, Codec, Entry, HOUR, Json, SECOND, Storage, Store, Timer, Topic, Topology, Tumbling, Windowed,
@@ -99,7 +99,12 @@ fn by_key<K: Codec<Item: Ord>, V: Codec>(run: &Run, topic: Topic<K, V>) -> BTree
     all
 }
 
+/// Also gives up after 90 seconds, because the check tells better than a timeout what is missing.
 fn is_done(run: &Run) -> bool {
+    static FIRST_LOOK: OnceLock<Instant> = OnceLock::new();
+    if FIRST_LOOK.get_or_init(Instant::now).elapsed() > SECOND * 90 {
+        return true;
+    }
     let count = |topic: &str| run.records(topic).len() as u64;
     count("counts") >= EVENT_COUNT
         && count("updates") + count("late") >= EVENT_COUNT
@@ -215,7 +220,9 @@ async fn instance(disk: Disk) -> kauri_streams::Result<()> {
 
 fn simulate(seeds: u64) -> Option<Failure> {
     let disks = [(); 3].map(|()| Disk(Outside::new(Commits::default())));
-    let outputs = ["counts", "updates", "closed", "late", "paid", "flushed"].into_iter();
+    // The events are from 1970, so retention would delete their results at once.
+    let output = |name| NewTopic::new(name).config("retention.ms", "-1");
+    let outputs = ["counts", "updates", "closed", "late", "paid", "flushed"].into_iter().map(output);
     outputs
         .fold(Simulation::new().seeds(0..seeds).duration(DURATION), |simulation, topic| simulation.topic(topic, 1))
         .topic("events", 3)
