@@ -195,6 +195,16 @@ async fn state_without_offsets_is_refused_instead_of_counting_twice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn input_that_was_deleted_unread_stops_the_application() {
+    let (_cluster, kauri) = cluster(1).await;
+    send(&kauri, 0..10).await;
+    kauri.admin().set_group_offsets("app", [("words", 0, 3)]).await.unwrap();
+    kauri.admin().delete_records("words", 0, 5).await.unwrap();
+    let error = within(App::new("app", count).run(&kauri)).await.unwrap_err().to_string();
+    assert!(error.starts_with("the next offset to process, 3, is not in partition 0 of topic words"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn committed_records_leave_the_repartition_topic() {
     let (_cluster, kauri) = cluster(1).await;
     let app = App::new("app", |t| drop(t.stream(WORDS).repartition::<String, String>("again").count(COUNTS)));

@@ -11,6 +11,7 @@ use std::{
 
 use kauri_client::{
     ErrorKind, Head, NewRecord, OffsetReset, Rebalance, Start, Str, Subscription, Transaction, Transactions,
+    consumer::{ConsumeError, PartitionError},
 };
 use tokio::{
     sync::watch,
@@ -132,6 +133,8 @@ struct Worker {
     /// The task that had the last turn.
     turn: TaskId,
     ticked: Instant,
+    /// The last offset of each partition that was not in its log.
+    out_of_range: BTreeMap<(Str, i32), i64>,
 }
 
 struct Active {
@@ -171,6 +174,7 @@ impl Worker {
             tasks: BTreeMap::new(),
             turn: TaskId::default(),
             ticked: Instant::now(),
+            out_of_range: BTreeMap::new(),
         }
     }
 
@@ -193,9 +197,31 @@ impl Worker {
                 (End::Revoking(partitions), Ok(())) => self.revoke(&partitions),
                 (_, Ok(())) => {}
                 (_, Err(Error::Client(error))) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => {}
-                (_, Err(error)) => return Err(error),
+                (_, Err(error)) => self.tolerate_deleted_records(error)?,
             }
         }
+    }
+
+    /// A replaced worker may read at an offset that its successor has committed and deleted. Records are lost only if
+    /// the rewind leads to the same offset again. Returns all other errors.
+    fn tolerate_deleted_records(&mut self, error: Error) -> Result<()> {
+        let Error::Client(kauri_client::Error::Partition(PartitionError {
+            topic,
+            partition,
+            error: ConsumeError::OutOfRange { offset },
+        })) = error
+        else {
+            return Err(error);
+        };
+        if self.out_of_range.insert((topic.clone(), partition), offset) != Some(offset) {
+            return Ok(());
+        }
+        Err(Error::Topics(format!(
+            "the next offset to process, {offset}, is not in partition {partition} of topic {topic}: records were deleted \
+             unread, or the topic was created again; to go on without them, run `kauri group reset-offsets {} --topic \
+             {topic} --partition {partition} --to earliest`",
+            self.instance.graph.app
+        )))
     }
 
     /// Returns why the transaction has ended, and whether it has committed.
