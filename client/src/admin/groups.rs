@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        DeleteGroupsRequest, DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest,
+        DeleteGroupsRequest, DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
         describe_groups::{DescribedGroup, DescribedGroupMember},
     },
     wire::Str,
@@ -108,7 +108,17 @@ impl Admin {
 
     /// A consumer group's committed offsets, by topic and partition.
     pub async fn group_offsets(&self, group: &str) -> Result<GroupOffsets> {
-        self.call(Route::group(group), fetch_request(group.into(), None), |response| {
+        self.fetch_offsets(group, false).await
+    }
+
+    /// As [`Admin::group_offsets`], but waits for transactions that have offsets pending (KIP-447).
+    pub async fn stable_group_offsets(&self, group: &str) -> Result<GroupOffsets> {
+        self.fetch_offsets(group, true).await
+    }
+
+    async fn fetch_offsets(&self, group: &str, require_stable: bool) -> Result<GroupOffsets> {
+        let request = OffsetFetchRequest { require_stable, ..fetch_request(group.into(), None) };
+        self.call(Route::group(group), request, |response| {
             let (offsets, errors) = fetched_offsets(response);
             errors.into_iter().try_for_each(|error| check(error, None))?;
             Ok(offsets.into_iter().filter_map(|(partition, offset)| Some((partition, offset?.offset))).collect())

@@ -13,7 +13,7 @@ use std::{
 
 use futures_channel::oneshot;
 use futures_core::{FusedStream, Stream};
-use kauri_protocol::wire::Str;
+use kauri_protocol::wire::{Str, Uuid};
 
 use super::reader::{ReaderTask, Source};
 use crate::{
@@ -213,6 +213,13 @@ impl Subscription {
     /// The topics and partitions that are read at present.
     pub fn assignment(&self) -> Vec<(Str, i32)> {
         self.look(|consumer| consumer.assignment().map(|(topic, partition)| (topic.clone(), partition)).collect())
+    }
+
+    /// The id under which a topic is being read, if it is known. It changes when the topic is deleted and created again,
+    /// and the positions then continue in the new topic.
+    pub fn topic_id(&self, topic: &Str) -> Option<Uuid> {
+        let id = self.look(|consumer| Some(consumer.cluster().metadata().topics.get(topic)?.id));
+        id.filter(|id| *id != Uuid::ZERO)
     }
 
     /// The member id and the group's generation, while this is a member of a group.
