@@ -42,6 +42,7 @@ use crate::BoxError;
 ///     }
 /// }
 /// ```
+#[diagnostic::on_unimplemented(note = "for a type with serde's derives, name the codec `Json<{Self}>`")]
 pub trait Codec: 'static {
     type Item: 'static;
 

@@ -16,7 +16,7 @@ use crate::{
     codec::decode,
     record::{Raw, TIME_MAX, milliseconds},
     store::{Checkpoint, Memory, Overlay, StorePartition},
-    task::{Partitions, Task, TaskId, Tick},
+    task::{Metadata, Partitions, Task, TaskId, Tick},
     topic::encode_record,
     topology::{Graph, StoreId},
     view::Local,
@@ -173,7 +173,8 @@ impl TestDriver {
                 (*store, Overlay::new(committed, Checkpoint::default()))
             };
             let (stores, metadata) = (parts.stores.iter().map(overlay).collect(), metadata.get(subtopology));
-            self.tasks.push(Task::new(Arc::clone(&self.graph), id, |_| true, stores, metadata.map(String::as_str)));
+            let metadata = Metadata::parse(metadata.map(String::as_str));
+            self.tasks.push(Task::new(Arc::clone(&self.graph), id, |_| true, stores, &metadata));
             self.local.running_mut().insert(id);
         }
         self.advance_wall_clock(Duration::ZERO)

@@ -11,11 +11,18 @@ mod purchases;
 #[path = "../../../client/streams/examples/saga.rs"]
 mod saga;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Barrier,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use kauri::testing::Cluster;
 use kauri_client::{Client, NewRecord, NewTopic};
-use kauri_streams::{App, Error, Running, Store, Topic, Topology};
+use kauri_streams::{App, Error, Running, SECOND, Store, Topic, Topology, Tumbling, Windowed};
 use tokio::time::{sleep, timeout};
 
 const WAIT_MAX: Duration = Duration::from_secs(120);
@@ -183,15 +190,115 @@ async fn topics_that_do_not_fit_are_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn state_without_offsets_is_refused_instead_of_counting_twice() {
+async fn state_that_does_not_fit_its_offsets_is_refused() {
+    const OTHER: Topic<String, String> = Topic::new("other");
     let (_cluster, kauri) = cluster(1).await;
-    let running = App::new("app", count).start(&kauri).await.unwrap();
+    let admin = kauri.admin();
+    admin.create_topic(NewTopic::new("other").partitions(1)).await.unwrap();
+    let app = |name, table| {
+        App::new(name, |t| {
+            let table = t.table(OTHER, Store::<String, String>::new(table));
+            drop(t.stream(WORDS).left_join(table, |word, _| word).count(COUNTS));
+        })
+    };
     send(&kauri, [0]).await;
-    until_counts(&[&running], [(0, 1)]).await;
-    running.close().await.unwrap();
-    until(async || kauri.admin().delete_group("app").await.is_ok()).await;
-    let error = within(App::new("app", count).run(&kauri)).await.unwrap_err();
-    assert!(error.to_string().contains("the store counts has state in partition 0, but the group app has no offsets"));
+    kauri.send("other", "value").key("0").await.unwrap();
+    for name in ["offsets", "changelog", "renamed"] {
+        let running = app(name, "table").start(&kauri).await.unwrap();
+        until(async || running.metrics().processed == 2).await;
+        running.close().await.unwrap();
+    }
+    let failure = async |name, table| within(app(name, table).run(&kauri)).await.unwrap_err().to_string();
+
+    until(async || admin.delete_group("offsets").await.is_ok()).await;
+    assert!(
+        refusal(app("offsets", "table"), &kauri).await.contains("the group offsets has no offsets for other, words,")
+    );
+    admin.set_group_offsets("offsets", [("other", 0, 1)]).await.unwrap();
+    assert!(failure("offsets", "table").await.contains("the group offsets has no offsets for words,"));
+
+    admin.delete_topic("changelog-counts-changelog").await.unwrap();
+    assert!(failure("changelog", "table").await.contains("the state of store counts is lost"));
+
+    assert!(failure("renamed", "new").await.starts_with("the table new is new, but its topic has been read"));
+    admin.set_group_offsets("renamed", [("other", 0, 0)]).await.unwrap();
+    let running = app("renamed", "new").start(&kauri).await.unwrap();
+    until(async || running.view(Store::<String, String>::new("new")).range(..).count() == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_window_stays_closed_after_a_tool_has_set_the_offsets() {
+    let (_cluster, kauri) = cluster(1).await;
+    let windows = Store::<Windowed<String>, u64>::new("windows");
+    let now = kauri.send("words", "word").key("0").await.unwrap().timestamp;
+    for (offset, late) in [(1, 0), (2, 1)] {
+        let app = App::new("app", |t| drop(t.stream(WORDS).window(Tumbling::of(SECOND)).count(windows)));
+        let running = app.start(&kauri).await.unwrap();
+        until(async || running.metrics().processed == 1).await;
+        assert_eq!(running.metrics().late, late);
+        running.close().await.unwrap();
+        kauri.admin().stable_group_offsets("app").await.unwrap();
+        kauri.admin().set_group_offsets("app", [("words", 0, offset)]).await.unwrap();
+        kauri.send("words", "word").key("0").timestamp(now - 5_000).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_whose_output_cannot_be_written_is_named_after_all_before_it_have_committed() {
+    let (_cluster, kauri) = cluster(1).await;
+    let values = (0..100).map(|number| NewRecord::new(number.to_string()).key("0"));
+    kauri.send_all("words", values).await.unwrap();
+    // The client refuses the first output, and the broker the second.
+    let large = |t: &Topology| {
+        let values = t.stream(WORDS).map_values(|it| if it == "57" { "x".repeat(2 << 20) } else { it });
+        values.to(Topic::<String, String>::new("large"));
+    };
+    let future = |t: &Topology| {
+        let timestamp = |it: &String| if it == "57" { 1 << 50 } else { 0 };
+        t.stream(WORDS.timestamp_by(timestamp)).to(Topic::<String, String>::new("future"));
+    };
+    for (name, topology) in [("large", large as fn(&Topology)), ("future", future)] {
+        let error = within(App::new(name, topology).run(&kauri)).await.unwrap_err().to_string();
+        assert!(error.starts_with("cannot process offset 57 in partition 0 of topic words: its output"), "{error}");
+        assert!(kauri.admin().stable_group_offsets(name).await.unwrap().into_values().eq([57]));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_input_that_is_created_again_is_read_from_its_start() {
+    let (cluster, kauri) = cluster(1).await;
+    let pause = Arc::new(Barrier::new(2));
+    let (paused, has_resumed) = (Arc::clone(&pause), AtomicBool::new(false));
+    // The application has its own thread, so the pause also stops its fetches.
+    let app = App::new("app", |t| {
+        let words = t.stream(WORDS).inspect(move |key, _| {
+            if key == "2" && !has_resumed.swap(true, Ordering::Relaxed) {
+                paused.wait();
+                paused.wait();
+            }
+        });
+        words.to(Topic::<String, String>::new("copies"));
+    });
+    let (bootstrap, (stop, stopped)) = (cluster.bootstrap(), tokio::sync::oneshot::channel::<()>());
+    let thread = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { app.run_until(&kauri_client::connect(bootstrap).await?, stopped).await })
+    });
+    send(&kauri, 0..3).await;
+    tokio::task::block_in_place(|| pause.wait());
+    kauri.admin().delete_topic("words").await.unwrap();
+    kauri.admin().create_topic(NewTopic::new("words").partitions(1)).await.unwrap();
+    send(&kauri_client::connect(cluster.bootstrap()).await.unwrap(), 10..18).await;
+    tokio::task::block_in_place(|| pause.wait());
+
+    let (mut copies, mut keys) = (kauri.subscribe("copies").await.unwrap(), Vec::new());
+    while keys.last() != Some(&17) {
+        let key = within(copies.next()).await.unwrap().unwrap().key.unwrap();
+        keys.extend(str::from_utf8(&key).unwrap().parse::<u32>().ok().filter(|key| *key >= 10));
+    }
+    assert_eq!(keys, Vec::from_iter(10..18));
+    drop(stop);
+    thread.await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,11 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_client::{Admin, Client, ErrorKind, NewTopic, Str, admin::TopicDescription};
+use kauri_client::{
+    Admin, Client, ErrorKind, NewTopic, Str,
+    admin::{GroupOffsets, TopicDescription},
+};
 
-use crate::{Error, Result, topology::Graph};
+use crate::{
+    Error, Result,
+    topology::{Graph, StoreSpec},
+};
 
-const RESET: &str = "or reset the application with App::reset, which deletes its state";
+pub(super) const RESET: &str = "or reset the application with App::reset, which deletes its state";
 
 pub(super) struct Layout {
     /// The inputs and changelogs.
@@ -66,6 +72,7 @@ impl Layout {
             check_count(name, topic.partitions, partitions)?;
             topic.tombstone_retention_ms = kind.check_config(&admin, name).await?;
         }
+        check_offsets(kauri, graph).await?;
         Ok(Self { topics, tasks })
     }
 
@@ -78,14 +85,57 @@ impl Layout {
         self.topics[name]
     }
 
-    /// Whether a topic has grown or was created again. A missing one is no change, because a broker may lag.
+    /// Whether a topic has grown, is gone or was created again.
     pub(super) async fn has_changed(&self, admin: &Admin) -> bool {
-        let found = admin.describe_topics(self.topics.keys().map(Str::as_str).collect::<Vec<_>>()).await;
-        found.iter().flat_map(|topics| topics.values().flatten()).any(|topic| {
-            let now = TopicLayout::of(topic);
-            self.topics.get(&topic.name).is_some_and(|known| now.partitions > known.partitions || now.id != known.id)
+        let found = admin.wait_for_topics(&self.topics.keys().cloned().collect(), false).await.unwrap_or_default();
+        self.topics.iter().any(|(name, known)| match found.get(name) {
+            Some(Ok(topic)) => TopicLayout::of(topic).partitions > known.partitions || topic.id.0 != known.id,
+            Some(Err(error)) => error.kind() == ErrorKind::NotFound,
+            None => false,
         })
     }
+}
+
+/// Refuses an application that has state, but whose group has lost all offsets. A restore notices that too, but by then
+/// the tasks before a repartition have repeated their work.
+async fn check_offsets(kauri: &Client, graph: &Graph) -> Result<()> {
+    let admin = kauri.admin();
+    let has_offsets = |offsets: kauri_client::Result<GroupOffsets>| match offsets {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        offsets => offsets.map(|offsets| !offsets.is_empty()),
+    };
+    if graph.stores.is_empty() || has_offsets(admin.group_offsets(&graph.app).await)? {
+        return Ok(());
+    }
+    for store in &graph.stores {
+        let offsets = admin.offsets(&store.changelog).await?.into_iter().filter(|(_, offsets)| !offsets.is_empty());
+        let ends: Vec<_> =
+            offsets.map(|(partition, offsets)| (store.changelog.as_str(), partition, offsets.end)).collect();
+        let subscribe = kauri.subscribe(&store.changelog).consumer_config(|config| config.read_committed = true);
+        if ends.is_empty() || subscribe.await?.next_until(&ends).await?.is_none() {
+            continue;
+        }
+        // Another instance may just have made the first commit.
+        if has_offsets(admin.stable_group_offsets(&graph.app).await)? {
+            break;
+        }
+        return Err(state_without_offsets(graph, store, graph.inputs().map(|(topic, _)| topic)));
+    }
+    Ok(())
+}
+
+pub(super) fn state_without_offsets<'a>(
+    graph: &Graph,
+    store: &StoreSpec,
+    topics: impl Iterator<Item = &'a Str>,
+) -> Error {
+    Error::Topics(format!(
+        "the store {} has state, but the group {} has no offsets for {}, so records could count twice; the offsets were \
+         deleted or have expired, or the inputs have changed. Set them with `kauri group reset-offsets`, {RESET}",
+        store.name,
+        graph.app,
+        topics.map(Str::as_str).collect::<Vec<_>>().join(", ")
+    ))
 }
 
 /// Describes topics that must exist. With `creates`, the broker creates them if it is configured to.

@@ -9,14 +9,14 @@ use kauri_client::{Bytes, Start, Str, group::CommittedOffset, offsets::OffsetAt}
 
 use super::{
     instance::{Instance, Lease, retry, wall_clock},
-    layout::{Layout, TopicLayout},
+    layout::{Layout, RESET, TopicLayout, state_without_offsets},
 };
 use crate::{
     Error, Result,
     planted::Mistake,
     store::{Checkpoint, Overlay, StorePartition},
-    task::{Task, TaskId},
-    topology::StoreSpec,
+    task::{Metadata, Task, TaskId},
+    topology::{Input, StoreSpec},
 };
 
 /// How many records, or bytes, a restore gathers for one write to the storage.
@@ -24,33 +24,43 @@ const WRITE_RECORDS: usize = 10_000;
 const WRITE_BYTES: usize = 4 << 20;
 const PREFETCH_BYTES: usize = 4 << 20;
 
-/// `committed` has the offsets of those inputs that have any.
+/// `inputs` has the task's topics, with their committed offsets.
 pub(super) async fn restore(
     instance: Arc<Instance>,
     layout: Arc<Layout>,
     id: TaskId,
-    committed: Vec<CommittedOffset>,
+    inputs: BTreeMap<Str, Option<CommittedOffset>>,
 ) -> Result<(Task, Lease)> {
     let (lease, graph) = (instance.lease(id).await, &instance.graph);
+    let subtopology = &graph.subtopologies[id.subtopology];
+    for Input { topic, tables, .. } in &subtopology.inputs {
+        let Some(Some(committed)) = inputs.get(topic) else { continue };
+        let metadata = Metadata::parse([committed.metadata.as_str()]);
+        let is_new = |store: &&&str| committed.offset > 0 && metadata.changelog_end(store).is_none();
+        if let Some(store) = tables.iter().find(is_new).filter(|_| metadata.is_from_task()) {
+            return Err(Error::Topics(format!(
+                "the table {store} is new, but its topic has been read already, so it would lack entries; to read it \
+                 again, run `kauri group reset-offsets {} --topic {topic} --to earliest`, {RESET}",
+                graph.app
+            )));
+        }
+    }
+    let metadata = Metadata::parse(inputs.values().flatten().map(|committed| committed.metadata.as_str()));
+    // A task commits all its inputs together. So beside its metadata, an input without an offset is a new one.
+    let has_lost_offsets = !metadata.is_from_task() && inputs.values().any(Option::is_none);
     let mut stores = BTreeMap::new();
-    for store in &graph.subtopologies[id.subtopology].stores {
+    for store in &subtopology.stores {
         let spec = &graph.stores[store.0];
         let local = StorePartition::new(&instance.storage, spec.name, id.partition);
         let restore = Restore { instance: &instance, spec, topic: layout.topic(&spec.changelog), id, local };
-        let checkpoint = retry(|| restore.run()).await?;
-        if committed.is_empty() && !restore.local.range(&Default::default(), 1)?.is_empty() {
-            return Err(Error::Topics(format!(
-                "the store {} has state in partition {}, but the group {} has no offsets for its input, so records \
-                 would count twice; the offsets were deleted or have expired, or the input was renamed. Set them with \
-                 `kauri group reset-offsets`, or reset the application with App::reset",
-                spec.name, id.partition, graph.app
-            )));
+        let checkpoint = retry(|| restore.run(metadata.changelog_end(spec.name).unwrap_or(0))).await?;
+        if has_lost_offsets && !restore.local.range(&Default::default(), 1)?.is_empty() {
+            let lost = inputs.iter().filter(|(_, committed)| committed.is_none());
+            return Err(state_without_offsets(graph, spec, lost.map(|(topic, _)| topic)));
         }
         stores.insert(*store, Overlay::new(restore.local, checkpoint));
     }
-    let has_partition = |topic: &Str| id.partition < layout.topic(topic).partitions;
-    let metadata = committed.iter().map(|committed| committed.metadata.as_str());
-    Ok((Task::new(Arc::clone(graph), id, has_partition, stores, metadata), lease))
+    Ok((Task::new(Arc::clone(graph), id, |topic| inputs.contains_key(topic), stores, &metadata), lease))
 }
 
 /// The restore of one store.
@@ -63,15 +73,31 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
-    async fn run(&self) -> Result<Checkpoint> {
-        let began = wall_clock();
-        let (first, end) = tokio::try_join!(self.offset(OffsetAt::Earliest), self.end())?;
+    /// The changelog had reached `least_end` when the offsets were committed.
+    async fn run(&self, least_end: i64) -> Result<Checkpoint> {
+        let (began, topic, partition) = (wall_clock(), self.spec.changelog.as_str(), self.id.partition);
+        // The high watermark. The last stable offset would stop before a committed transaction that lacks its marker.
+        let (first, mut end) = tokio::try_join!(self.offset(OffsetAt::Earliest), self.offset(OffsetAt::Latest))?;
+        if end < least_end {
+            return Err(Error::Topics(format!(
+                "partition {partition} of the changelog {topic} ends at offset {end}, but had reached {least_end}: it \
+                 was deleted, and the state of store {} is lost; to go on without it, set the offsets with `kauri group \
+                 reset-offsets`, {RESET}",
+                self.spec.name
+            )));
+        }
+        if Mistake::RestoreToLastStableOffset.is_planted() {
+            end = self.instance.kauri.subscribe(topic).await?.end_offset(topic, partition).await?;
+        }
         let mut checkpoint = match self.local.checkpoint()? {
             Some(checkpoint) if is_usable(checkpoint, self.topic, first..=end, began) => checkpoint,
             unusable => {
                 if unusable.is_some() {
-                    let (store, partition) = (self.spec.name, self.id.partition);
-                    tracing::warn!(store, partition, "local state does not fit its changelog, and is rebuilt");
+                    tracing::warn!(
+                        store = self.spec.name,
+                        partition,
+                        "local state does not fit its changelog, and is rebuilt"
+                    );
                 }
                 self.local.delete().await?;
                 Checkpoint { topic_id: self.topic.id, position: first, current_at: began }
@@ -82,7 +108,6 @@ impl Restore<'_> {
         }
         self.report(0, end - checkpoint.position);
         let _permit = self.instance.restores.acquire().await.expect("it is never closed");
-        let (topic, partition) = (self.spec.changelog.as_str(), self.id.partition);
         let subscribe = self.instance.kauri.subscribe(topic).partitions([partition]);
         let subscribe = subscribe.start(Start::Offset(checkpoint.position)).consumer_config(|config| {
             (config.prefetch_bytes, config.read_committed) = (PREFETCH_BYTES, true);
@@ -108,15 +133,6 @@ impl Restore<'_> {
             self.report(count, end - checkpoint.position);
         }
         Ok(checkpoint)
-    }
-
-    /// The high watermark. The last stable offset would stop before a committed transaction that lacks its marker.
-    async fn end(&self) -> Result<i64> {
-        if Mistake::RestoreToLastStableOffset.is_planted() {
-            let records = self.instance.kauri.subscribe(&self.spec.changelog).partitions([self.id.partition]).await?;
-            return Ok(records.end_offset(&self.spec.changelog, self.id.partition).await?);
-        }
-        self.offset(OffsetAt::Latest).await
     }
 
     async fn offset(&self, at: OffsetAt) -> Result<i64> {

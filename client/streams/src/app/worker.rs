@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
     time::Duration,
 };
@@ -12,6 +13,7 @@ use std::{
 use kauri_client::{
     ErrorKind, Head, NewRecord, OffsetReset, Rebalance, Start, Str, Subscription, Transaction, Transactions,
     consumer::{ConsumeError, PartitionError},
+    producer::TransactionError,
 };
 use tokio::{
     sync::watch,
@@ -133,6 +135,11 @@ struct Worker {
     /// The task that had the last turn.
     turn: TaskId,
     ticked: Instant,
+    /// The steps of the open transaction, and their limit, which falls when transactions fail for their content.
+    steps: usize,
+    steps_max: usize,
+    /// The record of the last step: topic, partition and offset.
+    last_record: Option<(Str, i32, i64)>,
     /// The last offset of each partition that was not in its log.
     out_of_range: BTreeMap<(Str, i32), i64>,
 }
@@ -174,6 +181,9 @@ impl Worker {
             tasks: BTreeMap::new(),
             turn: TaskId::default(),
             ticked: Instant::now(),
+            steps: 0,
+            steps_max: usize::MAX,
+            last_record: None,
             out_of_range: BTreeMap::new(),
         }
     }
@@ -181,6 +191,7 @@ impl Worker {
     /// Runs one transaction after the other.
     async fn run(&mut self, mut transactions: Transactions) -> Result<()> {
         loop {
+            (self.steps, self.last_record) = (0, None);
             let (end, committed) = match transactions.begin_with(&self.records).await {
                 Ok(transaction) => self.transact(transaction).await,
                 Err(error) => (End::Due, Err(error.into())),
@@ -195,10 +206,34 @@ impl Worker {
             match (end, committed) {
                 (End::Stop(result), _) => return result,
                 (End::Revoking(partitions), Ok(())) => self.revoke(&partitions),
-                (_, Ok(())) => {}
+                (_, Ok(())) => self.steps_max = self.steps_max.saturating_add(self.steps_max / 16 + 1),
+                (_, Err(Error::Client(kauri_client::Error::Transaction(TransactionError::TimedOut)))) => {
+                    tracing::warn!(steps = self.steps, "a transaction has timed out, so the next ones are shorter");
+                    self.steps_max = (self.steps / 2).max(1);
+                }
+                (_, Err(Error::Client(error)))
+                    if error.kind() == ErrorKind::InvalidRecord
+                        && matches!(error, kauri_client::Error::Transaction(_)) =>
+                {
+                    self.narrow_down(&error)?;
+                }
+                (_, Err(Error::Function(error))) => self.narrow_down(&error)?,
                 (_, Err(Error::Client(error))) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => {}
                 (_, Err(error)) => self.tolerate_deleted_records(error)?,
             }
+        }
+    }
+
+    /// Finds the step whose output cannot be written, by halving the transactions. So all before it commit.
+    fn narrow_down(&mut self, error: &dyn fmt::Display) -> Result<()> {
+        self.steps_max = self.steps / 2;
+        match self.last_record.take() {
+            _ if self.steps > 1 => Ok(()),
+            Some((topic, partition, offset)) => {
+                let reason = format!("its output or state cannot be written: {error}");
+                Err(Error::Record { topic: topic.to_string(), partition, offset, reason })
+            }
+            None => Err(Error::Function(format!("the output of a timer or a window cannot be written: {error}"))),
         }
     }
 
@@ -228,6 +263,9 @@ impl Worker {
     async fn transact(&mut self, mut transaction: Transaction<'_>) -> (End, Result<()>) {
         let (end, filled) = match self.work(&mut transaction).await {
             Ok(End::Lost) => (End::Lost, Err(kauri_client::Error::from(kauri_client::group::CommitError::Lost).into())),
+            Ok(_) if self.reads_other_topic() => {
+                (End::Stop(Ok(())), Err(kauri_client::Error::Transaction(TransactionError::Aborted).into()))
+            }
             Ok(end) => (end, self.add_state(&mut transaction).await),
             Err(error) => (End::Due, Err(error)),
         };
@@ -239,6 +277,12 @@ impl Worker {
                 (end, Err(error))
             }
         }
+    }
+
+    /// Whether an input was deleted and created again, so that the positions belong to another log.
+    fn reads_other_topic(&self) -> bool {
+        let mut inputs = self.instance.graph.inputs().map(|(topic, _)| topic);
+        inputs.any(|topic| self.records.topic_id(topic).is_some_and(|id| id.0 != self.layout.topic(topic).id))
     }
 
     /// Processes records and events until the transaction must end.
@@ -271,7 +315,7 @@ impl Worker {
             };
             if self.tasks.values().any(|active| active.task.has_work()) {
                 let bytes: usize = self.tasks.values().map(|active| active.task.overlay_bytes()).sum();
-                if until <= Instant::now() || bytes >= OVERLAY_BYTES_MAX {
+                if until <= Instant::now() || bytes >= OVERLAY_BYTES_MAX || self.steps >= self.steps_max {
                     return Ok(End::Due);
                 }
                 due = Some(until);
@@ -311,12 +355,17 @@ impl Worker {
             self.turn = *id;
             loop {
                 match task.step(&mut self.records) {
-                    Ok(true) => send_outputs(&self.instance, task, transaction).await?,
+                    Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => return Ok(Err(error)),
                 }
                 steps += 1;
-                if steps == STEPS_PER_TURN || until <= Instant::now() {
+                if task.has_work() {
+                    self.steps += 1;
+                    self.last_record = task.last_record().map(|(topic, at)| (topic.clone(), id.partition, *at));
+                }
+                send_outputs(&self.instance, task, transaction).await?;
+                if steps == STEPS_PER_TURN || self.steps >= self.steps_max || until <= Instant::now() {
                     return Ok(Ok(true));
                 }
             }
@@ -393,14 +442,13 @@ impl Worker {
             }
             assert!(!self.tasks.contains_key(&id), "a partition is revoked or rewound before it is assigned again");
             let inputs = self.instance.graph.subtopologies[id.subtopology].inputs.iter().map(|input| &input.topic);
-            let committed = inputs.filter(|topic| id.partition < self.layout.topic(topic).partitions).map(|topic| {
-                let is_reported = self.assigned.contains(&(topic.clone(), id.partition));
-                self.records.assigned_at(topic, id.partition).ok().filter(|_| is_reported)
+            let inputs = inputs.filter(|topic| id.partition < self.layout.topic(topic).partitions).map(|topic| {
+                let committed = self.records.assigned_at(topic, id.partition).ok()?;
+                self.assigned.contains(&(topic.clone(), id.partition)).then(|| (topic.clone(), committed))
             });
             // If an input is missing, a later event reports its assignment or its loss.
-            if let Some(committed) = committed.collect::<Option<Vec<_>>>() {
-                let committed = committed.into_iter().flatten().collect();
-                let restore = restore(Arc::clone(&self.instance), Arc::clone(&self.layout), id, committed);
+            if let Some(inputs) = inputs.collect() {
+                let restore = restore(Arc::clone(&self.instance), Arc::clone(&self.layout), id, inputs);
                 self.restoring.insert(id, self.restores.spawn(restore));
             }
         }

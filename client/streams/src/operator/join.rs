@@ -8,7 +8,6 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     Codec, Record, Result, Store, Stream,
-    codec::split_i64,
     record::milliseconds,
     store::{KeyRange, Typed},
     task::State,
@@ -106,6 +105,14 @@ impl<K: Clone + 'static, V: 'static> Stream<K, V> {
             shared.advance(state, record.timestamp)?;
             if skips_null(state, &record.value) { Ok(()) } else { shared.take_right(state, &record) }
         });
+        let shared = Arc::clone(&join);
+        topology.graph().at(node).recoveries.push(Box::new(move |state| {
+            for (newest, number) in [shared.left.recover(state)?, shared.right.recover(state)?] {
+                state.raise(shared.time, newest);
+                state.raise(shared.number, number);
+            }
+            Ok(())
+        }));
         topology.graph().at(node).stream_times.push((join.time, Box::new(move |state, to| join.advance(state, to))));
         joined
     }
@@ -219,13 +226,26 @@ impl<KC: Codec, VC: Codec> Side<KC, VC> {
         let mut matches = Vec::new();
         for bucket in self.bucket(first)..=self.bucket(last) {
             let range = KeyRange::between(record_key(bucket, key, first), record_key(bucket, key, last + 1));
-            for (key, value) in state.store(self.store.id).range(range)? {
-                let (number, _) = split_i64(&key[key.len() - 8..]).expect("a key in the range is longer");
-                let (value, timestamp) = self.store.decode_value(&value)?;
-                matches.push(Stored { value, timestamp, number });
-            }
+            self.scan(state, range, |stored| matches.push(stored))?;
         }
         Ok(matches)
+    }
+
+    /// Derives this side's newest timestamp from its records. Returns that, and their largest number.
+    fn recover(&self, state: &mut State) -> Result<(i64, i64)> {
+        let (mut newest, mut last) = (-1, -1);
+        let note = |it: Stored<_>| (newest, last) = (newest.max(it.timestamp), last.max(it.number));
+        self.scan(state, KeyRange::between(RECORDS, UNMATCHED), note)?;
+        Ok((state.raise(self.newest, newest), last))
+    }
+
+    fn scan(&self, state: &mut State, range: KeyRange, mut visit: impl FnMut(Stored<VC::Item>)) -> Result<()> {
+        state.store(self.store.id).scan(range, |(key, value)| {
+            let number = key.last_chunk().ok_or_else(|| self.store.unreadable(&"it is too short".into()))?;
+            let (value, timestamp) = self.store.decode_value(&value)?;
+            visit(Stored { value, timestamp, number: i64::from_be_bytes(*number) });
+            Ok(())
+        })
     }
 
     /// The least timestamp that is still kept.

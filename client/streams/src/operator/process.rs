@@ -6,7 +6,7 @@
 use std::{fmt, ops::RangeBounds, sync::Arc, time::Duration};
 
 use crate::{
-    BoxError, Codec, Error, Headers, Record, Rekeyed, Result, Store, Stream,
+    BoxError, Codec, Entry, Error, Headers, Record, Rekeyed, Result, Store, Stream,
     record::{check_timestamp, milliseconds},
     store::Typed,
     task::State,
@@ -162,8 +162,10 @@ impl<KC: Codec, VC: Codec, L, W> Context<'_, KC, VC, L, W> {
 
     /// The entries with these keys, in the order of the keys' bytes. All are loaded at once.
     pub fn range(&mut self, keys: impl RangeBounds<KC::Item>) -> Result<Vec<(KC::Item, VC::Item)>> {
-        let entries = self.state.store(self.store.id).range(self.store.encode_range(keys)?)?;
-        entries.iter().map(|(key, value)| self.store.decode_entry(key, value)).collect()
+        let (store, mut entries) = (self.store, Vec::new());
+        let add = |(key, value): Entry| store.decode_entry(&key, &value).map(|entry| entries.push(entry));
+        self.state.store(store.id).scan(store.encode_range(keys)?, add)?;
+        Ok(entries)
     }
 
     /// Sends a record with the context's timestamp and headers, once the function has returned.

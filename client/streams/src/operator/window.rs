@@ -13,10 +13,10 @@ use super::{
     table::{Deletes, NoDeletes},
 };
 use crate::{
-    BoxError, Codec, Record, Rekeyed, Result, Store, Stream, Topic,
+    BoxError, Codec, Entry, Record, Rekeyed, Result, Store, Stream, Topic,
     codec::split_i64,
     record::milliseconds,
-    store::Typed,
+    store::{EXPIRING_END, KeyRange, Typed},
     task::State,
     topic::encode_record,
     topology::{StoreKind, Variable, edge::Edge},
@@ -355,6 +355,15 @@ impl<K: 'static, A: 'static, D> Windows<K, A, D> {
             shared.close(state)
         };
         topology.graph().at(node).stream_times.push((time, Box::new(advance)));
+        // The record that has set the stream time is in a window that is still open.
+        topology.graph().at(node).recoveries.push(Box::new(move |state| {
+            let mut newest = -1;
+            let note =
+                |(_, value): Entry| store.decode_value(&value).map(|(_, timestamp)| newest = timestamp.max(newest));
+            state.store(store.id).scan(KeyRange::between([], EXPIRING_END), note)?;
+            state.raise(time, newest);
+            Ok(())
+        }));
         (Self { updates, closed, deletes: PhantomData }, open)
     }
 }

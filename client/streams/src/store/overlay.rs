@@ -62,15 +62,15 @@ impl Overlay {
         Ok(Page { entries, rest })
     }
 
-    /// All entries of a range.
-    pub(crate) fn range(&self, range: KeyRange) -> Result<Vec<Entry>> {
-        let (mut all, mut rest) = (Vec::new(), Some(range));
+    /// Visits all entries of a range in order.
+    pub(crate) fn scan(&self, range: KeyRange, mut visit: impl FnMut(Entry) -> Result<()>) -> Result<()> {
+        let mut rest = Some(range);
         while let Some(range) = rest {
             let page = self.page(&range, 1000)?;
-            all.extend(page.entries);
+            page.entries.into_iter().try_for_each(&mut visit)?;
             rest = page.rest;
         }
-        Ok(all)
+        Ok(())
     }
 
     /// Deletes and returns the first entries with `from <= key < to`. Also returns whether more may follow.
@@ -121,6 +121,11 @@ impl Overlay {
     /// An estimate of the memory that the writes take; zero only if there are none.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// An offset that the changelog will have reached once the writes are committed.
+    pub(crate) fn least_changelog_end(&self) -> i64 {
+        self.checkpoint.position + i64::from(!self.writes.is_empty())
     }
 
     /// Moves the writes into the storage. `last_offset` is that of the last one in the changelog, if it is known.

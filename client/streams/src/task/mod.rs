@@ -3,6 +3,7 @@
 //! A task is synchronous, and is told the time. Invariant: between two steps its state is that of a prefix of each
 //! input, so its caller may commit there.
 
+mod metadata;
 mod state;
 
 use std::{
@@ -14,7 +15,7 @@ use std::{
 use kauri_client::{Head, Str};
 
 use self::state::Source;
-pub(crate) use self::state::State;
+pub(crate) use self::{metadata::Metadata, state::State};
 use crate::{
     Error, Result,
     metrics::Counts,
@@ -64,30 +65,41 @@ pub(crate) struct Task {
     has_records: bool,
     /// For how long all inputs have been at their ends, and how much of that has been added to the stream times.
     silence: (i64, i64),
+    /// The offsets have no metadata, so the first step derives the variables from the stores.
+    must_recover: bool,
+    /// The topic and offset of the last step's record.
+    last_record: Option<(Str, i64)>,
 }
 
 impl Task {
     /// `has_partition` tells which topics have the task's partition number. `metadata` is that of its inputs' offsets.
-    pub(crate) fn new<'a>(
+    pub(crate) fn new(
         graph: Arc<Graph>,
         id: TaskId,
         has_partition: impl Fn(&Str) -> bool,
         stores: BTreeMap<StoreId, Overlay>,
-        metadata: impl IntoIterator<Item = &'a str>,
+        metadata: &Metadata,
     ) -> Self {
         let subtopology = &graph.subtopologies[id.subtopology];
         let mut state = State::new(stores, graph.variables);
-        // Other words come from an earlier topology, or from a tool that has set the offsets.
-        for (name, value) in metadata.into_iter().flat_map(str::split_whitespace).filter_map(|it| it.split_once('=')) {
-            if let (Some(variable), Ok(value @ 0..=TIME_MAX)) = (subtopology.durable.get(name), value.parse())
-                && !Mistake::StreamTimeForgotten.is_planted()
-            {
-                state.raise(*variable, value);
-            }
+        if !Mistake::StreamTimeForgotten.is_planted() {
+            subtopology
+                .durable
+                .iter()
+                .for_each(|(name, variable)| state.set(*variable, metadata.get(name).unwrap_or(-1)));
         }
         let inputs = subtopology.inputs.iter().enumerate().filter(|(_, input)| has_partition(&input.topic));
         let inputs = inputs.map(|(index, _)| Input { index, next: None }).collect();
-        Self { graph, id, inputs, state, has_records: false, silence: (0, 0) }
+        Self {
+            graph,
+            id,
+            inputs,
+            state,
+            has_records: false,
+            silence: (0, 0),
+            must_recover: !metadata.is_from_task(),
+            last_record: None,
+        }
     }
 
     pub(crate) fn topics(&self) -> impl Iterator<Item = &Str> {
@@ -96,6 +108,7 @@ impl Task {
 
     /// Processes one record, or continues unfinished work. Returns whether there was any.
     pub(crate) fn step(&mut self, partitions: &mut impl Partitions) -> Result<bool> {
+        self.recover()?;
         if std::mem::take(&mut self.state.is_unfinished) {
             return self.advance_stream_times(0).map(|()| true);
         }
@@ -113,6 +126,7 @@ impl Task {
 
     /// Fires the wall clock's timers, and advances the stream times of an idle task.
     pub(crate) fn tick(&mut self, tick: Tick, partitions: &mut impl Partitions) -> Result<()> {
+        self.recover()?;
         self.run(|subtopology, state| subtopology.wall_clocks.iter().try_for_each(|hook| hook(state, tick.wall)))?;
         let Some(idle_after) = tick.idle_after else { return Ok(()) };
         if !self.topics().all(|topic| matches!(partitions.peek(topic, self.id.partition), Head::End)) {
@@ -136,7 +150,11 @@ impl Task {
 
     /// Whether a transaction must commit this task. Stream time alone can wait for the next one: nothing depends on it.
     pub(crate) fn has_work(&self) -> bool {
-        self.has_records || self.overlay_bytes() > 0
+        self.has_records || !self.state.outputs.is_empty() || self.overlay_bytes() > 0
+    }
+
+    pub(crate) fn last_record(&self) -> Option<&(Str, i64)> {
+        self.last_record.as_ref()
     }
 
     pub(crate) fn counts(&self) -> Counts {
@@ -151,11 +169,16 @@ impl Task {
         self.state.stores.iter().map(|(id, overlay)| (&self.graph.stores[id.0].changelog, overlay))
     }
 
-    /// The durable variables, for the metadata of the task's offsets: `name=value`, separated by spaces.
+    /// The text for the task's offsets in the open transaction.
     pub(crate) fn metadata(&self) -> String {
-        let values = self.subtopology().durable.iter().map(|(name, variable)| (name, self.state.get(*variable)));
-        let words: Vec<_> = values.filter(|(_, value)| *value >= 0).map(|(name, it)| format!("{name}={it}")).collect();
-        words.join(" ")
+        let mut metadata = Metadata::new();
+        for (name, variable) in self.subtopology().durable.iter().filter(|(_, it)| self.state.get(**it) >= 0) {
+            metadata.raise(name, self.state.get(*variable));
+        }
+        for (id, overlay) in &self.state.stores {
+            metadata.set_changelog_end(self.graph.stores[id.0].name, overlay.least_changelog_end());
+        }
+        metadata.to_string()
     }
 
     /// Applies the writes of a committed transaction to the storage. `last_offset` gives its end in a changelog.
@@ -181,7 +204,9 @@ impl Task {
             let source = &self.graph.subtopologies[self.id.subtopology].inputs[input.index];
             match partitions.peek(&source.topic, self.id.partition) {
                 Head::Record((_, record)) => {
-                    input.next = Some(source.timestamp.as_ref().map_or(record.timestamp, |of| of(&record)));
+                    let timestamp = || source.timestamp.as_ref().map_or(record.timestamp, |of| of(&record));
+                    // If it panics, the record goes first, and its step reports that.
+                    input.next = Some(catch_unwind(AssertUnwindSafe(timestamp)).unwrap_or(-1));
                 }
                 Head::End => {}
                 Head::Pending => is_complete = false,
@@ -191,6 +216,13 @@ impl Task {
         let oldest = candidates.min_by_key(|input| input.next)?;
         oldest.next = None;
         Some(oldest.index)
+    }
+
+    fn recover(&mut self) -> Result<()> {
+        if !std::mem::take(&mut self.must_recover) {
+            return Ok(());
+        }
+        self.run(|subtopology, state| subtopology.recoveries.iter().try_for_each(|recover| recover(state)))
     }
 
     fn advance_stream_times(&mut self, by: i64) -> Result<()> {
@@ -211,12 +243,16 @@ impl Task {
                 Err(Error::Function(format!("a function has panicked: {}", text.unwrap_or("no message"))))
             })
         });
-        match (result, self.state.source.take()) {
+        self.last_record = self.state.source.take().map(|source| (source.topic, source.offset));
+        match (result, &self.last_record) {
             (Ok(()), _) => Ok(()),
             (Err(error @ Error::Storage(_)), _) => Err(error),
-            (Err(error), Some(Source { topic, partition, offset, .. })) => {
-                Err(Error::Record { topic: topic.to_string(), partition, offset, reason: error.to_string() })
-            }
+            (Err(error), Some((topic, offset))) => Err(Error::Record {
+                topic: topic.to_string(),
+                partition: self.id.partition,
+                offset: *offset,
+                reason: error.to_string(),
+            }),
             (Err(error), None) => {
                 let partition = self.id.partition;
                 Err(Error::Function(format!(

@@ -16,10 +16,10 @@ use crate::{Error, Result, record::Raw, task::State};
 const NAME_BYTES_MAX: usize = 249;
 /// The default of the brokers' `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;
-/// A variable's value in the metadata: 19 digits and two separators.
-const VALUE_BYTES_MAX: usize = 21;
+/// What a word of the metadata takes beside the name of its store or variable: a suffix, separators and 18 digits.
+const WORD_BYTES_MAX: usize = 32;
 
-type Reader = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
+type Step = Box<dyn Fn(&mut State) -> Result<()> + Send + Sync>;
 type Timestamp = Box<dyn Fn(&Raw) -> i64 + Send + Sync>;
 /// Tells an operator a time in milliseconds.
 pub(crate) type Hook = Box<dyn Fn(&mut State, i64) -> Result<()> + Send + Sync>;
@@ -53,11 +53,11 @@ pub(crate) struct StoreSpec {
 
 pub(crate) struct Input {
     pub(crate) topic: Str,
-    pub(crate) readers: Vec<Reader>,
+    pub(crate) readers: Vec<Step>,
     /// The event time, if it is not the record's timestamp.
     pub(crate) timestamp: Option<Timestamp>,
-    /// It wins over other inputs at equal timestamps.
-    is_preferred: bool,
+    /// The stores that hold this topic as a table. Such an input wins over others at equal timestamps.
+    pub(crate) tables: Vec<&'static str>,
 }
 
 #[derive(Default)]
@@ -69,6 +69,8 @@ pub(crate) struct Subtopology {
     /// Each operator's stream time, and the hook that raises it and does what is due by then.
     pub(crate) stream_times: Vec<(Variable, Hook)>,
     pub(crate) wall_clocks: Vec<Hook>,
+    /// These derive variables from stores, after a tool has set the offsets and so erased their metadata.
+    pub(crate) recoveries: Vec<Step>,
 }
 
 struct Node {
@@ -144,9 +146,9 @@ impl Graph {
         NodeId(self.nodes.len() - 1)
     }
 
-    pub(super) fn add_source(&mut self, topic: &str, reader: Reader) -> NodeId {
+    pub(super) fn add_source(&mut self, topic: &str, reader: Step) -> NodeId {
         let subtopology = self.subtopology_of(&topic.into()).unwrap_or_else(|| {
-            let input = Input { topic: topic.into(), readers: Vec::new(), timestamp: None, is_preferred: false };
+            let input = Input { topic: topic.into(), readers: Vec::new(), timestamp: None, tables: Vec::new() };
             self.subtopologies.push(Subtopology { inputs: vec![input], ..Subtopology::default() });
             self.subtopologies.len() - 1
         });
@@ -159,8 +161,8 @@ impl Graph {
         self.input(topic).timestamp.get_or_insert(timestamp);
     }
 
-    pub(super) fn prefer(&mut self, topic: &str) {
-        self.input(topic).is_preferred = true;
+    pub(super) fn add_table(&mut self, topic: &str, store: &'static str) {
+        self.input(topic).tables.push(store);
     }
 
     pub(crate) fn add_sink(&mut self, topic: &str) -> SinkId {
@@ -213,14 +215,15 @@ impl Graph {
         self.subtopologies.retain(|subtopology| !subtopology.inputs.is_empty());
         for (index, subtopology) in self.subtopologies.iter_mut().enumerate() {
             subtopology.stores.iter().for_each(|store| self.stores[store.0].subtopology = index);
-            subtopology.inputs.sort_by_key(|input| !input.is_preferred);
+            subtopology.inputs.sort_by_key(|input| input.tables.is_empty());
         }
         self.require(!self.subtopologies.is_empty(), "it reads no topic; begin with `stream` or `table`");
-        let metadata_bytes = |it: &Subtopology| it.durable.keys().map(|name| name.len() + VALUE_BYTES_MAX).sum();
-        self.require(
-            self.subtopologies.iter().map(metadata_bytes).all(|bytes: usize| bytes <= METADATA_BYTES_MAX),
-            "too many windows, joins and timers are connected; shorten the names of their stores, or repartition",
-        );
+        let metadata_bytes = |it: &Subtopology| {
+            let names = it.stores.iter().map(|id| self.stores[id.0].name).chain(it.durable.keys().map(String::as_str));
+            names.map(|name| name.len() + WORD_BYTES_MAX).sum::<usize>() + WORD_BYTES_MAX
+        };
+        let fits = self.subtopologies.iter().all(|subtopology| metadata_bytes(subtopology) <= METADATA_BYTES_MAX);
+        self.require(fits, "too many stores are connected; shorten their names, or repartition in between");
         let topics = self.inputs().map(|(topic, _)| topic).chain(&self.sinks).chain(self.internal_topics());
         let names: BTreeSet<String> = topics.map(Str::to_string).chain([self.app.clone()]).collect();
         for name in names {
@@ -242,7 +245,7 @@ impl Graph {
     }
 
     fn merge(&mut self, from: usize, into: usize) {
-        let Subtopology { inputs, stores, durable, stream_times, wall_clocks } =
+        let Subtopology { inputs, stores, durable, stream_times, wall_clocks, recoveries } =
             std::mem::take(&mut self.subtopologies[from]);
         let target = &mut self.subtopologies[into];
         target.inputs.extend(inputs);
@@ -250,6 +253,7 @@ impl Graph {
         target.durable.extend(durable);
         target.stream_times.extend(stream_times);
         target.wall_clocks.extend(wall_clocks);
+        target.recoveries.extend(recoveries);
         self.nodes.iter_mut().filter(|node| node.subtopology == from).for_each(|node| node.subtopology = into);
     }
 }

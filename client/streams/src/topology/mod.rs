@@ -8,7 +8,7 @@ mod graph;
 use std::{cell::RefCell, fmt, rc::Rc, sync::Arc};
 
 use self::edge::Edge;
-pub(crate) use self::graph::{Graph, NodeId, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, Variable};
+pub(crate) use self::graph::{Graph, Input, NodeId, SinkId, StoreId, StoreKind, StoreSpec, Subtopology, Variable};
 use crate::{
     Codec, Record, Result, Store, Stream, Table, Topic, operator::on_error, record::Raw, store::Typed, task::State,
 };
@@ -30,7 +30,7 @@ impl Topology {
         store: Store<impl Codec<Item = K::Item>, impl Codec<Item = V::Item>>,
     ) -> Table<K::Item, V::Item> {
         let updates = self.source(topic, Topic::decode_update);
-        self.graph().prefer(topic.name());
+        self.graph().add_table(topic.name(), store.name());
         updates.table(store)
     }
 

@@ -108,6 +108,13 @@ fn a_record_that_fails_or_panics_leaves_no_trace() {
 }
 
 #[test]
+fn a_panic_of_timestamp_by_names_the_record_also_when_inputs_are_compared() {
+    let mut test = TestDriver::new(|t| t.stream(IN.timestamp_by(|_| panic!("no time"))).merge(t.stream(OTHER)).to(OUT));
+    let error = test.try_send(IN, Record::new("k".into(), 1, 0)).unwrap_err().to_string();
+    assert!(error.ends_with("of topic in: a function has panicked: no time"), "{error}");
+}
+
+#[test]
 fn a_key_that_no_storage_takes_is_an_error() {
     let mut test = TestDriver::new(|t| drop(t.stream(IN).count(SUMS)));
     let error = test.try_send(IN, Record::new("k".repeat(70_000), 1, 0)).unwrap_err();
