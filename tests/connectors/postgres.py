@@ -127,6 +127,24 @@ def offset_of(cluster, id):
     return until("the record", lambda: [one.offset() for one in topic.poll() if f'"id":{id}'.encode() in one.key()])[0]
 
 
+def a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
+    database.sql("CREATE TABLE swap (id int PRIMARY KEY); INSERT INTO swap VALUES (1)")
+    capture(worker, database, "swap", **PLAIN)
+    topic = Topics(cluster, "swap.public.swap")
+    assert summary(topic.take(1)) == [(1, "r")]
+    database.sql("CREATE TABLE next (id int PRIMARY KEY); INSERT INTO next VALUES (2); DROP TABLE swap; ALTER TABLE next RENAME TO swap")
+    until_failed(worker, "swap", "public.swap was replaced")
+    start_again(worker, "swap")
+    assert summary(topic.take(1)) == [(2, "r")]
+
+    # A task that starts must not take it for a table that is new in `tables`, and publish it again.
+    stop(worker, "swap")
+    database.sql("ALTER PUBLICATION kauri_swap DROP TABLE swap; INSERT INTO swap VALUES (3)")
+    worker.rest("PUT", "/connectors/swap/resume")
+    until_failed(worker, "swap", "has left the publication")
+    stop(worker, "swap")
+
+
 def mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
     source = documented("shop", url=database.url, tables="public.fine")
@@ -164,6 +182,7 @@ TESTS = [
     large_values_are_left_alone,
     partitions_and_odd_names,
     rejected_records_fail_the_task_or_become_dead_letters,
+    a_replaced_or_unpublished_table_fails_the_task,
     mistakes_are_named_before_anything_starts,
     tls_verifies_the_server,
 ]

@@ -101,6 +101,17 @@ impl Connection {
         Ok(added)
     }
 
+    /// The first of these names whose table has another OID now, or is not published. One without a table loses nothing.
+    pub(super) async fn first_lost(&self, publication: &str, tables: Vec<(&TableName, u32)>) -> Result<Option<String>> {
+        let sql = "SELECT nspname || '.' || relname FROM unnest($2::text[], $3::text[], $4::oid[]) AS known (s, t, id)
+                   JOIN pg_namespace n ON nspname = s JOIN pg_class c ON relnamespace = n.oid AND relname = t
+                   WHERE c.oid <> id OR (nspname, relname) NOT IN (
+                       SELECT schemaname, tablename FROM pg_publication_tables WHERE pubname = $1)";
+        let (schemas, (names, oids)): (Vec<_>, (Vec<_>, Vec<_>)) =
+            tables.into_iter().map(|(name, oid)| (&name.schema, (&name.table, oid))).unzip();
+        Ok(self.query(sql, &[&publication, &schemas, &names, &oids]).await?.first().map(|row| row.get(0)))
+    }
+
     /// The columns that the log has of a table, and the condition that its rows meet.
     pub(super) async fn published(&self, publication: &str, table: &Captured) -> Result<Option<(Vec<Column>, String)>> {
         let sql = "SELECT attname, atttypid, atttypmod, coalesce(rowfilter, 'true'),

@@ -30,17 +30,30 @@ use crate::{
 
 /// How often the slot hears from us, and how often the position moves while no captured table changes.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the catalog is asked for tables that are no longer published. The log does not say so.
+const TABLES_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct PostgresSource {
     reader: Reader<Position>,
     confirmed: watch::Sender<u64>,
+    tables: BTreeMap<String, u32>,
+}
+
+/// A position, and the tables whose changes have been read up to it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    #[serde(flatten)]
+    position: Position,
+    /// OIDs by name. They tell a table that was replaced or has left the publication from one that is new in `tables`.
+    #[serde(default)]
+    tables: BTreeMap<String, u32>,
 }
 
 /// Every transaction that committed before `lsn` has been read, and `row` rows of the one that committed at `lsn`.
 ///
 /// The LSNs of rows would not do: a later transaction can have rows with smaller ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Position {
+struct Position {
     lsn: u64,
     row: u64,
     /// Whether the snapshot is still to be completed.
@@ -69,14 +82,18 @@ impl Source for PostgresSource {
         defaults: &[],
     };
 
-    type Position = Position;
+    type Position = Stored;
 
     async fn check(settings: &Settings) -> Result<()> {
         Capture::connect(settings).await.map(drop)
     }
 
-    async fn open(settings: &Settings, position: Option<Position>) -> Result<Self> {
+    async fn open(settings: &Settings, stored: Option<Stored>) -> Result<Self> {
         let mut capture = Capture::connect(settings).await?;
+        if let Some(stored) = &stored {
+            capture.check_tables(&stored.tables).await?;
+        }
+        let (position, tables) = (stored.map(|stored| stored.position), capture.oids());
         // Before the slot is created, because decoding fails for changes that are older than the publication.
         let added = capture.sql.publish(&capture.publication, &capture.tables).await?;
         if position.is_some_and(|position| !position.snapshot) && !added.is_empty() {
@@ -102,15 +119,16 @@ impl Source for PostgresSource {
             output.flush(position).await;
             capture.stream(position, to_confirm, output).await
         });
-        Ok(Self { reader, confirmed })
+        Ok(Self { reader, confirmed, tables })
     }
 
-    async fn read(&mut self) -> Result<(Vec<Record>, Position)> {
-        self.reader.read().await
+    async fn read(&mut self) -> Result<(Vec<Record>, Stored)> {
+        let (records, position) = self.reader.read().await?;
+        Ok((records, Stored { position, tables: self.tables.clone() }))
     }
 
-    async fn confirm(&mut self, committed: &Position) -> Result<()> {
-        self.confirmed.send_replace(committed.lsn);
+    async fn confirm(&mut self, committed: &Stored) -> Result<()> {
+        self.confirmed.send_replace(committed.position.lsn);
         Ok(())
     }
 
@@ -189,6 +207,22 @@ impl Capture {
         }
     }
 
+    fn oids(&self) -> BTreeMap<String, u32> {
+        self.tables.iter().map(|table| (table.name.to_string(), table.oid)).collect()
+    }
+
+    /// Fails if the log lacks changes of a table that has been captured under one of these names and OIDs.
+    async fn check_tables(&self, oids: &BTreeMap<String, u32>) -> Result<()> {
+        let known = self.tables.iter().filter_map(|table| Some((&table.name, *oids.get(&table.name.to_string())?)));
+        match self.sql.first_lost(&self.publication, known.collect()).await? {
+            None => Ok(()),
+            Some(name) => Err(log_is_gone(format!(
+                "{name} was replaced by another table, or has left the publication {}",
+                self.publication
+            ))),
+        }
+    }
+
     /// Returns where the slot's stream begins, and the name of the snapshot at that place if the slot is new.
     ///
     /// A slot of an earlier attempt is kept. If it were dropped, a fenced task could drop that of its successor.
@@ -257,7 +291,7 @@ impl Capture {
         let sql = "SELECT coalesce(nullif(setting::int, 0), 60000) FROM pg_settings WHERE name = 'wal_sender_timeout'";
         let silence_max = Duration::from_millis(self.sql.query(sql, &[]).await?[0].get::<_, i32>(0) as u64);
         let silence_max = silence_max.max(3 * REPORT_INTERVAL);
-        // This connection is idle until a table changes its columns.
+        // This connection is idle for as long as the worker does not read.
         self.sql.query("SET idle_session_timeout = 0", &[]).await?;
         let command = format!(
             "START_REPLICATION SLOT \"{}\" LOGICAL {} (proto_version '1', publication_names {})",
@@ -276,8 +310,12 @@ impl Capture {
         let mut heard = Instant::now();
         let mut reports = interval(REPORT_INTERVAL);
         reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut is_report_due = false;
+        let (mut is_report_due, mut checked) = (false, Instant::now());
         loop {
+            if is_report_due && checked.elapsed() >= TABLES_INTERVAL {
+                self.check_tables(&self.oids()).await?;
+                checked = Instant::now();
+            }
             if is_report_due {
                 let lsn = *confirmed.borrow();
                 within(silence_max, "PostgreSQL to read", self.replication.report(lsn)).await?;
