@@ -2,6 +2,8 @@
 
 import shutil
 
+import confluent_kafka.admin
+
 from servers import Postgres, Topics, Worker, documented, kauri, until
 from tables import PLAIN, Orders, assert_refused, certificate, run, start_again, stop, summary, until_copied, until_failed
 
@@ -145,6 +147,19 @@ def a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
     stop(worker, "swap")
 
 
+def a_topic_that_is_created_again_is_applied_from_its_start(cluster, database, worker):
+    database.sql("CREATE TABLE again (id int PRIMARY KEY); CREATE TABLE again_copy (id int); INSERT INTO again VALUES (1), (2)")
+    capture(worker, database, "again")
+    copy(worker, database, "again", insert_mode="insert")
+    until_copied(database, "again", "again_copy")
+    stop(worker, "again")
+    admin = confluent_kafka.admin.AdminClient({"bootstrap.servers": cluster.bootstrap})
+    admin.delete_topics(["again.public.again"])["again.public.again"].result()
+    database.sql("INSERT INTO again SELECT generate_series(3, 9)")
+    worker.rest("PUT", "/connectors/again/resume")
+    until_copied(database, "again", "again_copy")
+
+
 def mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
     source = documented("shop", url=database.url, tables="public.fine")
@@ -183,6 +198,7 @@ TESTS = [
     partitions_and_odd_names,
     rejected_records_fail_the_task_or_become_dead_letters,
     a_replaced_or_unpublished_table_fails_the_task,
+    a_topic_that_is_created_again_is_applied_from_its_start,
     mistakes_are_named_before_anything_starts,
     tls_verifies_the_server,
 ]

@@ -131,6 +131,8 @@ pub trait Sink: Sized + Send + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Partition {
     pub topic: String,
+    /// It changes when the topic is deleted and created again, and offsets then start anew. Old brokers have none.
+    pub topic_id: Option<String>,
     pub index: i32,
 }
 

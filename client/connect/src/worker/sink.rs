@@ -3,9 +3,13 @@
 //! Invariant: an offset is committed only when every record before it is stored, is a dead letter, or was dropped by a
 //! transform. While a write is retried, the task stays in its group and reads nothing.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use kauri_client::{ErrorKind, Event, NewRecord, NewTopic, Rebalance, Start, Subscription};
+use kauri_client::{ErrorKind, Event, NewRecord, NewTopic, Rebalance, Start, Str, Subscription};
 use tokio::time::{Instant, sleep_until};
 
 use super::{
@@ -49,8 +53,8 @@ pub(crate) async fn run<S: Sink>(task: &Task, config: &mut Checked) -> Result<()
         () = task.stopping() => return Ok(()),
     };
     task.opened();
-    let batches = Batches::new(&config.settings);
-    let mut running = Running { task, config, subscription, sink: Some(sink), dead_letters, batches };
+    let (batches, topic_ids) = (Batches::new(&config.settings), BTreeMap::new());
+    let mut running = Running { task, config, subscription, sink: Some(sink), dead_letters, batches, topic_ids };
     // What is not written by now stays uncommitted, and is read again.
     while !task.is_stopping() {
         if let Some(partition) = running.gather().await? {
@@ -69,6 +73,8 @@ struct Running<'a, S> {
     /// The topic for rejected records. Without one they fail the task.
     dead_letters: Option<String>,
     batches: Batches,
+    /// The id that each topic had when the task first saw it.
+    topic_ids: BTreeMap<Str, String>,
 }
 
 /// Why a record cannot be stored.
@@ -82,6 +88,7 @@ struct Rejection {
 impl<S: Sink> Running<'_, S> {
     /// Reads until a batch is due, and returns its partition. It may also return early without one.
     async fn gather(&mut self) -> Result<Option<Key>> {
+        self.check_topics()?;
         self.measure_lag();
         let task = self.task;
         let (stopping, timer) = (task.stopping(), sleep_until(Instant::now() + LAG_INTERVAL));
@@ -114,6 +121,18 @@ impl<S: Sink> Running<'_, S> {
         }
     }
 
+    /// Restarts the task if a topic was deleted and created again. The subscription would keep its offsets, and so skip
+    /// the first records of the new topic.
+    fn check_topics(&mut self) -> Result<()> {
+        for topic in self.config.settings.list("topics").into_iter().map(|topic| Str::from(topic.to_owned())) {
+            let Some(id) = self.subscription.topic_id(&topic).map(|id| id.to_string()) else { continue };
+            if self.topic_ids.insert(topic.clone(), id.clone()).is_some_and(|before| before != id) {
+                return Err(Error::retriable(format!("{topic} was created again, and is read from its start")));
+            }
+        }
+        Ok(())
+    }
+
     /// Drops the batches of the partitions that move, and returns those partitions.
     fn rebalance<'r>(&mut self, rebalance: &'r Rebalance) -> &'r BTreeSet<Key> {
         let (Rebalance::Assigned(partitions) | Rebalance::Revoking(partitions) | Rebalance::Lost(partitions)) =
@@ -128,7 +147,9 @@ impl<S: Sink> Running<'_, S> {
     async fn write(&mut self, key: &Key) -> Result<()> {
         let raws = self.batches.take(key);
         let Some(end) = raws.last().map(|last| last.offset + 1) else { return Ok(()) };
-        let partition = Partition { topic: key.0.to_string(), index: key.1 };
+        self.check_topics()?;
+        let topic_id = self.topic_ids.get(&key.0).cloned();
+        let partition = Partition { topic: key.0.to_string(), topic_id, index: key.1 };
         self.task.uses_topic(&partition.topic);
         let (records, mut unreadable) = self.decode(&partition, &raws);
         if self.dead_letters.is_some() {
@@ -246,7 +267,7 @@ impl<S: Sink> Running<'_, S> {
     /// Writes dead letters. Without a topic for them, it commits up to the first rejected record and fails.
     async fn reject(&mut self, partition: &Partition, raws: &[Raw], rejections: Vec<Rejection>) -> Result<()> {
         let Some(first) = rejections.first() else { return Ok(()) };
-        let Partition { topic, index } = partition;
+        let Partition { topic, index, .. } = partition;
         let Some(dead_letters) = &self.dead_letters else {
             if first.offset > raws[0].offset {
                 self.commit(partition, first.offset, 0).await?;
@@ -285,7 +306,7 @@ impl<S: Sink> Running<'_, S> {
 
     /// Continues where an earlier task has left the sink's own position.
     async fn skip_to(&mut self, partition: &Partition, offset: i64) -> Result<()> {
-        let Partition { topic, index } = partition;
+        let Partition { topic, index, .. } = partition;
         let end = self.subscription.end_offset(topic, *index).await.map_err(cluster_error)?;
         if offset > end {
             return Err(Error::fatal(format!(
@@ -298,6 +319,7 @@ impl<S: Sink> Running<'_, S> {
     }
 
     async fn commit(&mut self, partition: &Partition, offset: i64, records: usize) -> Result<()> {
+        self.check_topics()?;
         let offsets = [(partition.topic.as_str(), partition.index, offset)];
         self.subscription.commit_offsets(offsets).await.map_err(cluster_error)?;
         self.task.committed(records);

@@ -241,9 +241,14 @@ impl<D: Database> Writer<D> {
     }
 
     async fn attempt(&mut self, target: &Target, partition: &Partition, records: &[Record]) -> Result<Attempt> {
+        // The position in a deleted topic must not count for a new one of its name. The column has 255 characters.
+        let topic = match &partition.topic_id {
+            Some(id) => format!("{:.200}@{id}", partition.topic),
+            None => partition.topic.clone(),
+        };
         let key = [
             Parameter::Text(self.connector.clone()),
-            Parameter::Text(partition.topic.clone()),
+            Parameter::Text(topic),
             Parameter::Integer(partition.index.into()),
         ];
         self.database.run(D::BEGIN).await?;
