@@ -160,6 +160,14 @@ def a_topic_that_is_created_again_is_applied_from_its_start(cluster, database, w
     until_copied(database, "again", "again_copy")
 
 
+def a_deferrable_key_gives_no_tombstone_for_a_row_that_exists(cluster, database, worker):
+    database.sql("CREATE TABLE shift (id int PRIMARY KEY DEFERRABLE); ALTER TABLE shift REPLICA IDENTITY FULL; INSERT INTO shift VALUES (1), (2)")
+    capture(worker, database, "shift", **PLAIN)
+    database.sql("UPDATE shift SET id = id + 1")
+    assert summary(Topics(cluster, "shift.public.shift").take(4)) == [(None, "r"), (None, "r"), (None, "u"), (None, "u")]
+    stop(worker, "shift")
+
+
 def mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
     source = documented("shop", url=database.url, tables="public.fine")
@@ -199,6 +207,7 @@ TESTS = [
     rejected_records_fail_the_task_or_become_dead_letters,
     a_replaced_or_unpublished_table_fails_the_task,
     a_topic_that_is_created_again_is_applied_from_its_start,
+    a_deferrable_key_gives_no_tombstone_for_a_row_that_exists,
     mistakes_are_named_before_anything_starts,
     tls_verifies_the_server,
 ]

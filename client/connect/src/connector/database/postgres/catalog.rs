@@ -113,9 +113,12 @@ impl Connection {
     }
 
     /// The columns that the log has of a table, and the condition that its rows meet.
+    ///
+    /// A deferrable primary key is no key: two rows can share it for a moment, and one's tombstone would delete the other.
     pub(super) async fn published(&self, publication: &str, table: &Captured) -> Result<Option<(Vec<Column>, String)>> {
         let sql = "SELECT attname, atttypid, atttypmod, coalesce(rowfilter, 'true'),
-                          EXISTS (SELECT FROM pg_constraint WHERE conrelid = $4 AND contype = 'p' AND attnum = ANY (conkey))
+                          EXISTS (SELECT FROM pg_constraint WHERE conrelid = $4 AND contype = 'p'
+                                  AND NOT condeferrable AND attnum = ANY (conkey))
                    FROM pg_publication_tables JOIN pg_attribute ON attrelid = $4 AND attname = ANY (attnames)
                    WHERE pubname = $1 AND schemaname = $2 AND tablename = $3 AND attgenerated = '' ORDER BY attnum";
         let rows = self.query(sql, &[&publication, &table.name.schema, &table.name.table, &table.oid]).await?;
