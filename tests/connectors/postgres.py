@@ -177,6 +177,7 @@ def mistakes_are_named_before_anything_starts(cluster, database, worker):
         assert_refused(worker, config | {"tls": "true"}, "has no TLS")
     assert_refused(worker, source | {"tables": "public.absent"}, "public.absent")
     assert_refused(worker, source | {"tables": "public.keyless"}, "REPLICA IDENTITY FULL")
+    assert_refused(worker, source | {"tables": "public.订单,public.客户"}, "would share a topic")
     assert_refused(worker, sink | {"table": "absent"}, "no table absent")
     assert_refused(worker, sink | {"table": "keyless"}, "primary key")
     with Postgres(wal_level="replica") as other:

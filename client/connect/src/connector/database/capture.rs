@@ -46,7 +46,7 @@ pub(super) struct TableName {
 
 impl TableName {
     pub(super) fn all(settings: &Settings) -> Result<Vec<Self>> {
-        let mut names = Vec::new();
+        let mut names = Vec::<Self>::new();
         for name in settings.list("tables") {
             let malformed = || Error::setting("tables", format!("write `{name}` as schema.table"));
             let (schema, table) = name.split_once('.').ok_or_else(malformed)?;
@@ -54,9 +54,18 @@ impl TableName {
             if names.contains(&name) {
                 return Err(Error::setting("tables", format!("{name} is named twice")));
             }
+            if let Some(other) = names.iter().find(|other| other.topic("") == name.topic("")) {
+                let advice = "capture one of them with another connector and topic.prefix";
+                return Err(Error::setting("tables", format!("{other} and {name} would share a topic: {advice}")));
+            }
             names.push(name);
         }
         if names.is_empty() { Err(Error::setting("tables", "name at least one table")) } else { Ok(names) }
+    }
+
+    fn topic(&self, prefix: &str) -> String {
+        let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+        format!("{prefix}.{self}").replace(|c| !is_legal(c), "_")
     }
 
     pub(super) fn quoted(&self, quote: char) -> String {
@@ -114,8 +123,7 @@ impl Table {
         constants: &[(&str, &str)],
         place: [(&str, Type); 2],
     ) -> Self {
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
-        let topic = format!("{prefix}.{name}").replace(|c| !is_legal(c), "_");
+        let topic = name.topic(prefix);
         let named = |fields, suffix| Schema::required(Type::Struct(fields)).named(format!("{topic}.{suffix}"));
         let text = |name: &str| Field::new(name, Schema::required(Type::String));
         let time = Field::new("ts_ms", Schema::required(Type::Int64));
