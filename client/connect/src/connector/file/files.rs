@@ -241,9 +241,7 @@ impl Followed {
     fn lines(&mut self, bytes_max: usize, is_last: bool) -> io::Result<Vec<Bytes>> {
         let (Some((file, _)), mark) = (&self.open, &mut self.mark) else { return Ok(Vec::new()) };
         let length = file.metadata()?.len();
-        if length == mark.offset {
-            return Ok(Vec::new());
-        }
+        // A file that seems not to have grown may have been truncated and filled again, so its head is always checked.
         let wanted = length.saturating_sub(mark.offset).min((CHUNK_BYTES + bytes_max) as u64);
         let chunk = Bytes::from(read_at(file, mark.offset, wanted as usize)?);
         // After the chunk, so that a truncation during the read is seen too.

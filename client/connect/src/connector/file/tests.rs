@@ -66,6 +66,15 @@ fn an_unfinished_line_waits_also_over_a_restart() {
 }
 
 #[test]
+fn a_file_that_is_truncated_and_filled_to_its_old_length_is_read() {
+    let mut logs = Logs::new("*.log");
+    logs.append("a.log", "one\n");
+    assert_eq!(logs.lines(), ["one"]);
+    fs::write(logs.path("a.log"), "two\n").unwrap();
+    assert_eq!(logs.lines(), ["two"]);
+}
+
+#[test]
 fn a_file_that_is_renamed_out_of_the_pattern_is_read_to_its_end_first() {
     for restarts in [false, true] {
         let mut logs = Logs::new("*.log");
