@@ -101,7 +101,7 @@ impl Connection {
         Ok(added)
     }
 
-    /// The first of these names whose table has another OID now, or is not published. One without a table loses nothing.
+    /// The first of these names whose table has another OID now, or is not published. A dropped table passes.
     pub(super) async fn first_lost(&self, publication: &str, tables: Vec<(&TableName, u32)>) -> Result<Option<String>> {
         let sql = "SELECT nspname || '.' || relname FROM unnest($2::text[], $3::text[], $4::oid[]) AS known (s, t, id)
                    JOIN pg_namespace n ON nspname = s JOIN pg_class c ON relnamespace = n.oid AND relname = t
@@ -114,7 +114,7 @@ impl Connection {
 
     /// The columns that the log has of a table, and the condition that its rows meet.
     ///
-    /// A deferrable primary key is no key: two rows can share it for a moment, and one's tombstone would delete the other.
+    /// A deferrable primary key is no key: two rows can share it for a moment, so a tombstone could delete a live row.
     pub(super) async fn published(&self, publication: &str, table: &Captured) -> Result<Option<(Vec<Column>, String)>> {
         let sql = "SELECT attname, atttypid, atttypmod, coalesce(rowfilter, 'true'),
                           EXISTS (SELECT FROM pg_constraint WHERE conrelid = $4 AND contype = 'p'
