@@ -207,20 +207,31 @@ impl Worker {
                 (End::Stop(result), _) => return result,
                 (End::Revoking(partitions), Ok(())) => self.revoke(&partitions),
                 (_, Ok(())) => self.steps_max = self.steps_max.saturating_add(self.steps_max / 16 + 1),
-                (_, Err(Error::Client(kauri_client::Error::Transaction(TransactionError::TimedOut)))) => {
-                    tracing::warn!(steps = self.steps, "a transaction has timed out, so the next ones are shorter");
-                    self.steps_max = (self.steps / 2).max(1);
-                }
-                (_, Err(Error::Client(error)))
-                    if error.kind() == ErrorKind::InvalidRecord
-                        && matches!(error, kauri_client::Error::Transaction(_)) =>
-                {
-                    self.narrow_down(&error)?;
-                }
-                (_, Err(Error::Function(error))) => self.narrow_down(&error)?,
-                (_, Err(Error::Client(error))) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => {}
-                (_, Err(error)) => self.tolerate_deleted_records(error)?,
+                (_, Err(error)) => self.prepare_retry(error)?,
             }
+        }
+    }
+
+    /// Returns the error of an aborted transaction unless repeating its work may help.
+    fn prepare_retry(&mut self, error: Error) -> Result<()> {
+        use kauri_client::Error::{Partition, Transaction};
+        match error {
+            Error::Client(Transaction(TransactionError::TimedOut)) => {
+                tracing::warn!(steps = self.steps, "a transaction has timed out, so the next ones are shorter");
+                self.steps_max = (self.steps / 2).max(1);
+                Ok(())
+            }
+            Error::Client(error @ Transaction(_)) if error.kind() == ErrorKind::InvalidRecord => {
+                self.narrow_down(&error)
+            }
+            Error::Function(unsendable) => self.narrow_down(&unsendable),
+            Error::Client(Partition(PartitionError {
+                topic,
+                partition,
+                error: ConsumeError::OutOfRange { offset },
+            })) => self.tolerate_deleted_records(&topic, partition, offset),
+            Error::Client(error) if error.is_retriable() || error.kind() == ErrorKind::NotAssigned => Ok(()),
+            error => Err(error),
         }
     }
 
@@ -238,16 +249,8 @@ impl Worker {
     }
 
     /// A replaced worker may read at an offset that its successor has committed and deleted. Records are lost only if
-    /// the rewind leads to the same offset again. Returns all other errors.
-    fn tolerate_deleted_records(&mut self, error: Error) -> Result<()> {
-        let Error::Client(kauri_client::Error::Partition(PartitionError {
-            topic,
-            partition,
-            error: ConsumeError::OutOfRange { offset },
-        })) = error
-        else {
-            return Err(error);
-        };
+    /// the rewind leads to the same offset again.
+    fn tolerate_deleted_records(&mut self, topic: &Str, partition: i32, offset: i64) -> Result<()> {
         if self.out_of_range.insert((topic.clone(), partition), offset) != Some(offset) {
             return Ok(());
         }

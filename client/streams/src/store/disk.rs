@@ -24,8 +24,9 @@ use crate::{BoxError, Error, Result, codec::split_i64};
 /// The cache of recent writes is emptied when it exceeds this size.
 const CACHE_BYTES: usize = 32 << 20;
 const CACHED_OVERHEAD_BYTES: usize = 128;
-/// Commits gather for this long, so that a key that changes often is written once. A crash loses them.
-const BATCH_AGE_MAX: Duration = Duration::from_secs(2);
+/// Commits gather for this long, so that a key that changes often is written once. After a crash they are
+/// read from the changelogs.
+const BATCH_AGE_MAX: Duration = Duration::from_secs(10);
 /// Gathering saves nothing while the keys do not repeat, so a batch also ends after this many new ones.
 const NEW_KEYS_MAX: usize = 10_000;
 const BLOCK_CACHE_BYTES: u64 = 16 << 20;
