@@ -129,7 +129,8 @@ macro_rules! codecs {
 }
 
 codecs!(String => Self::as_bytes, |bytes| Ok(str::from_utf8(bytes)?.to_owned()));
-codecs!(Vec<u8>, Bytes => std::convert::identity::<&[u8]>, |bytes| Ok(Vec::from(bytes).into()));
+codecs!(Vec<u8> => Self::as_slice, |bytes| Ok(Self::from(bytes)));
+codecs!(Bytes => std::convert::identity::<&[u8]>, |bytes| Ok(Self::copy_from_slice(bytes)));
 codecs!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64 => |number: &Self| number.to_be_bytes(), |bytes| {
     exactly(bytes).map(Self::from_be_bytes)
 });

@@ -11,14 +11,7 @@ mod purchases;
 #[path = "../../../client/streams/examples/saga.rs"]
 mod saga;
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Barrier,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use kauri::testing::Cluster;
 use kauri_client::{Client, NewRecord, NewTopic};
@@ -267,36 +260,32 @@ async fn a_record_whose_output_cannot_be_written_is_named_after_all_before_it_ha
 #[tokio::test(flavor = "multi_thread")]
 async fn an_input_that_is_created_again_is_read_from_its_start() {
     let (cluster, kauri) = cluster(1).await;
-    let pause = Arc::new(Barrier::new(2));
-    let (paused, has_resumed) = (Arc::clone(&pause), AtomicBool::new(false));
-    // The application has its own thread, so the pause also stops its fetches.
-    let app = App::new("app", |t| {
-        let words = t.stream(WORDS).inspect(move |key, _| {
-            if key == "2" && !has_resumed.swap(true, Ordering::Relaxed) {
-                paused.wait();
-                paused.wait();
-            }
-        });
-        words.to(Topic::<String, String>::new("copies"));
-    });
-    let (bootstrap, (stop, stopped)) = (cluster.bootstrap(), tokio::sync::oneshot::channel::<()>());
+    // The application has its own thread, so that blocking the thread also stops its fetches.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (handle, bootstrap) = (runtime.handle().clone(), cluster.bootstrap());
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let thread = tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let app = App::new("app", |t| t.stream(WORDS).to(Topic::<String, String>::new("copies")));
         runtime.block_on(async { app.run_until(&kauri_client::connect(bootstrap).await?, stopped).await })
     });
+    let mut copies = kauri.subscribe("copies").await.unwrap();
+    let mut expect = async |keys: std::ops::Range<u32>| {
+        for key in keys {
+            assert_eq!(within(copies.next()).await.unwrap().unwrap().key.unwrap(), key.to_string());
+        }
+    };
     send(&kauri, 0..3).await;
-    tokio::task::block_in_place(|| pause.wait());
+    expect(0..3).await;
+    kauri.admin().stable_group_offsets("app").await.unwrap();
+
+    let (pause, (resume, resumed)) = (tokio::sync::oneshot::channel(), std::sync::mpsc::channel::<()>());
+    handle.spawn(async move { (pause.0.send(()), resumed.recv()) });
+    pause.1.await.unwrap();
     kauri.admin().delete_topic("words").await.unwrap();
     kauri.admin().create_topic(NewTopic::new("words").partitions(1)).await.unwrap();
     send(&kauri_client::connect(cluster.bootstrap()).await.unwrap(), 10..18).await;
-    tokio::task::block_in_place(|| pause.wait());
-
-    let (mut copies, mut keys) = (kauri.subscribe("copies").await.unwrap(), Vec::new());
-    while keys.last() != Some(&17) {
-        let key = within(copies.next()).await.unwrap().unwrap().key.unwrap();
-        keys.extend(str::from_utf8(&key).unwrap().parse::<u32>().ok().filter(|key| *key >= 10));
-    }
-    assert_eq!(keys, Vec::from_iter(10..18));
+    drop(resume);
+    expect(10..18).await;
     drop(stop);
     thread.await.unwrap().unwrap();
 }

@@ -47,7 +47,7 @@ impl Layout {
         let inputs = graph.inputs().map(|(topic, _)| topic.clone()).filter(is_external).collect();
         let mut topics = find(&admin, &inputs, "input", false).await?;
         let tasks = count_tasks(graph, &topics)?;
-        find(&admin, &graph.sinks.iter().cloned().filter(is_external).collect(), "output", true).await?;
+        find(&admin, &graph.sinks.iter().filter(|it| is_external(it)).cloned().collect(), "output", true).await?;
 
         let repartitions = graph.inputs().filter(|(topic, _)| !is_external(topic));
         let repartitions = repartitions.map(|(topic, subtopology)| (topic, tasks[subtopology], Internal::Repartition));

@@ -209,9 +209,9 @@ impl<K: Clone + 'static, V: 'static> WindowedStream<K, V, TimeWindows> {
                 let (new, timestamp) =
                     (add(&record.key, &record.value, old), record.timestamp.max(before.unwrap_or(0)));
                 if AC::is_null(&new) {
-                    store.delete(state, key)
+                    store.delete(state, key);
                 } else {
-                    store.put(state, key, &new, timestamp)?
+                    store.put(state, key, &new, timestamp)?;
                 }
                 next.send(state, record.derive(window, Some(new)).at(timestamp))?;
             }

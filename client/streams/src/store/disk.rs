@@ -270,7 +270,8 @@ mod tests {
         fill(original.path());
         // Reopening also cuts the unused space from the journal.
         assert_eq!(commits(original.path()), COMMITS as usize);
-        let damages: [fn(Vec<u8>) -> Option<Vec<u8>>; 4] = [
+        type Damage = fn(Vec<u8>) -> Option<Vec<u8>>;
+        let damages: [Damage; 4] = [
             |_| None,
             |bytes| Some(bytes[..bytes.len() / 2].to_vec()),
             |bytes| Some(vec![0xa5; bytes.len()]),

@@ -17,7 +17,7 @@ pub(crate) struct Edge<K, V> {
 
 struct Link<K, V> {
     operator: Operator<K, V>,
-    next: OnceLock<Box<Link<K, V>>>,
+    next: OnceLock<Box<Self>>,
 }
 
 impl<K, V> Edge<K, V> {

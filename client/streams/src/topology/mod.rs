@@ -61,7 +61,7 @@ impl Topology {
     fn source<K: Codec, V: Codec, T: 'static>(
         &self,
         topic: Topic<K, V>,
-        decode: fn(&Topic<K, V>, &Raw) -> Result<Record<K::Item, T>, String>,
+        decode: impl Fn(&Topic<K, V>, &Raw) -> Result<Record<K::Item, T>, String> + Copy + Send + Sync + 'static,
     ) -> Stream<K::Item, T> {
         let stream = self.read(topic.name(), topic, move |raw| decode(&topic, raw));
         if topic.has_own_timestamps() {

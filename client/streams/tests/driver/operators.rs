@@ -8,6 +8,7 @@ use kauri_streams::{
 };
 
 type RawTopic = Topic<Option<Bytes>, Option<Bytes>>;
+type RawRecord = Record<Option<Bytes>, Option<Bytes>>;
 
 const IN: Topic<String, u64> = Topic::new("in");
 const OTHER: Topic<String, u64> = Topic::new("other");
@@ -20,15 +21,11 @@ fn values<K>(records: Vec<Record<K, u64>>) -> Vec<u64> {
     records.into_iter().map(|record| record.value).collect()
 }
 
-fn raw(
-    key: Option<&'static [u8]>,
-    value: Option<&'static [u8]>,
-    timestamp: i64,
-) -> Record<Option<Bytes>, Option<Bytes>> {
+fn raw(key: Option<&'static [u8]>, value: Option<&'static [u8]>, timestamp: i64) -> RawRecord {
     Record::new(key.map(Bytes::from), value.map(Bytes::from), timestamp)
 }
 
-fn malformed() -> [(Record<Option<Bytes>, Option<Bytes>>, &'static str); 6] {
+fn malformed() -> [(RawRecord, &'static str); 6] {
     [
         (raw(Some(b"k"), Some(b"short"), 0), "the value is malformed: it has 5 bytes"),
         (raw(Some(b"k"), None, 0), "the value is malformed: it is null"),
