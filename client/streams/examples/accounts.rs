@@ -66,7 +66,7 @@ pub(crate) async fn demonstrate(kauri: &Client, state: &Path) -> demo::Result<Ve
     let view = app.view(BALANCES);
     let served = async {
         events.print(3).await?;
-        // The view follows a commit within moments.
+        // The view shows a commit shortly after consumers can read its output.
         while view.partitions().len() < 3 || app.metrics().processed < 3 {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }

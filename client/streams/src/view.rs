@@ -46,7 +46,7 @@ impl Local {
 
 /// The committed entries of a store that this instance has; made by [`Running::view`](crate::Running::view).
 ///
-/// It follows each commit within moments. Windows are there until they close. Clones are cheap.
+/// It may lag briefly behind the output. It holds only open windows. Clones are cheap.
 pub struct View<K, V> {
     local: Arc<Local>,
     store: Store<K, V>,

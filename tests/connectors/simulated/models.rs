@@ -28,7 +28,7 @@ pub(crate) struct World {
     pub(crate) changes: usize,
     /// Whether each worker reports that all tasks run.
     pub(crate) sees_all_run: [bool; 3],
-    /// All rows are through, and all tasks run.
+    /// All rows have arrived, and all tasks run.
     pub(crate) is_done: bool,
 }
 

@@ -31,8 +31,8 @@ const BATCH_AGE_MAX: Duration = Duration::from_secs(10);
 const NEW_KEYS_MAX: usize = 10_000;
 const BLOCK_CACHE_BYTES: u64 = 16 << 20;
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// The numbers of this many recent batches are kept, and of older ones its multiples. A gap that a journal leaves is
-/// recent, and one that the tables leave begins at zero.
+/// The database keeps the numbers of this many recent batches, and of older ones only the multiples of this. The recent
+/// numbers reveal a damaged journal, and the older ones reveal lost tables.
 const NUMBERS_KEPT: i64 = 1024;
 const UNPOISONED: &str = "no panic has left the database half changed";
 

@@ -387,7 +387,7 @@ impl Capture {
         let Some(table) = self.tables.iter().find(is_it) else { return Ok(None) };
         let mut columns = relation.columns;
         if relation.identity == b'f' {
-            // The log marks every column as key. The catalog knows only today's names, so a renamed one is found by place.
+            // The log marks all columns as key, so ask the catalog. A renamed column is matched by its position.
             let today = self.sql.published(&self.publication, table).await?.unwrap_or_default().0;
             columns.iter_mut().for_each(|column| column.is_key = false);
             for (place, key) in today.iter().enumerate().filter(|(_, column)| column.is_key) {
