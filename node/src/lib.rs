@@ -11,6 +11,8 @@ pub mod command;
 pub mod driver;
 mod identity_file;
 pub mod logging;
+#[cfg_attr(not(feature = "cli"), allow(dead_code))]
+mod platform;
 pub mod security;
 pub mod settings;
 pub mod testing;

@@ -3,7 +3,7 @@
 //! Invariant: the process always exits. A node that does not stop in time is abandoned, and a second signal ends the
 //! wait. Two signals in quick succession count as one, because some supervisors signal both a process and its group.
 
-use std::{io, net::TcpListener, os::unix::process::CommandExt, sync::mpsc, thread::Builder, time::Duration};
+use std::{io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
 
 use kauri_core::{
     config::{Endpoint, NodeConfig},
@@ -257,12 +257,9 @@ impl Signals {
 /// If a node requested a restart, executes this program again with the same arguments and process id. Otherwise, or if
 /// that fails, returns the failure.
 pub(super) fn restart_if_asked(failure: Failure) -> Failure {
-    let mut arguments = std::env::args_os();
-    if let Failure::NodeEnded { end: NodeEnd::Exit(Exit::Restart(_)), .. } = failure
-        && let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next())
-    {
-        // If exec fails, the returned error tells the operator to restart the node.
-        drop(std::process::Command::new(program).arg0(name).args(arguments).exec());
+    if let Failure::NodeEnded { end: NodeEnd::Exit(Exit::Restart(_)), .. } = failure {
+        // If this fails, the returned error tells the operator to restart the node.
+        drop(crate::platform::restart());
     }
     failure
 }

@@ -9,6 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use crate::platform::sync_directory;
+
 /// An open, locked data directory.
 #[derive(Debug)]
 pub struct DataDirectory {
@@ -32,9 +34,21 @@ pub enum DataDirectoryError {
 }
 
 const LOCK: &str = "lock";
-/// The names allowed at the top of a data directory. A mounted ext4 volume has `lost+found`.
-const KNOWN: [&str; 10] =
-    [LOCK, "identity", "identity.new", "wal", "checkpoints", "images", "groups", "previous", "diverged", "lost+found"];
+/// The names allowed at the top of a data directory. A mounted ext4 volume has `lost+found`, and the Finder of macOS
+/// leaves `.DS_Store` in a directory that it has shown.
+const KNOWN: [&str; 11] = [
+    LOCK,
+    "identity",
+    "identity.new",
+    "wal",
+    "checkpoints",
+    "images",
+    "groups",
+    "previous",
+    "diverged",
+    "lost+found",
+    ".DS_Store",
+];
 
 impl DataDirectory {
     /// Opens the directory, creating it if there is none, and locks it. A directory with foreign files is refused
@@ -114,7 +128,7 @@ pub(crate) fn create_durably(path: &Path) -> io::Result<()> {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             Some(_) | None => Path::new("."),
         };
-        File::open(parent)?.sync_all()?;
+        sync_directory(parent)?;
     }
     Ok(())
 }

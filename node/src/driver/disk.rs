@@ -20,22 +20,16 @@ use kauri_core::{
     ids::GroupId,
     io::{Directory, DiskAction, DiskError, DiskOutput, FileName, PreviousFiles},
 };
-use rustix::{
-    buffer::spare_capacity,
-    fs::{Advice, fadvise},
-    io::{Errno, pread, pwritev, retry_on_intr},
-};
 
 use super::{
     data_directory::{DataDirectory, create_durably},
     lost_page::{self, LostPages},
     pacing::{self, Pacing},
 };
+use crate::platform::{self, Errno, sync_directory};
 
 /// How many idle files stay open.
 const IDLE_FILES_MAX: usize = 256;
-/// The most slices in one system call (Linux: UIO_MAXIOV).
-const SLICES_MAX: usize = 1024;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -91,7 +85,7 @@ impl Disk {
             DiskAction::Sync { file } => self.sync(file).map(|()| DiskOutput::Done),
             DiskAction::SyncDirectory { .. } if self.directory.is_temporary() => Ok(DiskOutput::Done),
             DiskAction::SyncDirectory { directory } => {
-                File::open(self.directory_path(directory)).and_then(|open| open.sync_all()).map(|()| DiskOutput::Done)
+                sync_directory(&self.directory_path(directory)).map(|()| DiskOutput::Done)
             }
             DiskAction::Read { file, offset, length } => self.read(file, offset, length).map(DiskOutput::Read),
             DiskAction::Truncate { file, length } => self.truncate(file, length).map(|()| DiskOutput::Done),
@@ -164,8 +158,7 @@ impl Disk {
         // Drop leading empty slices, so that an empty write skips the loop.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
-            let count = rest.len().min(SLICES_MAX);
-            let next = || Ok(retry_on_intr(|| pwritev(&*open, &rest[..count], at))?);
+            let next = || platform::write_vectored_at(&open, rest, at);
             let written = self.lost_pages.change(&*open, at..end, next)?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
@@ -183,7 +176,7 @@ impl Disk {
             open.writes
         });
         if !self.directory.is_temporary() {
-            open.sync_data().inspect_err(|_| forget_pages(&open))?;
+            platform::sync_data(&open).inspect_err(|_| platform::forget_pages(&open))?;
         }
         if let Some(open) = self.lock().files.get_mut(&file) {
             open.synced = open.synced.max(writes);
@@ -201,7 +194,7 @@ impl Disk {
         while bytes.len() < length {
             let at = offset + bytes.len() as u64;
             // The vector may have been given more room than was asked for, hence the truncation below.
-            if retry_on_intr(|| pread(&*open, spare_capacity(&mut bytes), at))? == 0 {
+            if platform::read_appending(&open, &mut bytes, at)? == 0 {
                 break;
             }
         }
@@ -251,8 +244,8 @@ impl Disk {
                     }
                     (true, true) | (false, false) => {}
                 }
-                File::open(parent)?.sync_all()?;
-                File::open(self.directory.path())?.sync_all()?;
+                sync_directory(&parent)?;
+                sync_directory(self.directory.path())?;
                 create_durably(&current)
             }
             PreviousFiles::RemoveGroup(_) if !previous.try_exists()? => Ok(()),
@@ -265,7 +258,7 @@ impl Disk {
                 for (file, _) in self.list_one(Directory::Group(group))? {
                     link_or_copy(&self.file_path(file), &kept.join(file.name()))?;
                 }
-                File::open(kept)?.sync_all()
+                sync_directory(&kept)
             }
         }
     }
@@ -360,7 +353,8 @@ fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     };
     // An earlier attempt may have left half a copy.
     unless_gone(fs::remove_file(to))?;
-    unless_gone(fs::hard_link(from, to).or_else(|_| fs::copy(from, to).and_then(|_| File::open(to)?.sync_all())))
+    let copy = |_| fs::copy(from, to).and_then(|_| platform::sync_all(&File::open(to)?));
+    unless_gone(fs::hard_link(from, to).or_else(copy))
 }
 
 impl OpenFiles {
@@ -393,7 +387,7 @@ impl OpenFile {
 
 impl lost_page::Bytes for File {
     fn read(&self, offset: u64, page: &mut [u8]) -> io::Result<usize> {
-        Ok(retry_on_intr(|| pread(self, &mut *page, offset))?)
+        platform::read_at(self, page, offset)
     }
 
     fn write(&self, offset: u64, page: &[u8]) -> io::Result<()> {
@@ -419,17 +413,10 @@ fn take_front(pieces: &mut VecDeque<Bytes>, bytes_max: u64) -> Vec<Bytes> {
 /// Durably removes a directory below the data directory, if it exists.
 fn remove_tree(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Ok(()) => File::open(path.parent().expect("it is below the data directory"))?.sync_all(),
+        Ok(()) => sync_directory(path.parent().expect("it is below the data directory")),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(()),
         Err(error) => Err(error),
     }
-}
-
-/// Drops a file's cached pages. After a failed write-back Linux marks unwritten pages clean, and the next process must
-/// read the real contents of the disk.
-fn forget_pages(file: &File) {
-    // The caller reports the failed sync, so this error adds nothing.
-    fadvise(file, 0, None, Advice::DontNeed).ok();
 }
 
 fn disk_error(error: &io::Error) -> DiskError {
@@ -586,7 +573,8 @@ mod tests {
         fs::create_dir(disk.root.path().join(missing.path())).unwrap();
         let is_directory = DiskError::Io { errno: Errno::ISDIR.raw_os_error() };
         fails(DiskAction::Write { file: missing, offset: 0, slices: vec![Bytes::from_static(b"x")] }, is_directory);
-        fails(DiskAction::Remove { file: missing }, is_directory);
+        let errno = if cfg!(target_os = "macos") { Errno::PERM } else { Errno::ISDIR }.raw_os_error();
+        fails(DiskAction::Remove { file: missing }, DiskError::Io { errno });
         assert_eq!(disk.list(Directory::Wal), [], "a directory is no file, whatever its name");
     }
 

@@ -4,13 +4,14 @@
 
 use std::{path::PathBuf, time::Duration};
 
-use kauri_core::io::{DiskSpace, Input};
+use kauri_core::io::Input;
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 use super::{
     event::{Events, tell},
     node::NodeState,
 };
+use crate::platform;
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
@@ -22,12 +23,11 @@ pub(super) async fn report(directory: PathBuf, mut state: watch::Receiver<NodeSt
     let mut reported = None;
     loop {
         let directory = directory.clone();
-        if let Ok(Ok(found)) = spawn_blocking(move || rustix::fs::statvfs(directory)).await {
-            let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-            let space = DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) };
-            if space.total_bytes > 0 && reported.replace(space) != Some(space) {
-                tell(&events, Input::DiskSpace(space));
-            }
+        if let Ok(Ok(space)) = spawn_blocking(move || platform::disk_space(&directory)).await
+            && space.total_bytes > 0
+            && reported.replace(space) != Some(space)
+        {
+            tell(&events, Input::DiskSpace(space));
         }
         sleep(INTERVAL).await;
     }

@@ -19,7 +19,6 @@ use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm,
 };
-use rustix::rand::{GetRandomFlags, getrandom};
 use tokio_rustls::rustls::{
     RootCertStore,
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
@@ -190,10 +189,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, SecretError> {
 
 /// Random bytes from the operating system.
 pub fn random_bytes() -> [u8; 32] {
-    let mut bytes = [0; 32];
-    let count = getrandom(&mut bytes, GetRandomFlags::empty()).expect("the kernel has getrandom");
-    assert_eq!(count, bytes.len(), "getrandom delivers up to 256 bytes at once");
-    bytes
+    crate::platform::random().expect("every supported system provides random numbers")
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! A loopback port that stays reserved while its node is down.
 //!
-//! Invariant: the system never hands the port out as a free one, so a node can always restart on it.
+//! Invariant: on Linux the system never hands the port out as a free one, so a node can always restart on it.
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener},
 };
 
 use tokio::net::TcpSocket;
@@ -12,16 +12,12 @@ use tokio::net::TcpSocket;
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) address: SocketAddr,
-    /// Bound but not listening: Linux refuses connections, and lets a listener with SO_REUSEADDR share the port.
-    _reservation: TcpSocket,
+    _reservation: Option<TcpSocket>,
 }
 
 impl Port {
     pub(super) fn reserve() -> io::Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
-        Ok(Self { address: socket.local_addr()?, _reservation: socket })
+        crate::platform::reserve_port().map(|(address, _reservation)| Self { address, _reservation })
     }
 
     pub(super) fn listen(&self) -> io::Result<TcpListener> {

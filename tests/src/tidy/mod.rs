@@ -29,6 +29,26 @@ const BANNED_IN_PURE_CODE: [(&str, &str); 10] = [
     ("dbg!", "slog"),
 ];
 
+/// Words that show a dependence on Linux or macOS.
+const PLATFORM_WORDS: [&str; 16] = [
+    "target_os",
+    "target_vendor",
+    "os::linux",
+    "os::macos",
+    "rustix::",
+    "libc::",
+    "socket2::",
+    "\"/proc",
+    "\"/sys",
+    "\"/dev/",
+    ".sync_all(",
+    ".sync_data(",
+    "custom_flags",
+    "set_reuse",
+    ".exec(",
+    "Command::new(\"",
+];
+
 /// Asserts that no file broke a rule.
 fn assert_none(rule: &str, broken: &[String]) {
     assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
@@ -64,6 +84,17 @@ fn lines_with(files: &[File], words: &[(&str, &str)]) -> Vec<String> {
 #[test]
 fn pure_code_uses_no_io_clock_or_thread() {
     assert_none("pure code touches the world", &lines_with(&pure_files(), &BANNED_IN_PURE_CODE));
+}
+
+#[test]
+fn only_the_platform_module_depends_on_the_operating_system() {
+    let is_portable = |file: &File| {
+        let is_shipped = file.is_below("node/src") || file.is_below("client") && file.has_component("src");
+        is_shipped && !file.is_test() && !file.is_below("node/src/platform.rs")
+    };
+    let files: Vec<File> = rust_files().into_iter().filter(is_portable).collect();
+    let words = PLATFORM_WORDS.map(|word| (word, "node/src/platform.rs"));
+    assert_none("code depends on the operating system", &lines_with(&files, &words));
 }
 
 #[test]

@@ -1,0 +1,243 @@
+//! Every call that differs between Linux and macOS.
+//!
+//! Invariant: the rest of this crate names no operating system, and makes system calls only through the standard
+//! library, tokio and this module. A tidy test checks that. docs/reference/platforms.md lists what differs for users.
+//!
+//! `cfg!` is preferred to `#[cfg]`, so that a build on one system also checks the code of the other.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::{self, IoSlice},
+    net::{Ipv4Addr, SocketAddr},
+    os::unix::process::CommandExt,
+    path::Path,
+    process::Command,
+    time::Duration,
+};
+
+use kauri_core::io::DiskSpace;
+use ring::rand::{SecureRandom, SystemRandom};
+pub(crate) use rustix::io::Errno;
+use rustix::{
+    buffer::spare_capacity,
+    io::{pread, pwritev, retry_on_intr},
+    process::{Resource, Rlimit, getrlimit, setrlimit},
+};
+use tokio::net::TcpSocket;
+
+#[cfg(not(any(target_os = "linux", target_os = "macos")))]
+compile_error!("Kauri's server needs Linux or macOS; on Windows, use WSL 2 or a container");
+
+const IS_LINUX: bool = cfg!(target_os = "linux");
+
+// Files.
+
+/// The most slices in one system call (IOV_MAX on both systems).
+const SLICES_MAX: usize = 1024;
+
+/// Makes a file's bytes and its length survive a power loss.
+pub(crate) fn sync_data(file: &File) -> io::Result<()> {
+    if IS_LINUX { file.sync_data() } else { sync_all(file) }
+}
+
+/// Makes a file's bytes and all of its metadata survive a power loss.
+pub(crate) fn sync_all(file: &File) -> io::Result<()> {
+    // On macOS, fsync leaves the bytes in the drive's cache. A file system without F_FULLFSYNC fails here, because
+    // falling back to fsync would acknowledge records that are not durable.
+    #[cfg(target_os = "macos")]
+    let synced = retry_on_intr(|| rustix::fs::fcntl_fullfsync(file)).map_err(io::Error::from);
+    #[cfg(target_os = "linux")]
+    let synced = file.sync_all();
+    synced
+}
+
+/// Makes the names in a directory survive a power loss.
+pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
+    sync_all(&File::open(path)?)
+}
+
+/// Drops a file's cached pages. After a failed write-back Linux marks unwritten pages clean, and the next process must
+/// read the real contents of the disk. macOS has no such call.
+#[cfg_attr(target_os = "macos", expect(unused_variables))]
+pub(crate) fn forget_pages(file: &File) {
+    // The caller reports the failed sync, so this error adds nothing.
+    #[cfg(target_os = "linux")]
+    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).ok();
+}
+
+/// Reads into the spare capacity of `bytes`, and returns how many bytes it appended.
+pub(crate) fn read_appending(file: &File, bytes: &mut Vec<u8>, offset: u64) -> io::Result<usize> {
+    Ok(retry_on_intr(|| pread(file, spare_capacity(bytes), offset))?)
+}
+
+/// One read, which may be short.
+pub(crate) fn read_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<usize> {
+    Ok(retry_on_intr(|| pread(file, &mut *bytes, offset))?)
+}
+
+/// One write, which may be short. Needs macOS 11 or newer.
+pub(crate) fn write_vectored_at(file: &File, slices: &[IoSlice<'_>], offset: u64) -> io::Result<usize> {
+    Ok(retry_on_intr(|| pwritev(file, &slices[..slices.len().min(SLICES_MAX)], offset))?)
+}
+
+/// The size of the file system that holds `path`, and the space that an unprivileged process may still use.
+pub(crate) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
+    let found = rustix::fs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
+    Ok(DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
+}
+
+// Sockets.
+
+/// A free loopback port, and a socket that keeps the system from handing it out again. Listeners can still bind it.
+///
+/// Linux refuses connections to a socket that is bound but not listening, and lets a listener with SO_REUSEADDR share
+/// its port. macOS does neither, so there the port is not held.
+pub(crate) fn reserve_port() -> io::Result<(SocketAddr, Option<TcpSocket>)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    Ok((socket.local_addr()?, IS_LINUX.then_some(socket)))
+}
+
+// The process.
+
+/// Random bytes from the operating system.
+pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system provides no random numbers"))?;
+    Ok(bytes)
+}
+
+/// Executes this program again, with the same arguments and process id. Returns only if that fails.
+pub(crate) fn restart() -> io::Error {
+    let mut arguments = env::args_os();
+    match env::current_exe() {
+        Ok(program) => Command::new(program).arg0(arguments.next().unwrap_or_default()).args(arguments).exec(),
+        Err(error) => error,
+    }
+}
+
+/// The highest limit of open files that this process can set for itself. `None` is no limit.
+pub(crate) fn open_files_max() -> Option<u64> {
+    // macOS reports no hard limit, but its setrlimit accepts only up to OPEN_MAX for certain.
+    const OPEN_MAX: u64 = 10_240;
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if IS_LINUX { maximum } else { Some(current?.max(maximum.map_or(OPEN_MAX, |hard| hard.min(OPEN_MAX)))) }
+}
+
+/// Raises the soft limit of open files to [`open_files_max`]. It starts at 1024 on most Linux systems and 256 on macOS.
+pub(crate) fn raise_open_files() -> io::Result<()> {
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: open_files_max(), ..getrlimit(Resource::Nofile) })?)
+}
+
+/// The files and sockets that this process has open.
+pub(crate) fn open_files() -> Option<usize> {
+    Some(fs::read_dir(if IS_LINUX { "/proc/self/fd" } else { "/dev/fd" }).ok()?.count())
+}
+
+/// The processor time of this process, in user mode and in the kernel.
+#[cfg(target_os = "linux")]
+pub(crate) fn processor_time() -> Option<Duration> {
+    let text = fs::read_to_string("/proc/self/stat").ok()?;
+    // The process name is in parentheses, and may contain spaces and parentheses.
+    let (_, behind_name) = text.rsplit_once(')')?;
+    let ticks = number(behind_name, 11)? + number(behind_name, 12)?;
+    Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
+}
+
+/// The processor time of this process, in user mode and in the kernel.
+#[cfg(target_os = "macos")]
+pub(crate) fn processor_time() -> Option<Duration> {
+    rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime).try_into().ok()
+}
+
+/// The memory that this process holds. `None` on macOS, where only unsafe code can ask for it.
+pub(crate) fn resident_bytes() -> Option<u64> {
+    let pages = number(&fs::read_to_string("/proc/self/statm").ok()?, 1)?;
+    Some(pages * rustix::param::page_size() as u64)
+}
+
+// The machine.
+
+/// The physical memory of the machine.
+pub(crate) fn memory_bytes() -> Option<usize> {
+    let bytes = if IS_LINUX {
+        let text = fs::read_to_string("/proc/meminfo").ok()?;
+        number(text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?, 0)?.checked_mul(1024)?
+    } else {
+        let output = Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok()?;
+        number(str::from_utf8(&output.stdout).ok()?, 0)?
+    };
+    bytes.try_into().ok()
+}
+
+/// The memory limit of this process's container or service, if it has one. macOS has none.
+pub(crate) fn memory_limit_bytes() -> Option<usize> {
+    cgroup_limit(|path| fs::read_to_string(path).ok())
+}
+
+/// The lowest limit of this process's cgroup and its ancestors. A container may see its own cgroup as the root.
+fn cgroup_limit(read: impl Fn(&Path) -> Option<String>) -> Option<usize> {
+    let mut limits = Vec::new();
+    for line in read(Path::new("/proc/self/cgroup"))?.lines() {
+        let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
+        let (root, files): (_, &[_]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            }
+            _ => continue,
+        };
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let texts = files.iter().filter_map(|file| read(&Path::new(root).join(group).join(file)));
+            limits.extend(texts.filter_map(|text| text.trim().parse::<usize>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
+fn number(text: &str, place: usize) -> Option<u64> {
+    text.split_whitespace().nth(place)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn limit_mebibytes(cgroup: &str, files: &[(&str, &str)]) -> Option<usize> {
+        let own = [("/proc/self/cgroup", cgroup)];
+        let read =
+            |path: &Path| own.iter().chain(files).find(|file| Path::new(file.0) == path).map(|file| file.1.to_owned());
+        cgroup_limit(read).map(|bytes| bytes >> 20)
+    }
+
+    #[test]
+    fn the_limits_of_containers_and_services_are_found() {
+        assert_eq!(limit_mebibytes("0::/\n", &[("/sys/fs/cgroup/memory.max", "max\n")]), None);
+        assert_eq!(limit_mebibytes("0::/\n", &[("/sys/fs/cgroup/memory.max", "2147483648\n")]), Some(2048));
+        let nested =
+            [("/sys/fs/cgroup/a/b/memory.max", "4294967296\n"), ("/sys/fs/cgroup/a/memory.high", "1073741824\n")];
+        assert_eq!(limit_mebibytes("0::/a/b\n", &nested), Some(1024));
+        let version_1 = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "2147483648\n")];
+        assert_eq!(limit_mebibytes("5:cpu:/x\n4:memory:/docker/1\n", &version_1), Some(2048));
+    }
+
+    #[test]
+    fn this_system_describes_the_process_and_the_machine() {
+        assert!(processor_time().is_some());
+        assert!(open_files().unwrap() >= 3);
+        assert_eq!(resident_bytes().is_some_and(|bytes| bytes > 1 << 20), IS_LINUX);
+        assert!(memory_bytes().unwrap() > 64 << 20);
+        let space = disk_space(&env::temp_dir()).unwrap();
+        assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
+        assert_ne!(random::<32>().unwrap(), random::<32>().unwrap());
+    }
+
+    #[test]
+    fn the_limit_of_open_files_can_be_raised() {
+        raise_open_files().unwrap();
+        assert_eq!(getrlimit(Resource::Nofile).current, open_files_max());
+    }
+}
