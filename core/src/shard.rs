@@ -83,8 +83,8 @@ impl Shard {
     /// Takes an input, and says whether [`Shard::poll`] has to follow.
     pub fn handle(&mut self, now: Now, input: Input) -> Urgency {
         match input {
-            Input::ClientConnected { connection, address, transport } => {
-                let is_surplus = self.sessions.connected(now, connection, address, transport);
+            Input::ClientConnected { connection, listener, address, transport } => {
+                let is_surplus = self.sessions.connected(now, connection, listener, address, transport);
                 return if is_surplus { Urgency::Now } else { Urgency::CanWait };
             }
             Input::ClientFrame { connection, frame } => {

@@ -71,7 +71,7 @@ impl Fixture {
         let setup = NodeSetup {
             name: "test".to_owned(),
             data_directory: DataDirectory::open(directory.path()).unwrap(),
-            client_listener,
+            client_listeners: vec![(client_listener, kauri_core::config::SecurityProtocol::Plaintext)],
             peer_listener,
             metrics_listener: None,
             security: None,

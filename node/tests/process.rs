@@ -442,6 +442,27 @@ fn a_configuration_is_checked_without_touching_anything() {
     assert_eq!(sentence, format!("kauri: {} line 1: there is no key \"lisen\"; did you mean listen?", file.display()));
 }
 
+#[test]
+fn an_unencrypted_listener_beside_a_cluster_key_needs_consent() {
+    let root = tempfile::tempdir().unwrap();
+    let (key, data) = (root.path().join("key"), root.path().join("data"));
+    let (key, data) = (key.to_str().unwrap(), data.to_str().unwrap());
+    assert!(output(&["key", "new", key]).status.success());
+    let node = ["server", "--check-config", "--node", "1", "--nodes", "1=127.0.0.1:1", "--data-dir", data];
+    let listeners = ["--cluster-key", key, "--listeners", "A://127.0.0.1:2,SASL_PLAINTEXT://127.0.0.1:3"];
+    let server = [&node[..], &listeners, &["--insecure", "true"]].concat();
+    assert!(fails(&server, 3).ends_with("or set allow_unencrypted = true"));
+
+    let variables = [("KAURI_ALLOW_UNENCRYPTED", "true"), ("KAURI_VERSION", "1"), ("KAURI_RAK", "a")];
+    let Output { status, stderr, .. } = kauri().args(server).envs(variables).output().unwrap();
+    let warning = "kauri: warning: the variable KAURI_RAK is ignored; did you mean KAURI_RACK?\n";
+    assert_eq!((status.code(), str::from_utf8(&stderr).unwrap()), (Some(0), warning));
+
+    let open = [&node[..], &["--listeners", "A://127.0.0.1:2,B://:3", "--advertised-listeners", "B://b:3"]].concat();
+    assert!(fails(&open, 3).contains("listeners 0.0.0.0:3 can be reached"));
+    assert!(fails(&["dev", "--ephemeral", "--external", "laptop:0"], 3).contains("--insecure"));
+}
+
 /// A node that listens on any free ports.
 fn server(node: &str, nodes: &str, data: &str) -> Command {
     let mut command = kauri();

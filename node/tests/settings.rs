@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use kauri::settings::{Key, Layer, LogFormat, ServerSettings, SettingsError};
+use kauri::settings::{Key, Layer, LogFormat, ServerSettings, SettingsError, key_meant_by};
 use kauri_core::{
     config::{NodeConfig, PeerConfig},
     ids::NodeId,
@@ -34,7 +34,7 @@ voter = false
 fn settings(file: &str, variables: &[(&str, &str)], flags: &[(Key, &str)]) -> Result<ServerSettings, SettingsError> {
     let file = Layer::from_toml(Path::new("kauri.toml"), file)?;
     let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-    let environment = Layer::from_environment(variables)?;
+    let environment = Layer::from_environment(variables);
     let flags = flags.iter().fold(Layer::default(), |layer, (key, value)| layer.with_flag(*key, Some((*value).into())));
     ServerSettings::new([file, environment, flags], Machine::REFERENCE, 7)
 }
@@ -50,7 +50,7 @@ fn a_short_file_and_its_defaults() {
     let expected = ServerSettings {
         config: NodeConfig { directory: "/var/lib/kauri".to_owned(), ..config },
         data_directory: PathBuf::from("/var/lib/kauri"),
-        listen: "127.0.0.1:9092".parse().unwrap(),
+        listeners_key: Key::Listen,
         peer_listen: "two:9192".parse().unwrap(),
         metrics_listen: None,
         log_format: LogFormat::Human,
@@ -80,7 +80,7 @@ fn lists_and_unexpanded_values_are_refused() {
         (Key::AuditLog, "/a,/b", "one file"),
         (Key::Advertised, "one,two:9092", "one HOST:PORT"),
         (Key::Advertised, "$(POD_NAME).kauri:9092", "not expanded"),
-        (Key::Listen, "PLAINTEXT://:9092", "without a listener name"),
+        (Key::Listen, "PLAINTEXT://:9092", "or use listeners"),
         (Key::Rack, "${ZONE}", "not expanded"),
         (Key::SuperUsers, "User:ann,User:bob", "put ; between"),
         (Key::OAuthAudience, "one,two", "one audience"),
@@ -139,6 +139,7 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
         (Key::ClusterKey, "/key", "\"/key\""),
         (Key::Security, "migrate", "\"migrate\""),
         (Key::Insecure, "true", "true"),
+        (Key::AllowUnencrypted, "true", "true"),
         (Key::Certificate, "/a.pem", "\"/a.pem\""),
         (Key::CertificateKey, "/a.key", "\"/a.key\""),
         (Key::CertificateNames, "kauri.example.com", "\"kauri.example.com\""),
@@ -165,7 +166,9 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     let mut flags: Vec<_> = keys.iter().map(|(key, value, _)| (*key, *value)).collect();
     flags.push((Key::Nodes, nodes));
     // Keys with a `NodeConfig` field share one code path. Each other key has its own, so it must be listed here.
-    for key in Key::ALL.into_iter().filter(|key| !key.setting().has_field()) {
+    // The lists of listeners exclude `listen`, and have their own test.
+    let lists = [Key::Listeners, Key::AdvertisedListeners, Key::ListenerProtocols];
+    for key in Key::ALL.into_iter().filter(|key| !key.setting().has_field() && !lists.contains(key)) {
         assert!(flags.iter().any(|(given, _)| *given == key), "{key:?} is missing here");
     }
 
@@ -181,10 +184,85 @@ fn every_key_in_a_file_in_the_environment_and_as_a_flag() {
     assert_eq!(from_file.config.retention_check, Duration::from_secs(60));
     assert_eq!(from_file.config.producer_id_expiration, Duration::from_secs(3600));
     assert_eq!(from_file.config.rack.as_deref(), Some("b"));
-    assert_eq!(from_file.config.advertised.to_string(), "kauri.example.com:3");
+    assert_eq!(from_file.config.advertised().to_string(), "kauri.example.com:3");
     assert!(!from_file.config.auto_create_topics);
     assert_eq!(settings("", &variables, &[]).unwrap(), from_file);
     assert_eq!(settings("", &[], &flags).unwrap(), from_file);
+}
+
+#[test]
+fn listeners_are_written_as_in_kafka() {
+    let key = ("KAURI_CLUSTER_KEY", "/key");
+    let file = format!(
+        "listeners = [\"inside://:9092\", \"OUTSIDE://[::]:9094\", \"PLAINTEXT://10.0.0.2:9095\"]\n\
+         advertised_listeners = [\"OUTSIDE://two.example.com:443\", \"INSIDE://two:9092\"]\n\
+         listener_security_protocol_map = [\"OUTSIDE:SASL_PLAINTEXT\"]\n{FILE}"
+    );
+    let from_file = settings(&file, &[key], &[]).unwrap();
+    let listeners = from_file.config.listeners.iter();
+    let listeners = listeners.map(|it| format!("{} {} {} {}", it.name, it.protocol(true), it.listen, it.advertised));
+    let expected = [
+        "INSIDE SASL_SSL 0.0.0.0:9092 two:9092",
+        "OUTSIDE SASL_PLAINTEXT [::]:9094 two.example.com:443",
+        "PLAINTEXT PLAINTEXT 10.0.0.2:9095 10.0.0.2:9095",
+    ];
+    assert_eq!(listeners.collect::<Vec<_>>(), expected);
+    assert_eq!(from_file.security.as_ref().unwrap().certificates.names[..3], ["two", "two.example.com", "10.0.0.2"]);
+    let variables = [
+        key,
+        ("KAURI_LISTENERS", "INSIDE://0.0.0.0:9092,OUTSIDE://[::]:9094, PLAINTEXT://10.0.0.2:9095"),
+        ("KAURI_ADVERTISED_LISTENERS", "INSIDE://two:9092,OUTSIDE://two.example.com:443"),
+        ("KAURI_LISTENER_SECURITY_PROTOCOL_MAP", "outside:sasl_plaintext"),
+    ];
+    assert_eq!(settings(FILE, &variables, &[]).unwrap(), from_file);
+}
+
+#[test]
+fn mistakes_in_listeners_are_named() {
+    let many = (1..=17).map(|port| format!("L{port}://h:{port}")).collect::<Vec<_>>().join(",");
+    let long = format!("A://{}:1", "h".repeat(256));
+    for (listeners, other, reason) in [
+        ("h:1", None, "must be NAME://HOST:PORT"),
+        ("A://h:1,a://h:2", None, "two listeners have the name A"),
+        ("A://h:1,B://h:1", None, "are the same port"),
+        ("A://:1", None, "give A another address in advertised_listeners"),
+        (many.as_str(), None, "1 to 16 listeners"),
+        (long.as_str(), None, "at most 255 bytes"),
+        ("SASL_SSL://h:1", None, "needs cluster_key"),
+        ("PLAINTEXT://h:1,SASL_SSL://h:2", Some((Key::ClusterKey, "/key")), "must be SASL_SSL"),
+        ("A://h:1", Some((Key::Listen, "h:2")), "--listen: listen: it is for a node without listeners"),
+        ("A://h:1", Some((Key::Advertised, "h:2")), "use advertised_listeners"),
+        ("A://h:1", Some((Key::AdvertisedListeners, "B://h:2")), "listeners has no B"),
+        ("A://h:1", Some((Key::AdvertisedListeners, "A://h:2,A://h:3")), "names A twice"),
+        ("A://h:1", Some((Key::ListenerProtocols, "A:TLS")), "must be NAME:PROTOCOL"),
+    ] {
+        let flags: Vec<_> = [(Key::Listeners, listeners)].into_iter().chain(other).collect();
+        let said = settings(FILE, &[], &flags).expect_err(reason).to_string();
+        assert!(said.contains(reason), "{said}");
+    }
+    let empty = settings(&format!("listeners = []{FILE}"), &[], &[]).unwrap();
+    assert_eq!(empty, settings(FILE, &[], &[]).unwrap());
+}
+
+#[test]
+fn foreign_variables_are_ignored_and_misspelt_ones_are_recognised() {
+    for (name, meant) in [
+        ("KAURI_VERSION", None),
+        ("KAURI_BOOTSTRAP", None),
+        ("KAURI_PROFILE", None),
+        ("KAURI_SDK_RACK", None),
+        ("KAURI_PORT", None),
+        ("KAURI_SERVICE_HOST", None),
+        ("KAURI_PORT_9092_TCP_ADDR", None),
+        ("KAURI_", None),
+        ("KAURI_LISTENER", Some(Key::Listeners)),
+        ("KAURI_CLUSTERKEY", Some(Key::ClusterKey)),
+        ("KAURI_NUM_PARTITIONS", Some(Key::DefaultPartitions)),
+    ] {
+        assert_eq!(settings(FILE, &[(name, "x")], &[]).unwrap(), settings(FILE, &[], &[]).unwrap(), "{name}");
+        assert_eq!(key_meant_by(name), meant, "{name}");
+    }
+    assert_eq!(key_meant_by("KAURI_LISTEN"), None);
 }
 
 #[test]
@@ -238,7 +316,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
     let variables = [("KAURI_RACK", "environment"), ("KAURI_LISTEN", "127.0.0.1:2"), ("HOME", "/root")];
     let settings = settings(&file, &variables, &[(Key::Rack, "flag"), (Key::Nodes, "2=alone:1")]).unwrap();
     assert_eq!(settings.config.rack.as_deref(), Some("flag"));
-    assert_eq!(settings.listen.port, 2);
+    assert_eq!(settings.config.listeners[0].listen.port, 2);
     assert_eq!(settings.log_level, Level::Error);
     assert_eq!(settings.config.peers, [peer(2, "alone:1", true)], "a list is replaced as a whole");
     assert_eq!(settings.config.replication_factor(), 1, "there are no more nodes");
@@ -278,12 +356,6 @@ fn each_mistake_is_one_sentence_that_says_where() {
     );
     with_node("id = 2\naddress = \"x:1\"", "node 2 is configured twice");
 
-    check(
-        FILE,
-        &[("KAURI_LISTENER", "x")],
-        &[],
-        "there is no environment variable KAURI_LISTENER; did you mean KAURI_LISTEN?",
-    );
     check(FILE, &[("KAURI_LISTEN", "x")], &[], "KAURI_LISTEN: listen must be HOST:PORT, and \"x\" is not");
     check(
         FILE,

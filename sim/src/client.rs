@@ -71,7 +71,20 @@ pub fn host(node: usize) -> String {
     format!("node-{node}")
 }
 
+/// The names of every node's listeners. Clients take turns, so every run with two clients uses both.
+pub(crate) const LISTENERS: [&str; 2] = ["INSIDE", "OUTSIDE"];
+
+/// The position of the listener that this client connects to.
+pub(crate) fn listener_of(client: usize) -> usize {
+    client % LISTENERS.len()
+}
+
+/// The host that a node advertises on a listener. Only the clients of that listener can resolve it.
+pub(crate) fn advertised_host(node: usize, listener: &str) -> String {
+    format!("{}.{listener}", host(node))
+}
+
 /// The node behind a host name.
 pub fn node_of(host: &str) -> Option<usize> {
-    host.strip_prefix("node-")?.parse().ok()
+    host.strip_prefix("node-")?.split('.').next()?.parse().ok()
 }

@@ -24,8 +24,8 @@ use crate::{
 #[derive(Debug)]
 pub enum Input {
     /// A client connected. The driver may read [`crate::limits::CLIENT_ALLOWANCE_BYTES`] of frames before it needs
-    /// credit (see [`Effects::client_credits`]).
-    ClientConnected { connection: ConnectionId, address: IpAddr, transport: Transport },
+    /// credit (see [`Effects::client_credits`]). `listener` is a position in [`crate::config::NodeConfig::listeners`].
+    ClientConnected { connection: ConnectionId, listener: usize, address: IpAddr, transport: Transport },
     /// One complete frame of a client, without its length prefix.
     ClientFrame { connection: ConnectionId, frame: Bytes },
     /// A report about a connection's read credit, ordered with the frames of that connection.

@@ -191,6 +191,8 @@ pub const CLUSTER_PARTITIONS_MAX: usize = 200_000;
 pub const CLUSTER_NODES_MAX: usize = 1000;
 /// The maximum length of a node's host name or rack name.
 pub const NODE_TEXT_BYTES_MAX: usize = 255;
+/// The most listeners for clients that a node has.
+pub const LISTENERS_MAX: usize = 16;
 /// The maximum length of a topic configuration value, as in Kafka.
 pub const CONFIG_VALUE_BYTES_MAX: usize = i16::MAX as usize;
 /// Total bytes of free-text config values of all topics. They are metadata, which must fit into a snapshot.

@@ -48,12 +48,13 @@ impl Access<'_> {
     pub(super) fn admits(self, now: Now) -> bool {
         let Some(config) = &self.broker.config.security else { return true };
         let (client, api) = (&self.context.client, self.context.api);
+        let lacks_tls = client.protocol.has_tls() && !client.is_tls;
         let (reason, is_enforced) = match &client.login.session {
-            _ if !client.is_tls && config.mode == Mode::On => ("the connection is plaintext", true),
+            _ if lacks_tls && config.mode == Mode::On => ("the connection is plaintext", true),
             _ if matches!(api, ApiKey::SaslHandshake | ApiKey::SaslAuthenticate) => return true,
             Some(session) if session.is_over(now) => ("the session is over", true),
             _ if api == ApiKey::ApiVersions && self.context.id.sequence < VERSION_REQUESTS_MAX => return true,
-            _ if !client.is_tls => ("the connection is plaintext", false),
+            _ if lacks_tls => ("the connection is plaintext", false),
             None => ("the client has not logged in", config.mode == Mode::On),
             Some(_) => return true,
         };

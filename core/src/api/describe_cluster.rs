@@ -33,9 +33,9 @@ pub(super) fn start(
             },
         );
     }
-    let listed: BTreeSet<_> = broker.cluster.listed_nodes().map(|(node, ..)| node).collect();
+    let listed: BTreeSet<_> = broker.cluster.listed_nodes().map(|node| node.id).collect();
     let brokers = broker.image().nodes().filter_map(|node| {
-        let endpoint = node.registration.as_ref()?.advertised(context.client.listener)?;
+        let endpoint = node.advertised(&context.client.listener)?;
         let is_fenced = !listed.contains(&node.id);
         (!is_fenced || request.include_fenced_brokers).then(|| DescribeClusterBroker {
             broker_id: node.id.0,

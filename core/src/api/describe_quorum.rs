@@ -52,7 +52,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, (): (), event: 
         let message = "the metadata group has no leader that a majority confirms";
         return done(context, &failed(ErrorCode::RequestTimedOut, message));
     };
-    let mut response = describe(broker, context.client.listener, quorum);
+    let mut response = describe(broker, &context.client.listener, quorum);
     if context.version < 2 {
         response.nodes.clear();
         let partitions = response.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
@@ -81,15 +81,16 @@ fn describe(broker: &Broker, listener: &str, quorum: &Quorum) -> DescribeQuorumR
         observers: replicas(false),
         ..Default::default()
     };
-    let nodes = broker.cluster.listed_nodes().filter(|(node, ..)| members.iter().any(|member| member.node == *node));
-    let nodes = nodes.map(|(node, endpoint, _)| QuorumNode {
-        node_id: node.0,
-        listeners: vec![QuorumListener {
-            name: Str::from(listener),
-            host: Str::from(endpoint.host.as_str()),
-            port: endpoint.port,
-        }],
-    });
+    let nodes = broker.cluster.listed_nodes().filter(|node| members.iter().any(|member| member.node == node.id));
+    let nodes =
+        nodes.filter_map(|node| Some((node.id, node.advertised(listener)?))).map(|(node, endpoint)| QuorumNode {
+            node_id: node.0,
+            listeners: vec![QuorumListener {
+                name: Str::from(listener),
+                host: Str::from(endpoint.host.as_str()),
+                port: endpoint.port,
+            }],
+        });
     DescribeQuorumResponse {
         topics: vec![QuorumTopic { topic_name: Str::from(TOPIC), partitions: vec![partition] }],
         nodes: nodes.collect(),

@@ -88,7 +88,7 @@ fn answer(
             continue;
         };
         let partitions = topic.partitions.iter().zip(0..).skip(first).take(left).map(|(partition, index)| {
-            let described = describe_partition(broker, partition, index);
+            let described = describe_partition(broker, context, partition, index);
             DescribedPartition {
                 error_code: described.error_code,
                 partition_index: index,

@@ -328,8 +328,15 @@ impl Pending {
             let mut response =
                 FetchPartitionData { partition_index: target.place.1, high_watermark: -1, ..Default::default() };
             let group = authorized.and_then(|()| target.group(broker.image())).map_err(Refusal::from);
-            let routed = group
-                .and_then(|group| views::route_fetch(broker, now, position(user, group, target), self.rack.as_deref()));
+            let routed = group.and_then(|group| {
+                views::route_fetch(
+                    broker,
+                    now,
+                    position(user, group, target),
+                    self.rack.as_deref(),
+                    &context.client.listener,
+                )
+            });
             self.routes.push(routed.as_ref().ok().map(|(_, route)| *route));
             match routed {
                 Err(refusal) => {
@@ -520,7 +527,7 @@ impl Pending {
                 continue;
             }
             if context.version >= 16 && answer.current_leader.leader_id >= 0 {
-                add_endpoint(broker, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
+                add_endpoint(broker, context, &mut response.node_endpoints, NodeId(answer.current_leader.leader_id));
             }
             let topic = *places.entry(target.place.0.clone()).or_insert_with(|| {
                 let (topic, topic_id) = target.place.0.into_fields();

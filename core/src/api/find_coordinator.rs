@@ -115,7 +115,9 @@ fn coordinator(broker: &Broker, context: &RequestContext, key_type: i8, key: &St
             } else {
                 access.transactional_id(Operation::Describe, key)
             };
-            authorized.map_err(|code| (code, code.message())).and_then(|()| find(broker, topic, key))
+            authorized
+                .map_err(|code| (code, code.message()))
+                .and_then(|()| find(broker, &context.client.listener, topic, key))
         }
         None => Err((
             ErrorCode::InvalidRequest,
@@ -139,12 +141,15 @@ fn topic_of(key_type: i8) -> Option<&'static str> {
     }
 }
 
-fn find(broker: &Broker, topic: &str, key: &Str) -> Result<Coordinator, LookupError> {
+fn find(broker: &Broker, listener: &str, topic: &str, key: &Str) -> Result<Coordinator, LookupError> {
     let not_yet = |why| (ErrorCode::CoordinatorNotAvailable, why);
     let partition = partition_in(broker.image(), topic, key)
         .ok_or(not_yet("the coordinators' topic cannot be created yet: too few nodes are up"))?;
     let leader = broker.cluster.reachable_leader(&broker.network, &broker.replicas, partition);
-    let endpoint = leader.and_then(|leader| broker.cluster.node_endpoint(leader));
+    if leader.is_some_and(|leader| !broker.cluster.has_listener(leader, listener)) {
+        return Err(not_yet("the coordinator's node has no listener with the name of this one"));
+    }
+    let endpoint = leader.and_then(|leader| broker.cluster.node_endpoint(leader, listener));
     let endpoint = endpoint.ok_or(not_yet("there is no coordinator at the moment"))?;
     Ok(Coordinator { node_id: endpoint.node_id, host: endpoint.host, port: endpoint.port, ..Default::default() })
 }

@@ -37,7 +37,7 @@ pub(super) fn start(
     let mut list =
         |resource_type, resource_name| config_resources.push(ConfigResource { resource_name, resource_type });
     if is_asked(BROKER) {
-        broker.cluster.listed_nodes().for_each(|(node, ..)| list(BROKER, Str::from(node.to_string())));
+        broker.cluster.listed_nodes().for_each(|node| list(BROKER, Str::from(node.id.to_string())));
     }
     if is_asked(TOPIC) {
         broker.image().topics().for_each(|topic| list(TOPIC, Str::from(topic.name.as_str())));

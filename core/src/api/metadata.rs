@@ -8,10 +8,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::{
+    ApiKey,
     acl::CLUSTER_NAME,
     error::ErrorCode,
     messages::{
         MetadataRequest, MetadataResponse,
+        leader::NodeEndpoint,
         metadata::{MetadataRequestTopic, MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
     },
     wire::{Str, Uuid},
@@ -187,7 +189,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
     let mut topics: Vec<MetadataResponseTopic> = if all {
         let shown = image.topics().filter(|topic| broker.cluster.shown_partitions(topic) > 0);
         let shown = shown.filter(|topic| access.may(Operation::Describe, Resource::Topic, topic.name.as_str()));
-        shown.map(|topic| describe(broker, topic)).collect()
+        shown.map(|topic| describe(broker, context, topic)).collect()
     } else {
         let asked = request.topics.into_iter().flatten();
         asked.map(|asked| describe_asked(broker, context, asked, is_confirmed, creates)).collect()
@@ -198,7 +200,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
     }
     MetadataResponse {
         cluster_authorized_operations: access.operations(of_cluster, Resource::Cluster, CLUSTER_NAME),
-        brokers: brokers(broker),
+        brokers: brokers(broker, context),
         cluster_id: broker.process.cluster_id().map(|id| Str::from(id.to_string())),
         // Every node forwards admin requests, so naming this node as the controller saves the client a hop.
         controller_id: broker.config.node.0,
@@ -208,16 +210,10 @@ fn answer(broker: &Broker, context: &RequestContext, request: MetadataRequest, i
 }
 
 /// The brokers to list. Nodes that have been down for long are omitted, because clients would try to reach them.
-fn brokers(broker: &Broker) -> Vec<MetadataResponseBroker> {
-    broker
-        .cluster
-        .listed_nodes()
-        .map(|(node, endpoint, rack)| MetadataResponseBroker {
-            node_id: node.0,
-            host: Str::from(endpoint.host.as_str()),
-            port: i32::from(endpoint.port),
-            rack: rack.map(Str::from),
-        })
+fn brokers(broker: &Broker, context: &RequestContext) -> Vec<MetadataResponseBroker> {
+    let endpoints = broker.cluster.endpoints(&context.client.listener);
+    endpoints
+        .map(|NodeEndpoint { node_id, host, port, rack }| MetadataResponseBroker { node_id, host, port, rack })
         .collect()
 }
 
@@ -234,7 +230,7 @@ fn describe_asked(
     let Some(name) = asked.name else {
         let topic = image.topic(TopicId(asked.topic_id)).filter(|_| asked.topic_id != Uuid::ZERO);
         let error_code = match topic.map(|topic| (topic, access.topic(Operation::Describe, topic.name.as_str()))) {
-            Some((topic, Ok(()))) => return describe(broker, topic),
+            Some((topic, Ok(()))) => return describe(broker, context, topic),
             Some((_, Err(refused))) => refused,
             None => unknown(ErrorCode::UnknownTopicId),
         };
@@ -246,7 +242,7 @@ fn describe_asked(
     let error_code = match (access.topic(Operation::Describe, &name), image.topic_by_name(&name)) {
         (_, None) if planted!(ExistenceBeforeAuthorization) => unknown(ErrorCode::UnknownTopicOrPartition),
         (Err(refused), _) => refused,
-        (Ok(()), Some(topic)) => return describe(broker, topic),
+        (Ok(()), Some(topic)) => return describe(broker, context, topic),
         (Ok(()), None) if TopicName::new(&name).is_err() => ErrorCode::InvalidTopicException,
         (Ok(()), None) if creates && !may_create() => unknown(ErrorCode::TopicAuthorizationFailed),
         (Ok(()), None) => unknown(ErrorCode::UnknownTopicOrPartition),
@@ -254,10 +250,10 @@ fn describe_asked(
     MetadataResponseTopic { error_code, name: Some(name), ..Default::default() }
 }
 
-fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
+fn describe(broker: &Broker, context: &RequestContext, topic: &Topic) -> MetadataResponseTopic {
     let shown = broker.cluster.shown_partitions(topic);
     let partitions = topic.partitions.iter().take(shown).zip(0..);
-    let partitions = partitions.map(|(partition, index)| describe_partition(broker, partition, index));
+    let partitions = partitions.map(|(partition, index)| describe_partition(broker, context, partition, index));
     MetadataResponseTopic {
         // A topic without visible partitions is still being created; clients retry.
         error_code: if shown == 0 { ErrorCode::LeaderNotAvailable } else { ErrorCode::None },
@@ -271,6 +267,7 @@ fn describe(broker: &Broker, topic: &Topic) -> MetadataResponseTopic {
 
 pub(super) fn describe_partition(
     broker: &Broker,
+    context: &RequestContext,
     partition: &Partition,
     partition_index: i32,
 ) -> MetadataResponsePartition {
@@ -281,10 +278,17 @@ pub(super) fn describe_partition(
     // Omit a leader whose node is down or cannot lead: it is about to be replaced.
     let leader =
         known.as_ref().filter(|known| broker.cluster.is_live(known.node) && broker.network.can_lead(known.node));
+    let has_listener = |node| broker.cluster.has_listener(node, &context.client.listener);
+    let (error_code, leader_id) = match leader {
+        Some(leader) if has_listener(leader.node) => (ErrorCode::None, leader.node.0),
+        // As in Kafka: clients before Metadata 6 do not know this error.
+        Some(_) if context.api == ApiKey::Metadata && context.version >= 6 => (ErrorCode::ListenerNotFound, -1),
+        Some(_) | None => (ErrorCode::LeaderNotAvailable, -1),
+    };
     MetadataResponsePartition {
-        error_code: if leader.is_some() { ErrorCode::None } else { ErrorCode::LeaderNotAvailable },
+        error_code,
         partition_index,
-        leader_id: leader.map_or(-1, |leader| leader.node.0),
+        leader_id,
         // Use 0 if no leader is known, because -1 would make clients forget the leader epoch that they have.
         leader_epoch: known.as_ref().map_or(0, |known| known.epoch.0),
         replica_nodes: nodes(&|_| true),
@@ -292,6 +296,6 @@ pub(super) fn describe_partition(
             Some(known) => known.in_sync.iter().map(|node| node.0).collect(),
             None => nodes(&|node| broker.cluster.is_live(node)),
         },
-        offline_replicas: nodes(&|node| !broker.cluster.is_live(node)),
+        offline_replicas: nodes(&|node| !(broker.cluster.is_live(node) && has_listener(node))),
     }
 }

@@ -125,9 +125,9 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
 }
 
 /// Adds a leader's endpoint to the response, once. This saves the client a Metadata request (KIP-951).
-fn add_endpoint(broker: &Broker, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
+fn add_endpoint(broker: &Broker, context: &RequestContext, endpoints: &mut Vec<NodeEndpoint>, leader: NodeId) {
     let is_told = endpoints.iter().any(|known| known.node_id == leader.0);
-    endpoints.extend(broker.cluster.node_endpoint(leader).filter(|_| !is_told));
+    endpoints.extend(broker.cluster.node_endpoint(leader, &context.client.listener).filter(|_| !is_told));
 }
 
 /// Decodes a request body. Ignores trailing bytes, as Kafka does: librdkafka sends three when it requests all topics.
@@ -188,7 +188,8 @@ mod tests {
             id: String::new(),
             address,
             connected: Default::default(),
-            listener: "",
+            listener: "".into(),
+            protocol: crate::config::SecurityProtocol::Plaintext,
             is_tls: false,
             login: Default::default(),
         }

@@ -197,6 +197,6 @@ fn fill_refusal(
     }
     if let Some(leader) = refusal.leader.filter(|_| context.version >= 10) {
         answer.current_leader = LeaderIdAndEpoch { leader_id: leader.node.0, leader_epoch: leader.epoch.0 };
-        add_endpoint(broker, endpoints, leader.node);
+        add_endpoint(broker, context, endpoints, leader.node);
     }
 }

@@ -44,7 +44,7 @@ pub(super) fn handshake(
     context: &RequestContext,
     request: SaslHandshakeRequest,
 ) -> Progress {
-    let Some(authenticator) = broker.security.authenticator() else {
+    let Some(authenticator) = broker.security.authenticator().filter(|_| context.client.protocol.has_sasl()) else {
         return done(context, &SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState, ..Default::default() });
     };
     let offered: Vec<Mechanism> = authenticator.mechanisms(context.client.is_tls).collect();

@@ -129,6 +129,7 @@ pub(super) fn route_fetch(
     now: Now,
     position: Position,
     rack: Option<&str>,
+    listener: &str,
 ) -> Result<(View, Route), Refusal> {
     let led = broker.cluster.fetch_view_of(&broker.network, &broker.replicas, position.group, position.epoch);
     let Some(rack) = rack else { return Ok((led?, Route::Leader)) };
@@ -145,7 +146,7 @@ pub(super) fn route_fetch(
                         &broker.cluster,
                         now,
                         position,
-                        rack,
+                        (rack, listener),
                     )
                 })
                 .flatten();

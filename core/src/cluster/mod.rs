@@ -82,7 +82,8 @@ impl Cluster {
         let registration = Registration {
             levels: FeatureLevel::FIRST..=config.newest_level,
             capacity: config.capacity,
-            ..Registration::new(identity.boot, config.advertised.clone(), config.rack.clone(), address)
+            listeners: config.advertised_listeners(),
+            ..Registration::new(identity.boot, config.advertised().clone(), config.rack.clone(), address)
         };
         let registration = RegisterNode { node: config.node, directory: identity.directory, registration };
         // If logins are required, never serve the stored metadata: its users and ACLs may have been revoked since.

@@ -10,7 +10,6 @@ use kauri_protocol::{
 
 use super::Cluster;
 use crate::{
-    config::{Endpoint, NodeConfig},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex},
     metadata::{Node, Topic},
     network::Network,
@@ -195,26 +194,27 @@ impl Cluster {
     /// Registered nodes that are up or recently down, in id order. Recently down nodes stay because librdkafka pauses
     /// if one response both drops a node and moves its leaders. If this node reaches no majority, it also omits nodes
     /// that it sees as down.
-    pub fn listed_nodes(&self) -> impl Iterator<Item = (NodeId, &Endpoint, Option<&str>)> {
+    pub fn listed_nodes(&self) -> impl Iterator<Item = &Node> {
         let listed = |node: &&Node| {
             (node.is_live() || self.liveness.is_lately_down(node.id))
                 && !self.lost_majority.is_gone(node.id)
                 && self.joining.addresses.is_confirmed(node)
         };
-        self.image.nodes().filter(listed).filter_map(|node| {
-            let registration = node.registration.as_ref()?;
-            Some((node.id, registration.advertised(NodeConfig::LISTENER)?, registration.rack.as_deref()))
-        })
+        self.image.nodes().filter(listed).filter(|node| node.registration.is_some())
     }
 
-    pub(crate) fn node_endpoint(&self, node: NodeId) -> Option<NodeEndpoint> {
-        let (node, endpoint, rack) = self.listed_nodes().find(|(id, ..)| *id == node)?;
-        Some(NodeEndpoint {
-            node_id: node.0,
-            host: Str::from(endpoint.host.as_str()),
-            port: i32::from(endpoint.port),
-            rack: rack.map(Str::from),
-        })
+    /// The addresses that a client of `listener` is told. As in Kafka, nodes without that listener are left out.
+    pub(crate) fn endpoints(&self, listener: &str) -> impl Iterator<Item = NodeEndpoint> {
+        self.listed_nodes().filter_map(move |node| endpoint(node, listener))
+    }
+
+    pub(crate) fn node_endpoint(&self, node: NodeId, listener: &str) -> Option<NodeEndpoint> {
+        endpoint(self.listed_nodes().find(|listed| listed.id == node)?, listener)
+    }
+
+    /// Whether the node's latest registration has this listener.
+    pub(crate) fn has_listener(&self, node: NodeId, listener: &str) -> bool {
+        self.image.node(node).is_some_and(|node| node.advertised(listener).is_some())
     }
 
     /// The controller's node, if it is reachable. A remote controller may not be serving yet.
@@ -243,4 +243,14 @@ impl Cluster {
             None => false,
         }
     }
+}
+
+fn endpoint(node: &Node, listener: &str) -> Option<NodeEndpoint> {
+    let endpoint = node.advertised(listener)?;
+    Some(NodeEndpoint {
+        node_id: node.id.0,
+        host: Str::from(endpoint.host.as_str()),
+        port: i32::from(endpoint.port),
+        rack: node.rack().map(Str::from),
+    })
 }

@@ -14,7 +14,7 @@ use slog::{Logger, warn};
 pub(crate) use self::peer_messages::{Decoded, PeerMessage};
 use self::{closed_links::ClosedLinks, outbox::Outbox};
 use crate::{
-    config::NodeConfig,
+    config::{NodeConfig, advertised_hash},
     ids::{NodeId, WriteNumber},
     io::Effects,
     log::identity::Identity,
@@ -55,7 +55,7 @@ impl Network {
             newest_level: config.newest_level,
             configuration: crate::metadata::formation::configuration_hash(config),
             address: own_address(config).to_owned(),
-            advertised: config.advertised.clone(),
+            advertised: advertised_hash(&config.advertised_listeners()),
             rack: config.rack.clone(),
         };
         let mut peers = Peers::new(own, recovered, random);

@@ -277,7 +277,8 @@ impl FollowerFetch {
         });
     }
 
-    /// Chooses an in-sync follower in the rack that has responded to this leader and not refused this user lately.
+    /// Chooses an in-sync follower with the consumer's rack and listener. It must have responded to this leader, and
+    /// not refused this user lately.
     pub(crate) fn redirect(
         &mut self,
         network: &Network,
@@ -285,7 +286,7 @@ impl FollowerFetch {
         cluster: &Cluster,
         now: Now,
         Position { group, user, .. }: Position,
-        rack: &str,
+        (rack, listener): (&str, &str),
     ) -> Option<NodeId> {
         let replica = replicas.get(&group).filter(|replica| replica.partition().is_some())?;
         let is_avoided = |key| self.avoided.get(&key).is_some_and(|until| now.monotonic < *until);
@@ -294,6 +295,7 @@ impl FollowerFetch {
                 && replica.node_of(member).is_some()
                 && cluster.image().node(node).is_some_and(|node| node.rack() == Some(rack))
                 && cluster.is_live(node)
+                && cluster.has_listener(node, listener)
                 && ![(group, node, user), (group, node, None), (ALL_GROUPS, node, None)].into_iter().any(is_avoided)
                 && replica.group.progress_of(member).is_some_and(|progress| progress.matched > LogIndex(0))
                 && in_sync(network, replica, now).contains(&node)

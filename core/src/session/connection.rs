@@ -13,10 +13,8 @@ use kauri_protocol::{
 
 use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Unsent};
 use crate::{
-    config::NodeConfig,
     ids::{ConnectionId, RequestId, UserId},
     limits::CLIENT_UNSENT_BYTES_MAX,
-    security::Transport,
     time::Monotonic,
 };
 
@@ -135,29 +133,12 @@ pub(super) struct Flushed {
 }
 
 impl Connection {
-    pub(super) fn new(
-        now: Monotonic,
-        id: ConnectionId,
-        address: IpAddr,
-        transport: Transport,
-        budget_of: fn(ApiKey) -> Budget,
-    ) -> Self {
-        let (is_tls, user) = match transport {
-            Transport::Plaintext => (false, None),
-            Transport::Tls { user } => (true, user),
-        };
+    pub(super) fn new(id: ConnectionId, client: Client, budget_of: fn(ApiKey) -> Budget) -> Self {
         Self {
             id,
-            client: Arc::new(Client {
-                id: String::new(),
-                address,
-                connected: now,
-                listener: NodeConfig::LISTENER,
-                is_tls,
-                login: Login { session: user.as_deref().map(Session::of_certificate), ..Login::default() },
-            }),
+            heard: client.connected,
+            client: Arc::new(client),
             budget_of,
-            heard: now,
             waiting: VecDeque::new(),
             started: VecDeque::new(),
             first_sequence: 0,
@@ -379,13 +360,16 @@ mod tests {
     use super::*;
 
     fn connection() -> Connection {
-        Connection::new(
-            Monotonic(0),
-            ConnectionId(1),
-            core::net::Ipv4Addr::LOCALHOST.into(),
-            Transport::Plaintext,
-            |_| Budget::Responses,
-        )
+        let client = Client {
+            id: String::new(),
+            address: core::net::Ipv4Addr::LOCALHOST.into(),
+            connected: Monotonic(0),
+            listener: "".into(),
+            protocol: crate::config::SecurityProtocol::Plaintext,
+            is_tls: false,
+            login: Login::default(),
+        };
+        Connection::new(ConnectionId(1), client, |_| Budget::Responses)
     }
 
     fn metadata_frame(correlation: i32) -> Bytes {

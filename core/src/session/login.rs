@@ -42,7 +42,7 @@ pub struct Login {
 pub struct Session {
     /// The principal without `User:`.
     pub user: Arc<str>,
-    /// `None` for a login by client certificate.
+    /// `None` for a login by client certificate, and for [`ANONYMOUS`] on a listener without SASL.
     pub mechanism: Option<Mechanism>,
     pub until: Option<Monotonic>,
     /// The stored credential that authenticated the session.
@@ -103,7 +103,7 @@ impl Session {
         self.until.is_some_and(|until| until <= now.monotonic) && !planted!(SessionNeverEnds)
     }
 
-    pub(super) fn of_certificate(user: &str) -> Self {
+    pub(super) fn without_sasl(user: &str) -> Self {
         Self { user: user.into(), mechanism: None, until: None, credential: None }
     }
 

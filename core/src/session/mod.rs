@@ -20,6 +20,7 @@ use core::net::IpAddr;
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Bound,
+    sync::Arc,
     time::Duration,
 };
 
@@ -38,14 +39,14 @@ pub use users::UnsentBytes;
 use users::{Queues, Work};
 
 use crate::{
-    config::NodeConfig,
+    config::{NodeConfig, SecurityProtocol},
     ids::{ConnectionId, RequestId},
     io::{ClientSend, CreditReport, Effects},
     limits::{
         CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
     },
     metadata::security::SecurityState,
-    security::Transport,
+    security::{ANONYMOUS, Transport},
     time::{Monotonic, Now},
 };
 
@@ -85,6 +86,9 @@ pub struct Sessions {
     touched: BTreeSet<ConnectionId>,
     stalls: Stalls,
     admission: Admission,
+    /// The name and the protocol of each listener, in the order of the configuration.
+    listeners: Vec<(Arc<str>, SecurityProtocol)>,
+    has_cluster_key: bool,
     requires_login: bool,
     /// The login deadline of each connection that has not logged in. Connection ids increase, so the oldest is first.
     unauthenticated: BTreeMap<ConnectionId, Monotonic>,
@@ -113,6 +117,11 @@ impl Sessions {
             touched: BTreeSet::new(),
             stalls: Stalls::default(),
             admission: Admission::new(config.resources.request_bytes),
+            listeners: config
+                .protocols()
+                .map(|(listener, protocol)| (listener.name.as_str().into(), protocol))
+                .collect(),
+            has_cluster_key: config.security.is_some(),
             requires_login: config.requires_login(),
             unauthenticated: BTreeMap::new(),
             logins: Vec::new(),
@@ -127,8 +136,25 @@ impl Sessions {
     }
 
     /// Registers a connection. Returns whether a limit is exceeded, so that [`Sessions::close_surplus`] must run.
-    pub fn connected(&mut self, now: Now, id: ConnectionId, address: IpAddr, transport: Transport) -> bool {
-        let connection = Connection::new(now.monotonic, id, address, transport, self.budget_of);
+    pub fn connected(
+        &mut self,
+        now: Now,
+        id: ConnectionId,
+        listener: usize,
+        address: IpAddr,
+        transport: Transport,
+    ) -> bool {
+        let (listener, protocol) = self.listeners[listener].clone();
+        let (is_tls, user) = match transport {
+            Transport::Plaintext => (false, None),
+            Transport::Tls { user } => (true, user),
+        };
+        // As in Kafka, a listener without SASL has anonymous clients. They are one user, to whom ACLs and shares apply.
+        let is_anonymous = self.has_cluster_key && !protocol.has_sasl() && is_tls == protocol.has_tls();
+        let session = user.as_deref().or(is_anonymous.then_some(ANONYMOUS)).map(Session::without_sasl);
+        let login = Login { session, ..Login::default() };
+        let client = Client { id: String::new(), address, connected: now.monotonic, listener, protocol, is_tls, login };
+        let connection = Connection::new(id, client, self.budget_of);
         if self.requires_login && connection.session().is_none() {
             self.unauthenticated.insert(id, now.monotonic + LOGIN_TIMEOUT);
         }

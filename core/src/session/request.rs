@@ -7,6 +7,7 @@ use kauri_protocol::{api::ApiKey, wire::Reader};
 
 use super::Login;
 use crate::{
+    config::SecurityProtocol,
     ids::{RequestId, UserId},
     security::{ADMIN, ANONYMOUS},
     time::Monotonic,
@@ -46,7 +47,10 @@ pub struct Client {
     /// When the connection was accepted.
     pub connected: Monotonic,
     /// The name of the listener that the client connected to.
-    pub listener: &'static str,
+    pub listener: Arc<str>,
+    /// The protocol of that listener.
+    pub protocol: SecurityProtocol,
+    /// While the cluster migrates, this can be false on a listener with TLS.
     pub is_tls: bool,
     pub login: Login,
 }

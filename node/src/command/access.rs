@@ -1,6 +1,7 @@
 //! How client commands authenticate: TLS, logins, or the cluster key of the local node.
 //!
-//! Invariant: secrets come from files, never from flag values. Any credential, given or found, enables TLS.
+//! Invariant: secrets come from files, never from flag values. Any credential, given or found, enables TLS, unless
+//! `--plaintext` is given.
 
 use std::{
     env,
@@ -24,7 +25,7 @@ use kauri_core::config::Endpoint;
 use super::failure::Failure;
 use crate::{
     security::{ADMIN_SERVER_NAME, ClusterKey, read_secret},
-    settings::{Key, Layer},
+    settings::{Key, Layer, listeners::named_endpoint},
 };
 
 const HEADING: &str = "TLS and login";
@@ -91,9 +92,9 @@ pub(super) struct Access {
     #[arg(long, value_name = "FILE", help_heading = HEADING,
           conflicts_with_all = ["ca", "certificate", "user", "password_file", "token_file"])]
     cluster_key: Option<PathBuf>,
-    /// Use neither TLS nor a login, even if there is a cluster key
+    /// Use no TLS, even if there is a cluster key; with --user, for a SASL_PLAINTEXT listener
     #[arg(long, help_heading = HEADING,
-          conflicts_with_all = ["tls", "ca", "certificate", "user", "password_file", "token_file", "cluster_key"])]
+          conflicts_with_all = ["tls", "ca", "certificate", "token_file", "cluster_key"])]
     plaintext: bool,
 }
 
@@ -117,9 +118,10 @@ impl Access {
                     certificate: Some(ClientCertificate { chain_pem: chain.into_bytes(), key_pem }),
                     server_name: Some(ADMIN_SERVER_NAME.to_owned()),
                 };
-                let listen = self.cluster_key.is_none().then(|| node_setting(Key::Listen)).flatten();
-                Credentials { tls: Some(tls), login: None, node: listen.and_then(|it| it.parse().ok()).map(dialable) }
+                let listen = self.cluster_key.is_none().then(first_listener).flatten();
+                Credentials { tls: Some(tls), login: None, node: listen.map(dialable) }
             }
+            None if self.plaintext => Credentials { login: self.login()?, ..Credentials::default() },
             None if self.asks_for_tls() => Credentials { login: self.login()?, tls: Some(self.tls()?), node: None },
             None => Credentials::default(),
         };
@@ -184,10 +186,16 @@ pub(super) fn find_cluster_key() -> Option<PathBuf> {
     })
 }
 
-/// A value from the configuration of this machine's node. Mistakes in that file are for `kauri server` to report.
+/// The first value of a key in the configuration of this machine's node. `kauri server` reports mistakes there.
 fn node_setting(key: Key) -> Option<String> {
-    let (value, _) = Layer::from_file(Path::new(NODE_SETTINGS)).ok()?.values.remove(&key)?.pop()?;
+    let (value, _) = Layer::from_file(Path::new(NODE_SETTINGS)).ok()?.values.remove(&key)?.into_iter().next()?;
     Some(value)
+}
+
+/// Where this machine's node listens for its own tools.
+fn first_listener() -> Option<Endpoint> {
+    let named = node_setting(Key::Listeners).and_then(|first| named_endpoint(&first));
+    named.map(|(_, listen)| listen).or_else(|| node_setting(Key::Listen)?.parse().ok())
 }
 
 /// The address to dial for a local listener: loopback if it listens on all addresses.
@@ -235,7 +243,7 @@ pub(super) fn hint(failure: &Failure) -> &'static str {
         AccessError::MayExpectLogin => {
             ": give --user NAME --password-file FILE, --token-file FILE or --certificate FILE"
         }
-        AccessError::MayExpectPlaintext => ": give --plaintext and no credentials",
+        AccessError::MayExpectPlaintext => ": give --plaintext",
         AccessError::BrokerNotTrusted(_) => " (--ca, --bootstrap), or that the cluster key is this cluster's",
         AccessError::MechanismRefused { .. } => " (--mechanism)",
         AccessError::TlsRefused(_) => " (--certificate)",

@@ -5,14 +5,15 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    net::TcpListener,
+    net::{IpAddr, TcpListener},
     path::{Path, PathBuf},
 };
 
 use clap::Args;
 use kauri_core::{
-    config::{Endpoint, NodeConfig, PeerConfig},
+    config::{Endpoint, Listener, NodeConfig, PeerConfig},
     ids::NodeId,
+    limits::NODE_TEXT_BYTES_MAX,
     security::ADMIN,
 };
 use slog::{Logger, o};
@@ -28,10 +29,12 @@ use crate::{
     driver::{Core, DataDirectory, DataDirectoryError, NodeSetup, share_of_machine},
     logging::Log,
     security::ClusterKey,
-    settings::{LogFormat, LogLevel, SecuritySettings, local_cluster},
+    settings::{LogFormat, LogLevel, SecuritySettings, can_be_dialled, local_cluster},
 };
 
 const HOST: &str = "127.0.0.1";
+/// The name of the listener of `--external`.
+const EXTERNAL: &str = "EXTERNAL";
 const KEY_FILE: &str = "cluster.key";
 const CA_FILE: &str = "ca.pem";
 const NODES_DEFAULT: u16 = 3;
@@ -43,7 +46,8 @@ const NODES_DEFAULT: u16 = 3;
                         kauri dev --nodes 1 --port 19092         one node on another port\n  \
                         kauri dev --nodes 5                      adds nodes to the cluster of the last start\n  \
                         kauri dev --ephemeral                    forget everything at the end\n  \
-                        kauri dev --secure                       with TLS, logins and access rules")]
+                        kauri dev --secure                       with TLS, logins and access rules\n  \
+                        kauri dev --insecure --external host.docker.internal:19092     also for containers")]
 pub(super) struct Dev {
     /// The number of nodes; a higher number than before grows the cluster [default: 3, or as many as the data directory
     /// holds]
@@ -61,6 +65,16 @@ pub(super) struct Dev {
     /// Require TLS and a login, with a cluster key in the data directory
     #[arg(long)]
     secure: bool,
+    /// Serve other machines and containers too, on this port and the following ones, and tell them this host; needs
+    /// --secure or --insecure
+    #[arg(long, value_name = "HOST:PORT", value_parser = external_address)]
+    external: Option<Endpoint>,
+    /// The interface of --external
+    #[arg(long, value_name = "IP", default_value = "0.0.0.0", requires = "external")]
+    external_listen: IpAddr,
+    /// Let anyone who reaches a port of --external do everything
+    #[arg(long, conflicts_with = "secure")]
+    insecure: bool,
     /// The minimum log level: error, warning, info or debug
     #[arg(long, value_name = "LEVEL", default_value = "warning")]
     log_level: LogLevel,
@@ -74,12 +88,16 @@ impl Dev {
         self,
         new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static,
     ) -> Result<(), Failure> {
+        if self.external.is_some() && !self.secure && !self.insecure {
+            return Err(Failure::OpenExternal);
+        }
         let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
         refuse_server_directory(directory.path())?;
         let ids = self.ids(directory.path())?;
         let nodes = u16::try_from(ids.len()).unwrap_or(u16::MAX);
         // Bind all ports first, so that a taken port does not leave a partial cluster.
-        let client_listeners = self.client_listeners(nodes)?;
+        let client_listeners = bind_ports("--port", &endpoint(self.port), nodes)?;
+        let mut external_listeners = self.external_listeners(nodes)?.into_iter();
         let peer_listeners = peer_listeners(nodes)?;
         let is_formed = ids.iter().any(|node| has_cluster(&node_directory(directory.path(), *node)));
         let configs = configs(&ids, is_formed, &client_listeners, &peer_listeners)?;
@@ -88,22 +106,27 @@ impl Dev {
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
         let mut running = Running::new(log.logger.clone());
         let removed = running.outlive_removals();
-        let addresses: BTreeMap<NodeId, String> =
-            configs.iter().map(|it| (it.node, it.advertised.to_string())).collect();
+        let mut addresses: BTreeMap<NodeId, Vec<Listener>> = BTreeMap::new();
         for ((mut config, client_listener), peer_listener) in
             configs.into_iter().zip(client_listeners).zip(peer_listeners)
         {
+            let mut sockets = vec![client_listener];
+            if let Some((socket, listener)) = external_listeners.next() {
+                sockets.push(socket);
+                config.listeners.push(listener);
+            }
+            addresses.insert(config.node, config.listeners.clone());
             let name = format!("node-{}", config.node);
             let path = node_directory(directory.path(), config.node);
             config.directory = path.display().to_string();
             let data_directory = DataDirectory::open(&path)?;
             let logger = log.logger.new(o!("broker" => config.node.0));
-            let settings = SecuritySettings::new(directory.path().join(KEY_FILE), &config.advertised);
+            let settings = SecuritySettings::new(directory.path().join(KEY_FILE), &config.listeners);
             let security = self.secure.then(|| settings.load(&mut config)).transpose()?;
             let setup = NodeSetup {
                 name,
                 data_directory,
-                client_listener,
+                client_listeners: sockets.into_iter().zip(config.protocols().map(|(_, protocol)| protocol)).collect(),
                 peer_listener,
                 metrics_listener: None,
                 security,
@@ -114,9 +137,16 @@ impl Dev {
         }
         let result = running.run(
             // Print only serving nodes: a node that had not yet learned of its removal starts and then exits.
-            |nodes| match nodes.iter().map(|node| addresses[node].clone()).collect::<Vec<_>>().as_slice() {
-                [] => Ok(()),
-                bootstrap => say(&directory.greeting(bootstrap, key.as_ref())),
+            |nodes| {
+                let of_listener = |position: usize| -> Vec<String> {
+                    let listeners = nodes.iter().filter_map(|node| addresses[node].get(position));
+                    listeners.map(|listener| listener.advertised.to_string()).collect()
+                };
+                if nodes.is_empty() {
+                    Ok(())
+                } else {
+                    say(&directory.greeting(&of_listener(0), &of_listener(1), key.as_ref()))
+                }
             },
             |nodes| {
                 let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
@@ -146,19 +176,39 @@ impl Dev {
         Ok(found.into_iter().chain(new).take(nodes).map(NodeId).collect())
     }
 
-    fn client_listeners(&self, nodes: u16) -> Result<Vec<TcpListener>, Failure> {
-        let port = |node: u16| match self.port {
-            0 => Some(0),
-            first => first.checked_add(node),
+    /// Each node's second listener. Empty without `--external`.
+    fn external_listeners(&self, nodes: u16) -> Result<Vec<(TcpListener, Listener)>, Failure> {
+        let Some(external) = &self.external else { return Ok(Vec::new()) };
+        let first = Endpoint { host: self.external_listen.to_string(), port: external.port };
+        let describe = |socket| {
+            let port = port(&socket)?;
+            let listener = Listener::new(EXTERNAL, Endpoint { port, ..external.clone() });
+            Ok((socket, Listener { listen: Endpoint { port, ..first.clone() }, ..listener }))
         };
-        let ports: Option<Vec<u16>> = (0..nodes).map(port).collect();
-        let ports = ports.ok_or_else(|| Failure::Ports {
-            first: self.port,
-            nodes: nodes.into(),
-            last: usize::from(self.port) + usize::from(nodes) - 1,
-        })?;
-        ports.into_iter().map(|port| running::listen("--port", &endpoint(port))).collect()
+        bind_ports("--external", &first, nodes)?.into_iter().map(describe).collect()
     }
+}
+
+/// Binds one port for each node, from `first` on. Port 0 picks free ports.
+fn bind_ports(flag: &'static str, first: &Endpoint, nodes: u16) -> Result<Vec<TcpListener>, Failure> {
+    let port = |node: u16| match first.port {
+        0 => Some(0),
+        first => first.checked_add(node),
+    };
+    let ports: Option<Vec<u16>> = (0..nodes).map(port).collect();
+    let ports = ports.ok_or_else(|| Failure::Ports {
+        flag,
+        first: first.port,
+        nodes: nodes.into(),
+        last: usize::from(first.port) + usize::from(nodes) - 1,
+    })?;
+    ports.into_iter().map(|port| running::listen(flag, &Endpoint { port, ..first.clone() })).collect()
+}
+
+fn external_address(text: &str) -> Result<Endpoint, &'static str> {
+    let is_usable =
+        |it: &Endpoint| it.host.len() <= NODE_TEXT_BYTES_MAX && can_be_dialled(&Endpoint { port: 1, ..it.clone() });
+    text.parse().ok().filter(is_usable).ok_or("write HOST:PORT, with the host by which the clients reach this machine")
 }
 
 fn one_directory(text: &str) -> Result<PathBuf, &'static str> {
@@ -268,18 +318,20 @@ impl Directory {
         }
     }
 
-    fn greeting(&self, bootstrap: &[String], key: Option<&ClusterKey>) -> String {
+    fn greeting(&self, bootstrap: &[String], external: &[String], key: Option<&ClusterKey>) -> String {
         let (count, all, one) = (bootstrap.len(), bootstrap.join(","), &bootstrap[0]);
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         let data = match self {
             Self::Kept(path) => format!("{} (used again at the next start)", path.display()),
             Self::Ephemeral(_) => format!("{} (removed at the end)", self.path().display()),
         };
+        let external =
+            if external.is_empty() { String::new() } else { format!("  from elsewhere     {}\n", external.join(",")) };
         let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
         let version = env!("CARGO_PKG_VERSION");
         let build = if cfg!(debug_assertions) { " This build is not optimised; measure with --release." } else { "" };
         format!(
-            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
+            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n{external}  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
         )
     }
 }

@@ -29,6 +29,13 @@ pub(crate) enum Failure {
          (see `kauri key new --help`), or insecure = true on a network that you trust"
     )]
     Insecure { key: &'static str, endpoint: Endpoint },
+    #[error(
+        "listener {name} is {protocol}, so whoever is on its network can read and change its traffic: make it SASL_SSL, \
+         or set allow_unencrypted = true"
+    )]
+    Unencrypted { name: String, protocol: &'static str },
+    #[error("--external serves other machines: add --secure, or --insecure on a network that you trust")]
+    OpenExternal,
     #[error("{} exists, and the nodes that have it would be locked out; `kauri key new --help` shows how to rotate a key", .0.display())]
     KeyExists(PathBuf),
     #[error("--data-dir: {0}")]
@@ -42,8 +49,8 @@ pub(crate) enum Failure {
     OtherCluster { nodes: usize, directory: PathBuf, found: usize },
     #[error("--data-dir: {directory} belongs to a `kauri server`; give `kauri dev` another directory")]
     ServerDirectory { directory: PathBuf },
-    #[error("--port {first}: {nodes} nodes need the ports up to {last}, and there are none above 65535")]
-    Ports { first: u16, nodes: usize, last: usize },
+    #[error("{flag} {first}: {nodes} nodes need the ports up to {last}, and there are none above 65535")]
+    Ports { flag: &'static str, first: u16, nodes: usize, last: usize },
     #[error("{flag}: cannot listen on {endpoint}: {error}")]
     Listen { flag: &'static str, endpoint: Endpoint, error: io::Error },
     #[error("the operating system refused a resource that the node needs: {0}")]
@@ -217,6 +224,8 @@ impl Failure {
             Self::NodeRuns { .. }
             | Self::DataDirectory(DataDirectoryError::Locked { .. })
             | Self::Insecure { .. }
+            | Self::Unencrypted { .. }
+            | Self::OpenExternal
             | Self::KeyExists(_)
             | Self::NoConsent
             | Self::RemovalRefused { .. }

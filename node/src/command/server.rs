@@ -7,7 +7,7 @@ use std::{
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use kauri_core::{
-    config::{ConfigKind, Endpoint, NodeConfig},
+    config::{ConfigKind, Endpoint, Listener, NodeConfig, SecurityProtocol},
     security::Mode,
 };
 use slog::{Logger, info, o, warn};
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     driver::{Core, DataDirectory, NodeSetup, share_of_machine},
     logging::Log,
-    settings::{Key, Layer, ServerSettings, SettingsError},
+    settings::{Key, Layer, ServerSettings, SettingsError, key_meant_by},
 };
 
 /// Runs one node of a cluster until it is asked to stop
@@ -89,6 +89,7 @@ impl Server {
         let mut settings = self.settings()?;
         let security = settings.security.as_ref().map(|security| security.load(&mut settings.config)).transpose()?;
         refuse_open_listeners(&settings)?;
+        refuse_unencrypted_listeners(&settings)?;
         refuse_joining_from_loopback(&settings.config)?;
         delay_formation_if_alone(&mut settings.config);
         if check_only {
@@ -98,7 +99,7 @@ impl Server {
         let ServerSettings {
             config,
             data_directory,
-            listen,
+            listeners_key,
             peer_listen,
             metrics_listen,
             log_format,
@@ -107,7 +108,11 @@ impl Server {
             insecure,
         } = settings;
         let data_directory = DataDirectory::open(&data_directory)?;
-        let client_listener = running::listen("--listen", &listen)?;
+        let client_listeners = config.protocols().map(|(listener, protocol)| {
+            let flag = if listeners_key == Key::Listen { "--listen" } else { "--listeners" };
+            Ok((running::listen(flag, &listener.listen)?, protocol))
+        });
+        let client_listeners = client_listeners.collect::<Result<_, Failure>>()?;
         let peer_listener = running::listen("--peer-listen", &peer_listen)?;
         let metrics_listener = metrics_listen.map(|listen| running::listen("--metrics-listen", &listen)).transpose()?;
 
@@ -116,7 +121,7 @@ impl Server {
             log = log.with_audit(&path).map_err(|error| Failure::Write { path, error })?;
         }
         let logger = log.logger.new(o!("broker" => config.node.0));
-        info!(logger, "starting"; "version" => super::version(), "clients" => %listen, "peers" => %peer_listen,
+        info!(logger, "starting"; "version" => super::version(), "clients" => client_addresses(&config), "peers" => %peer_listen,
             "data_dir" => %data_directory.path().display());
         let machine = config.resources.machine;
         info!(logger, "limits derive from the machine"; "memory_mib" => machine.memory_bytes >> 20, "cores" => machine.cores,
@@ -128,12 +133,15 @@ impl Server {
             }
             None | Some(Mode::On) => {}
         }
+        for (listener, _) in config.protocols().filter(|(_, it)| config.security.is_some() && !it.has_tls()) {
+            warn!(logger, "a listener is not encrypted: its traffic can be read and changed"; "listener" => &listener.name);
+        }
         let mut running = Running::new(logger.clone());
         let name = format!("node-{}", config.node);
         let setup = NodeSetup {
             name,
             data_directory,
-            client_listener,
+            client_listeners,
             peer_listener,
             metrics_listener,
             security,
@@ -167,7 +175,13 @@ impl Server {
         let variables = std::env::vars_os();
         let variables =
             variables.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        let environment = Layer::from_environment(variables)?;
+        // Warn before the log is open, because the misspelling may be why the configuration is refused.
+        let variables = variables.inspect(|(name, _)| {
+            if let Some(key) = key_meant_by(name) {
+                eprintln!("kauri: warning: the variable {name} is ignored; did you mean {}?", key.variable());
+            }
+        });
+        let environment = Layer::from_environment(variables);
         Ok(ServerSettings::new([file, environment, self.flags.0], share_of_machine(1), running::seed()?)?)
     }
 }
@@ -177,10 +191,24 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     if settings.security.is_some() || settings.insecure {
         return Ok(());
     }
-    let listeners = [(Key::Listen, settings.listen.clone()), (Key::PeerListen, settings.peer_listen.clone())];
-    let mut endpoints = listeners.into_iter().chain(join_addresses(&settings.config).map(|it| (Key::Join, it)));
+    let clients = settings.config.listeners.iter().map(|listener| (settings.listeners_key, listener.listen.clone()));
+    let listeners = clients.chain([(Key::PeerListen, settings.peer_listen.clone())]);
+    let mut endpoints = listeners.chain(join_addresses(&settings.config).map(|it| (Key::Join, it)));
     match endpoints.find(|(_, endpoint)| is_beyond_loopback(endpoint)) {
         Some((key, endpoint)) => Err(Failure::Insecure { key: key.name(), endpoint }),
+        None => Ok(()),
+    }
+}
+
+/// A listener that was copied from Kafka's configuration must not open a secured cluster unnoticed.
+fn refuse_unencrypted_listeners(settings: &ServerSettings) -> Result<(), Failure> {
+    if settings.security.as_ref().is_none_or(|security| security.allow_unencrypted) {
+        return Ok(());
+    }
+    match settings.config.protocols().find(|(_, protocol)| !protocol.has_tls()) {
+        Some((listener, protocol)) => {
+            Err(Failure::Unencrypted { name: listener.name.clone(), protocol: protocol.name() })
+        }
         None => Ok(()),
     }
 }
@@ -217,6 +245,13 @@ fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
     addresses.any(|address| !address.ip().is_loopback())
 }
 
+fn client_addresses(config: &NodeConfig) -> String {
+    let describe = |(Listener { name, listen, advertised, .. }, protocol): (&Listener, SecurityProtocol)| {
+        format!("{name}://{listen} ({protocol}, advertised as {advertised})")
+    };
+    config.protocols().map(describe).collect::<Vec<_>>().join(" and ")
+}
+
 fn summary(settings: &ServerSettings) -> String {
     let voters = settings.config.peers.iter().filter(|peer| peer.voter).count();
     let cluster = match &settings.config.join[..] {
@@ -224,11 +259,10 @@ fn summary(settings: &ServerSettings) -> String {
         join => format!("of the cluster at {}", join.join(",")),
     };
     format!(
-        "The configuration is fine: node {} {cluster}, data in {}, clients at {} (advertised as {}), peers at {}.\n",
+        "The configuration is fine: node {} {cluster}, data in {}, clients at {}, peers at {}.\n",
         settings.config.node,
         settings.data_directory.display(),
-        settings.listen,
-        settings.config.advertised,
+        client_addresses(&settings.config),
         settings.peer_listen,
     )
 }

@@ -20,6 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_core::{
+    config::SecurityProtocol,
     ids::ConnectionId,
     io::Input,
     limits,
@@ -33,6 +34,7 @@ use tokio::{
     net::TcpListener,
     runtime::Handle,
     sync::{Notify, mpsc},
+    task::JoinSet,
     time::{Instant, sleep, timeout, timeout_at},
 };
 
@@ -134,25 +136,55 @@ enum End {
 
 /// State that all connections of a listener share.
 struct Listener {
+    /// The listener's position in the configuration.
+    position: usize,
+    protocol: SecurityProtocol,
     events: Events,
-    connections: AtomicU64,
+    /// Counts the connections of all listeners, because the core takes a lower id for an older connection.
+    connections: Arc<AtomicU64>,
     requires_login: bool,
     runtime: Handle,
     logger: Logger,
 }
 
-/// Accepts connections until it is aborted.
+/// Accepts connections on all listeners until it is aborted.
 pub(crate) async fn accept(
-    listener: TcpListener,
+    sockets: Vec<(TcpListener, SecurityProtocol)>,
     places: ConnectionSlots,
     crypto: Option<Arc<Crypto>>,
     events: Events,
     logger: Logger,
 ) {
-    let requires_login = crypto.as_ref().is_some_and(|crypto| crypto.security.mode == Mode::On);
-    let connections = AtomicU64::new(0);
-    let shared = Arc::new(Listener { events, connections, requires_login, runtime: Handle::current(), logger });
-    let mut handshakes = crypto.map(|crypto| Handshakes::new(crypto, "client", HANDSHAKES_MAX));
+    let is_enforced = crypto.as_ref().is_some_and(|crypto| crypto.security.mode == Mode::On);
+    // Each listener has its own share, so that a flood on one drops no handshake on another.
+    let handshakes_max = HANDSHAKES_MAX / sockets.iter().filter(|(_, protocol)| protocol.has_tls()).count().max(1);
+    let (connections, mut tasks) = (Arc::default(), JoinSet::new());
+    for (position, (socket, protocol)) in sockets.into_iter().enumerate() {
+        let listener = Listener {
+            position,
+            protocol,
+            events: events.clone(),
+            connections: Arc::clone(&connections),
+            requires_login: is_enforced && protocol.has_sasl(),
+            runtime: Handle::current(),
+            logger: logger.clone(),
+        };
+        let handshakes = protocol.has_tls().then(|| {
+            Handshakes::new(crypto.clone().expect("a listener with TLS has a cluster key"), "client", handshakes_max)
+        });
+        tasks.spawn(accept_on(socket, Arc::new(listener), handshakes, places.clone()));
+    }
+    // Holds the tasks, so that aborting this one aborts them too.
+    while tasks.join_next().await.is_some() {}
+}
+
+async fn accept_on(
+    listener: TcpListener,
+    shared: Arc<Listener>,
+    mut handshakes: Option<Handshakes>,
+    places: ConnectionSlots,
+) {
+    let protocol = shared.protocol;
     loop {
         let (stream, address) = socket::accept(&listener, &shared.logger).await;
         let Some(handshakes) = &mut handshakes else {
@@ -166,7 +198,9 @@ pub(crate) async fn accept(
                 shared.adopt(accepted, address, place);
             }
         };
-        handshakes.start(address.ip(), async move |security| security.accept_client(stream).await, adopt).await;
+        handshakes
+            .start(address.ip(), async move |security| security.accept_client(stream, protocol).await, adopt)
+            .await;
     }
 }
 
@@ -194,7 +228,7 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
         aborted: Arc::clone(&aborted),
         is_known: Arc::clone(&is_known),
     };
-    drop(events.send(Event::ClientConnected { connection, address, transport, client }));
+    drop(events.send(Event::ClientConnected { connection, listener: listener.position, address, transport, client }));
     let _on_close = SendOnDrop::new(events.clone(), Input::ClientClosed { connection });
     let (mut reader, mut writer) = socket.split();
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {

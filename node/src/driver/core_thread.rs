@@ -96,9 +96,9 @@ impl World {
                 self.forget(&input);
                 input
             }
-            Event::ClientConnected { connection, address, transport, client } => {
+            Event::ClientConnected { connection, listener, address, transport, client } => {
                 self.clients.insert(connection, client);
-                Input::ClientConnected { connection, address, transport }
+                Input::ClientConnected { connection, listener, address, transport }
             }
             Event::LinkAccepted { id, link } => {
                 self.links.insert(id, link);

@@ -25,7 +25,7 @@ pub(crate) enum Event {
     /// Passed to the core as it is.
     Input(Input),
     /// A client connected; becomes [`Input::ClientConnected`].
-    ClientConnected { connection: ConnectionId, address: IpAddr, transport: Transport, client: Client },
+    ClientConnected { connection: ConnectionId, listener: usize, address: IpAddr, transport: Transport, client: Client },
     /// A peer opened a link; becomes [`Input::LinkAccepted`].
     LinkAccepted { id: LinkId, link: Link },
     /// Becomes [`Input::LinkFrame`].

@@ -15,6 +15,7 @@ use std::{
 };
 
 use kauri_core::{
+    config::SecurityProtocol,
     io::{Exit, Input},
     resources::Resources,
 };
@@ -56,7 +57,8 @@ pub struct NodeSetup {
     /// Names the threads.
     pub name: String,
     pub data_directory: DataDirectory,
-    pub client_listener: TcpListener,
+    /// In the order of the core's configuration, and with the same protocols.
+    pub client_listeners: Vec<(TcpListener, SecurityProtocol)>,
     pub peer_listener: TcpListener,
     /// The listener for metrics and health checks.
     pub metrics_listener: Option<TcpListener>,
@@ -105,7 +107,7 @@ impl Node {
         let NodeSetup {
             name,
             data_directory,
-            client_listener,
+            client_listeners,
             peer_listener,
             metrics_listener,
             security,
@@ -139,8 +141,9 @@ impl Node {
         }];
         {
             let _entered = clients_runtime.enter();
+            let sockets = client_listeners.into_iter().map(|(socket, protocol)| Ok((listen(socket)?, protocol)));
             let clients = clients::accept(
-                listen(client_listener)?,
+                sockets.collect::<io::Result<_>>()?,
                 places.clone(),
                 crypto.clone(),
                 events.clone(),

@@ -9,6 +9,7 @@ use std::{
 };
 
 use kauri_core::{
+    config::SecurityProtocol,
     ids::NodeId,
     security::{ADMIN, Mode, Transport},
     session::is_user_name,
@@ -119,7 +120,11 @@ impl NodeSecurity {
     }
 
     /// Returns `None` if the client closed the connection without sending a byte.
-    pub(crate) async fn accept_client(&self, stream: TcpStream) -> io::Result<Option<Accepted>> {
+    pub(crate) async fn accept_client(
+        &self,
+        stream: TcpStream,
+        protocol: SecurityProtocol,
+    ) -> io::Result<Option<Accepted>> {
         let Some(is_tls) = self.begins_with_tls(&stream).await? else { return Ok(None) };
         if !is_tls {
             return Ok(Some(Accepted::plaintext(stream)));
@@ -134,6 +139,10 @@ impl NodeSecurity {
         };
         let stream = begun.into_stream(config).await?;
         let (user, until) = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+            // The client would be ANONYMOUS, which an operator who gave an SSL listener authorities does not expect.
+            None if !protocol.has_sasl() && self.files.client_ca.is_some() && self.mode == Mode::On => {
+                return Err(io::Error::other("the client of an SSL listener has no certificate"));
+            }
             None => (None, None),
             Some(_) if is_admin => (Some(ADMIN.to_owned()), None),
             Some(der) => {
@@ -262,7 +271,7 @@ mod tests {
             peer.write_all(&[0, 0, 0, 9]).await.unwrap();
             client.write_all(&[0, 0, 0, 9]).await.unwrap();
             assert_eq!(node.accept_peer(from_peer).await.is_ok(), mode == Mode::Migrate);
-            assert_eq!(node.accept_client(from_client).await.is_ok(), mode == Mode::Migrate);
+            assert_eq!(node.accept_client(from_client, SecurityProtocol::SaslSsl).await.is_ok(), mode == Mode::Migrate);
         }
     }
 }

@@ -14,6 +14,9 @@ pub(crate) fn mistake(key: Key, text: &str) -> Option<&'static str> {
         Key::DataDirectory | Key::ClusterKey | Key::ClientCa | Key::AuditLog if text.starts_with('~') => {
             Some("~ is not expanded: write the whole path")
         }
+        Key::Listen | Key::Advertised if text.contains("://") => {
+            Some("write one HOST:PORT, or use listeners and advertised_listeners")
+        }
         Key::Listen | Key::Advertised | Key::PeerListen | Key::PeerAdvertised | Key::MetricsListen
             if text.contains([',', ';', '/', ' ']) =>
         {

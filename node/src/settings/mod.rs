@@ -1,12 +1,13 @@
 //! Where a server's configuration comes from: a file, then the environment, then flags, each overriding the one
 //! before.
 //!
-//! Invariant: every error is one sentence that names its source. Unknown keys are errors, because a misspelt key would
-//! otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
+//! Invariant: every error is one sentence that names its source. Unknown keys and flags are errors, because a misspelt
+//! key would otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
 
 mod environment;
 mod file;
 mod layer;
+pub(crate) mod listeners;
 pub(crate) mod literal;
 pub(crate) mod local_cluster;
 mod node_id;
@@ -16,8 +17,9 @@ mod server;
 pub use kauri_core::config::Key;
 
 #[cfg(feature = "cli")]
-pub(crate) use self::server::meant;
+pub(crate) use self::server::{can_be_dialled, meant};
 pub use self::{
+    environment::key_meant_by,
     layer::{Layer, Origin},
     security::SecuritySettings,
     server::{LogFormat, LogLevel, ServerSettings, SettingsError, UnknownName},

@@ -5,7 +5,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use kauri_core::{
-    config::{Endpoint, NodeConfig},
+    config::{Listener, NodeConfig},
     security::{Mode, OAuthConfig, SecurityConfig},
 };
 
@@ -28,12 +28,15 @@ pub struct SecuritySettings {
     pub mapping_rules: Option<String>,
     pub jwks: Option<JwksSource>,
     pub audit_log: Option<PathBuf>,
+    /// The operator accepts listeners without TLS.
+    pub allow_unencrypted: bool,
 }
 
 impl SecuritySettings {
-    /// The defaults for a node with this advertised address.
-    pub fn new(cluster_key: PathBuf, advertised: &Endpoint) -> Self {
-        let names = [&advertised.host, "localhost", "127.0.0.1", "::1"].map(str::to_owned).into();
+    /// The defaults for a node with these listeners. Its certificate names their advertised hosts, and loopback.
+    pub fn new(cluster_key: PathBuf, listeners: &[Listener]) -> Self {
+        let advertised = listeners.iter().map(|listener| listener.advertised.host.as_str());
+        let names = advertised.chain(["localhost", "127.0.0.1", "::1"]).map(str::to_owned).collect();
         Self {
             cluster_key,
             config: SecurityConfig::new(Mode::On, Vec::new()),
@@ -41,10 +44,11 @@ impl SecuritySettings {
             mapping_rules: None,
             jwks: None,
             audit_log: None,
+            allow_unencrypted: false,
         }
     }
 
-    pub(super) fn from_values(values: &Values, advertised: &Endpoint) -> Result<Option<Self>, SettingsError> {
+    pub(super) fn from_values(values: &Values, listeners: &[Listener]) -> Result<Option<Self>, SettingsError> {
         let needs = |key: Key, other: Key| SettingsError::Needs {
             origin: values.origin(key),
             key: key.name(),
@@ -64,7 +68,7 @@ impl SecuritySettings {
             return Err(needs(Key::ClientCertificate, Key::ClientCa));
         }
         let Some(cluster_key) = values.optional(Key::ClusterKey, PATH)? else { return Ok(None) };
-        let Self { mut config, mut certificates, .. } = Self::new(PathBuf::new(), advertised);
+        let Self { mut config, mut certificates, .. } = Self::new(PathBuf::new(), listeners);
 
         if values.checked(Key::Security)?.is_some_and(|mode: String| mode == "migrate") {
             config.mode = Mode::Migrate;
@@ -105,6 +109,7 @@ impl SecuritySettings {
             )?,
             jwks: values.with(Key::OAuthJwks, "an https address or a path", |text| text.parse().ok())?,
             audit_log: values.optional(Key::AuditLog, PATH)?,
+            allow_unencrypted: values.checked(Key::AllowUnencrypted)? == Some(true),
         }))
     }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt, io, path::PathBuf, str::FromStr};
 
 use kauri_core::{
-    config::{ConfigError, Endpoint, NodeConfig, PeerConfig},
+    config::{ConfigError, Endpoint, Listener, NodeConfig, PeerConfig},
     ids::NodeId,
     resources::Machine,
 };
@@ -12,7 +12,7 @@ use slog::Level;
 use super::{
     Key,
     layer::{Layer, Origin},
-    literal,
+    listeners, literal,
     node_id::{self, NodeSetting},
     security::SecuritySettings,
 };
@@ -22,8 +22,8 @@ use super::{
 pub struct ServerSettings {
     pub config: NodeConfig,
     pub data_directory: PathBuf,
-    /// Where to listen for clients.
-    pub listen: Endpoint,
+    /// The key that set the listeners for clients, to name in errors.
+    pub listeners_key: Key,
     /// Where to listen for peers.
     pub peer_listen: Endpoint,
     /// Where to serve metrics and health checks.
@@ -55,8 +55,6 @@ pub enum SettingsError {
     UnknownKey { origin: Origin, key: String, nearest: Option<String> },
     #[error("{origin}: {key} is not a [[nodes]] key: put it above the first [[nodes]]")]
     KeyBelowNodes { origin: Origin, key: String },
-    #[error("there is no environment variable {name}{}", meant(.nearest.as_deref()))]
-    UnknownVariable { name: String, nearest: Option<String> },
     #[error("{origin}: {key} must be {expected}, not {found}")]
     WrongType { origin: Origin, key: String, expected: &'static str, found: &'static str },
     #[error("{origin}: a node needs {key}")]
@@ -86,6 +84,8 @@ pub enum SettingsError {
     AdvertisedMissing { listen: Endpoint },
     #[error("{origin}: clients cannot connect to {endpoint}, so they cannot be told that address")]
     AdvertisedUnreachable { origin: Origin, endpoint: Endpoint },
+    #[error("{origin}: {key}: {reason}")]
+    Listeners { origin: Origin, key: &'static str, reason: String },
     #[error("{origin}: node {node} cannot be reached at {address}: port 0 is not valid")]
     PeerPort { origin: Origin, node: NodeId, address: String },
     #[error("{origin}: nodes {first} and {second} cannot both be at {address}")]
@@ -114,16 +114,8 @@ impl ServerSettings {
             return Err(SettingsError::NoCluster);
         }
         let data_directory: PathBuf = values.required(Key::DataDirectory, "a path")?;
-        let listen: Endpoint = values.required(Key::Listen, ENDPOINT)?;
-        let advertised = match values.optional(Key::Advertised, ENDPOINT)? {
-            Some(endpoint) if !can_be_dialled(&endpoint) => {
-                let origin = values.origin(Key::Advertised);
-                return Err(SettingsError::AdvertisedUnreachable { origin, endpoint });
-            }
-            Some(advertised) => advertised,
-            None if !can_be_dialled(&listen) => return Err(SettingsError::AdvertisedMissing { listen }),
-            None => listen.clone(),
-        };
+        let listeners = listeners::from_values(&values)?;
+        let Listener { listen, advertised, .. } = listeners[0].clone();
         let node = match node {
             NodeSetting::Id(node) => node,
             NodeSetting::Auto => {
@@ -138,6 +130,7 @@ impl ServerSettings {
         let peer_listen = values.place_among_peers(node, &mut peers, &listen, &advertised)?;
 
         let mut config = NodeConfig::new(node, peers, advertised, seed);
+        config.listeners = listeners;
         config.join = join.iter().map(Endpoint::to_string).collect();
         config.directory = data_directory.display().to_string();
         config.fit_to(machine);
@@ -149,14 +142,17 @@ impl ServerSettings {
         config.check()?;
         values.check_addresses(&config.peers)?;
         let metrics_listen = values.optional(Key::MetricsListen, ENDPOINT)?;
-        check_listeners(&listen, &peer_listen, metrics_listen.as_ref())?;
+        let listeners_key = if values.has(Key::Listeners) { Key::Listeners } else { Key::Listen };
+        let clients = config.listeners.iter().map(|listener| (listeners_key, Some(&listener.listen)));
+        let others = [(Key::PeerListen, Some(&peer_listen)), (Key::MetricsListen, metrics_listen.as_ref())];
+        check_listeners(clients.chain(others))?;
 
         Ok(Self {
-            security: SecuritySettings::from_values(&values, &config.advertised)?,
+            security: SecuritySettings::from_values(&values, &config.listeners)?,
             insecure: values.checked(Key::Insecure)? == Some(true),
             config,
             data_directory,
-            listen,
+            listeners_key,
             peer_listen,
             metrics_listen,
             log_format: values.required(Key::LogFormat, LogFormat::NAMES)?,
@@ -165,7 +161,7 @@ impl ServerSettings {
     }
 }
 
-const ENDPOINT: &str = "HOST:PORT";
+pub(super) const ENDPOINT: &str = "HOST:PORT";
 const DIALLED: &str = "a HOST:PORT that can be connected to";
 /// A joining node's default peer port is its client port plus this offset.
 const PEER_PORT_OFFSET: u16 = 100;
@@ -191,7 +187,7 @@ impl Values {
         Ok(self.all_with(key, expected, parse)?.pop())
     }
 
-    fn all_with<T>(
+    pub(super) fn all_with<T>(
         &self,
         key: Key,
         expected: &str,
@@ -294,7 +290,7 @@ impl Values {
     }
 
     /// The value, or else the default from the settings table.
-    fn required<T: Parse>(&self, key: Key, expected: &str) -> Result<T, SettingsError> {
+    pub(super) fn required<T: Parse>(&self, key: Key, expected: &str) -> Result<T, SettingsError> {
         let default = || T::parse(&key.setting().default_value()?);
         self.optional(key, expected)?.or_else(default).ok_or_else(|| missing(key))
     }
@@ -393,7 +389,7 @@ fn missing(key: Key) -> SettingsError {
 }
 
 /// False for port 0 and wildcard addresses, which are only valid for listening.
-fn can_be_dialled(endpoint: &Endpoint) -> bool {
+pub(crate) fn can_be_dialled(endpoint: &Endpoint) -> bool {
     endpoint.port != 0 && !is_wildcard(endpoint)
 }
 
@@ -406,10 +402,9 @@ fn is_wildcard(endpoint: &Endpoint) -> bool {
 }
 
 /// Checks that no two listeners use the same port.
-fn check_listeners(listen: &Endpoint, peers: &Endpoint, metrics: Option<&Endpoint>) -> Result<(), SettingsError> {
-    let listeners = [(Key::Listen, Some(listen)), (Key::PeerListen, Some(peers)), (Key::MetricsListen, metrics)];
+fn check_listeners<'a>(listeners: impl Iterator<Item = (Key, Option<&'a Endpoint>)>) -> Result<(), SettingsError> {
     let listeners: Vec<(&'static str, &Endpoint)> =
-        listeners.into_iter().filter_map(|(key, endpoint)| Some((key.name(), endpoint?))).collect();
+        listeners.filter_map(|(key, endpoint)| Some((key.name(), endpoint?))).collect();
     for (position, (second, second_at)) in listeners.iter().enumerate() {
         if let Some((first, first_at)) = listeners[..position].iter().find(|(_, first_at)| collide(first_at, second_at))
         {

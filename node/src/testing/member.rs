@@ -7,7 +7,10 @@ use std::{
     thread,
 };
 
-use kauri_core::{config::NodeConfig, shard::Shard};
+use kauri_core::{
+    config::{NodeConfig, SecurityProtocol},
+    shard::Shard,
+};
 use slog::{Logger, error, info};
 
 use super::{
@@ -47,7 +50,7 @@ impl Member {
         let setup = NodeSetup {
             name: format!("node-{}", self.id()),
             data_directory: DataDirectory::open_temporary(config.directory.as_ref())?,
-            client_listener: self.client_port.listen()?,
+            client_listeners: vec![(self.client_port.listen()?, SecurityProtocol::Plaintext)],
             peer_listener: self.peer_port.listen()?,
             metrics_listener: None,
             security: None,

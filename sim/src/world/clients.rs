@@ -70,6 +70,11 @@ impl<C: Core> World<C> {
         for (name, host) in effects.dials.drain(..) {
             let node = client::node_of(&host).filter(|node| *node < self.nodes.len());
             let node = node.expect("clients dial hosts that the cluster advertises");
+            let listener = client::LISTENERS[client::listener_of(client)];
+            assert!(
+                host == client::host(node) || host == client::advertised_host(node, listener),
+                "a client of the listener {listener} was told the address {host}"
+            );
             let socket = self.network.dial(from, Site(node), Port::Clients, &mut self.schedule);
             site.add(name, socket);
         }

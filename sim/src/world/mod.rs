@@ -376,7 +376,8 @@ impl<C: Core> World<C> {
                 let connection = process.accept_client(socket);
                 let logs_in = self.clients[from.0 - first_client].client.logs_in();
                 let (address, transport) = security::identity(self.plan.configuration.security, logs_in);
-                Some(Input::ClientConnected { connection, address, transport })
+                let listener = crate::client::listener_of(from.0 - first_client);
+                Some(Input::ClientConnected { connection, listener, address, transport })
             }
             Arrival::Connected { socket, .. } => match owner(&socket) {
                 Some(SocketOwner::Link(link)) => Some(Input::LinkUp { link }),

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use kauri_core::{
-    config::{BalanceMode, Endpoint, NodeConfig, PeerConfig},
+    config::{BalanceMode, Endpoint, Listener, NodeConfig, PeerConfig},
     ids::{ConnectionId, LinkId, NodeId, OperationId, RequestId},
     io::Input,
     security::Verified,
@@ -289,7 +289,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
             voter: *voter,
         })
         .collect();
-    let advertised = Endpoint { host: client::host(index), port: CLIENT_PORT };
+    let listeners = client::LISTENERS
+        .map(|name| Listener::new(name, Endpoint { host: client::advertised_host(index, name), port: CLIENT_PORT }));
     let Configuration {
         request_bytes,
         wal_file_bytes,
@@ -304,7 +305,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         racks: _,
         default_timeouts,
     } = plan.configuration;
-    let mut configuration = NodeConfig::new(node_id(index), peers, advertised, 0);
+    let mut configuration = NodeConfig::new(node_id(index), peers, listeners[0].advertised.clone(), 0);
+    configuration.listeners = listeners.into();
     configuration.newest_level = kauri_core::ids::FeatureLevel::ARTIFICIAL;
     configuration.rack = plan.configuration.rack_of(index);
     configuration.auto_create_topics = false;

@@ -22,6 +22,7 @@ mod groups;
 mod health;
 mod hibernation;
 mod hostile;
+mod listeners;
 mod liveness;
 mod load;
 mod logins;

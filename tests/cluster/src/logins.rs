@@ -32,7 +32,7 @@ use kauri_core::{
 
 pub(super) const NODE: NodeId = NodeId(1);
 const SESSION: Duration = SecurityConfig::SESSION_LIFETIME_MIN;
-const SCRAM: Mechanism = Mechanism::Scram(Hash::Sha256);
+pub(super) const SCRAM: Mechanism = Mechanism::Scram(Hash::Sha256);
 const WITH_PASSWORD: [Mechanism; 3] = [SCRAM, Mechanism::Scram(Hash::Sha512), Mechanism::Plain];
 
 /// A fake credential check. A token counts as signed if it has the form `subject.issuer.audience.valid_from.expires`.
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Unlike `call`, allows the node to close the connection after its response.
-    fn handshake(&mut self, connection: ConnectionId, mechanism: &str) -> SaslHandshakeResponse {
+    pub(super) fn handshake(&mut self, connection: ConnectionId, mechanism: &str) -> SaslHandshakeResponse {
         self.send(connection, &SaslHandshakeRequest { mechanism: mechanism.into() }, 1);
         self.run_until("there is a response", |world| world.has_response(connection));
         self.answer::<SaslHandshakeRequest>(connection).unwrap()
@@ -134,7 +134,7 @@ impl World {
     }
 
     /// Runs the SASL exchange and returns its last response. For OAUTHBEARER, `password` is the token.
-    fn log_in(
+    pub(super) fn log_in(
         &mut self,
         connection: ConnectionId,
         mechanism: Mechanism,

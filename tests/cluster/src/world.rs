@@ -56,6 +56,8 @@ pub(super) struct World {
     pub(super) time_per_byte: Duration,
     /// The transport of new client connections.
     pub(super) transport: Transport,
+    /// The position of the listener of new client connections.
+    pub(super) listener: usize,
 }
 
 #[derive(Default)]
@@ -129,6 +131,7 @@ impl World {
             fakes_full_windows: false,
             time_per_byte: Duration::ZERO,
             transport: Transport::Plaintext,
+            listener: 0,
         };
         for node in 1..=nodes {
             world.nodes.insert(NodeId(node), Node::default());
@@ -281,11 +284,11 @@ impl World {
     }
 
     pub(super) fn connect_from(&mut self, node: NodeId, address: core::net::IpAddr) -> ConnectionId {
-        let transport = self.transport.clone();
+        let (transport, listener) = (self.transport.clone(), self.listener);
         let connection = ConnectionId(self.next_connection);
         self.next_connection += 1;
         self.clients.insert(connection, Client { node, credit: limits::CLIENT_ALLOWANCE_BYTES, ..Client::default() });
-        self.input(node, Input::ClientConnected { connection, address, transport });
+        self.input(node, Input::ClientConnected { connection, listener, address, transport });
         connection
     }
 

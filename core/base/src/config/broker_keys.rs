@@ -10,7 +10,7 @@ use kauri_protocol::sasl::Mechanism;
 use super::{
     ConfigKind,
     DescribedType::{self, Boolean, Double, Int, List, Long, String as Text},
-    Key, NodeConfig, Setting,
+    Key, Listener, NodeConfig, SecurityProtocol, Setting,
     kind::{NOT_NEGATIVE, POSITIVE, RATE},
     setting::parsed,
 };
@@ -42,7 +42,7 @@ enum Source {
 /// Values that are built in, exist only at run time, or are computed from a setting.
 #[rustfmt::skip]
 static OTHERS: &[BrokerKey] = &[
-    key("advertised.listeners", List, |node| format!("PLAINTEXT://{}", node.advertised), "Where clients connect to.").set_by(Key::Advertised),
+    key("advertised.listeners", List, |node| listeners(node, |it, _| format!("{}://{}", it.name, it.advertised)), "Where clients connect to.").set_by(Key::AdvertisedListeners),
     key("auto.leader.rebalance.enable", Boolean, |_| "true".into(), "Preferred replicas lead again some seconds after they are back."),
     key("background.threads", Int, |_| "10".into(), "Has no effect.").stored(POSITIVE),
     key("broker.id", Int, |node| node.node.to_string(), "The id of this node.").set_by(Key::Node),
@@ -51,6 +51,8 @@ static OTHERS: &[BrokerKey] = &[
     key("inter.broker.protocol.version", Text, |_| "3.9-IV0".into(), "Has no effect. Tools such as Kafka UI take it for the version of Kafka, and hide features without it."),
     key("leader.replication.throttled.rate", Long, |_| i64::MAX.to_string(), "Bytes per second that this node sends for all moves together.")
         .dynamic(RATE, |node, value| node.move_serving_bytes_per_second = Some(parsed(value))),
+    key("listener.security.protocol.map", Text, |node| listeners(node, |it, protocol| format!("{}:{protocol}", it.name)), "The protocol of each listener.").set_by(Key::ListenerProtocols),
+    key("listeners", List, |node| listeners(node, |it, _| format!("{}://{}", it.name, it.listen)), "Where the node listens for clients.").set_by(Key::Listeners),
     key("log.cleaner.dedupe.buffer.size", Long, |node| node.resources.compaction_key_bytes.to_string(), "Memory for the keys of all compaction passes together. Further keys go to a scratch file.")
         .dynamic(ConfigKind::Long(1 << 20, 1 << 36), |node, value| node.resources.compaction_key_bytes = parsed(value)),
     key("log.cleaner.enable", Boolean, |_| "true".into(), "Topics with cleanup.policy=compact are compacted."),
@@ -131,6 +133,10 @@ impl BrokerKey {
         let Source::Other { value, .. } = self.source else { panic!("a setting declares this in its own row") };
         Self { dynamic: Some(range), source: Source::Other { value, store: Some(store) }, ..self }
     }
+}
+
+fn listeners(node: &NodeConfig, text: fn(&Listener, SecurityProtocol) -> String) -> String {
+    node.protocols().map(|(listener, protocol)| text(listener, protocol)).collect::<Vec<_>>().join(",")
 }
 
 fn mechanisms(node: &NodeConfig) -> String {

@@ -6,6 +6,7 @@
 
 mod broker_keys;
 mod kind;
+mod listener;
 mod setting;
 mod table;
 
@@ -14,6 +15,7 @@ use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 pub use self::{
     broker_keys::{BROKER_KEYS, BrokerKey},
     kind::{ConfigKind, DescribedType},
+    listener::{Listener, SecurityProtocol, advertised_hash},
     setting::{Setting, Syntax},
     table::{Key, NodeConfig},
 };
@@ -68,6 +70,12 @@ pub enum ConfigError {
     NoVoter,
     #[error("{0} nodes are voters, but the metadata group has at most {max}", max = limits::METADATA_VOTERS_MAX)]
     TooManyVoters(usize),
+    #[error("a node has 1 to {max} listeners for clients, not {0}", max = limits::LISTENERS_MAX)]
+    ListenerCount(usize),
+    #[error("two listeners have the name {0}")]
+    DuplicateListener(String),
+    #[error("the name and the advertised host of listener {0} must have at most {max} bytes", max = limits::NODE_TEXT_BYTES_MAX)]
+    ListenerText(String),
     #[error("{} must be {}, and {value} is not", key.name(), key.setting().expected())]
     OutOfRange { key: Key, value: String },
     #[error("the default replication factor is {factor}, but must lie between 1 and {max}")]
@@ -85,8 +93,6 @@ pub enum ConfigError {
 pub struct EndpointError(pub String);
 
 impl NodeConfig {
-    /// The name of the one listener for clients.
-    pub const LISTENER: &'static str = "PLAINTEXT";
     pub const BUILD: &'static str = concat!("kauri ", env!("CARGO_PKG_VERSION"));
     /// The smallest WAL file size. It fits the largest snapshot and two full writes; a larger batch extends the file.
     pub const WAL_FILE_BYTES_MIN: u64 = 40 << 20;
@@ -108,6 +114,21 @@ impl NodeConfig {
     /// The default replication factor: the configured one, or else 3, or the number of nodes if there are fewer.
     pub fn replication_factor(&self) -> i16 {
         self.default_replication_factor.unwrap_or(i16::try_from(self.cluster_nodes.clamp(1, 3)).expect("at most 3"))
+    }
+
+    /// The advertised address of the first listener, which the node's own tools use.
+    pub fn advertised(&self) -> &Endpoint {
+        &self.listeners[0].advertised
+    }
+
+    /// The name and the advertised address of each listener, as the node registers them.
+    pub fn advertised_listeners(&self) -> Vec<(String, Endpoint)> {
+        self.listeners.iter().map(|listener| (listener.name.clone(), listener.advertised.clone())).collect()
+    }
+
+    /// The security protocol of each listener. `security` must be set already.
+    pub fn protocols(&self) -> impl Iterator<Item = (&Listener, SecurityProtocol)> {
+        self.listeners.iter().map(|listener| (listener, listener.protocol(self.security.is_some())))
     }
 
     /// Whether security is on and not in migration mode.
@@ -153,6 +174,18 @@ impl NodeConfig {
             0 if self.join.is_empty() => return Err(ConfigError::NoVoter),
             voters if voters > limits::METADATA_VOTERS_MAX => return Err(ConfigError::TooManyVoters(voters)),
             _ => {}
+        }
+        if !(1..=limits::LISTENERS_MAX).contains(&self.listeners.len()) {
+            return Err(ConfigError::ListenerCount(self.listeners.len()));
+        }
+        let mut names = BTreeSet::new();
+        for Listener { name, advertised, .. } in &self.listeners {
+            if !names.insert(name) {
+                return Err(ConfigError::DuplicateListener(name.clone()));
+            }
+            if name.len().max(advertised.host.len()) > limits::NODE_TEXT_BYTES_MAX {
+                return Err(ConfigError::ListenerText(name.clone()));
+            }
         }
         for key in Key::ALL {
             if let Some(value) = key.setting().value(self).filter(|value| key.setting().canonical(value).is_none()) {

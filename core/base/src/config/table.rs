@@ -15,7 +15,7 @@ use std::{num::NonZeroU32, time::Duration};
 use bytes::Bytes;
 
 use super::{
-    BalanceMode, Endpoint, PeerConfig,
+    BalanceMode, Endpoint, Listener, PeerConfig,
     kind::{
         ConfigKind::{self, Int, Long},
         NOT_NEGATIVE, POSITIVE, RATE,
@@ -63,6 +63,17 @@ settings! {
         /// The address that clients are told to connect to.
         /// It is required if `listen` is a wildcard.
         Advertised = text("advertised", ENDPOINT).derived("`listen`");
+        /// Several listeners for clients, in place of listen and advertised.
+        /// A file lists them as `["INSIDE://:9092", "OUTSIDE://:9094"]`. See [listeners](../operations/listeners.md).
+        Listeners = Setting::new("listeners", Syntax::List("NAME://HOST:PORT,..."), ConfigKind::Text);
+        /// The address that the clients of each listener are told to connect to.
+        /// It is required for a listener on a wildcard.
+        AdvertisedListeners = Setting::new("advertised_listeners", Syntax::List("NAME://HOST:PORT,..."), ConfigKind::Text)
+            .derived("`listeners`").needs(&[Key::Listeners]);
+        /// The protocol of each listener: PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL.
+        ListenerProtocols = Setting::new("listener_security_protocol_map", Syntax::List("NAME:PROTOCOL,..."), ConfigKind::Text)
+            .derived("the listener's name if that is a protocol, or else SASL_SSL with `cluster_key` and PLAINTEXT without")
+            .needs(&[Key::Listeners]);
         /// Where to listen for peers.
         PeerListen = text("peer_listen", ENDPOINT)
             .derived("this node's address in `nodes`, or `peer_advertised`, or 100 ports above `listen`");
@@ -221,6 +232,8 @@ settings! {
         ClusterKey = text("cluster_key", "FILE");
         /// Listen beyond loopback without a cluster key. Anyone who reaches a port may then do everything.
         Insecure = switch("insecure").defaults_to("false");
+        /// Allow PLAINTEXT and SASL_PLAINTEXT listeners beside a cluster key. Their traffic can be read and changed.
+        AllowUnencrypted = switch("allow_unencrypted").defaults_to("false").needs(&[Key::ClusterKey]);
         /// With migrate, the node also serves plaintext and clients without a login, and logs what it would refuse.
         Security = choice("security", &["on", "migrate"]).defaults_to("on").needs(&[Key::ClusterKey]);
         /// The certificate chains that this node presents to clients (PEM). The first is the default.
@@ -228,7 +241,7 @@ settings! {
             .needs(&[Key::ClusterKey, Key::CertificateKey]);
         /// The private key of each certificate (PEM).
         CertificateKey = text("certificate_key", "FILE,...").needs(&[Key::Certificate]);
-        /// Hosts besides the advertised one for the certificate that the cluster key signs.
+        /// Hosts besides the advertised ones for the certificate that the cluster key signs.
         CertificateNames = text("certificate_names", "HOST,...").needs(&[Key::ClusterKey]);
         /// The certificate authorities whose client certificates count as a login (PEM).
         ClientCa = text("client_ca", "FILE").needs(&[Key::ClusterKey]);
@@ -273,8 +286,8 @@ settings! {
         join: Vec<String> = Vec::new();
         /// How long an empty node waits before it forms a cluster, so that a cluster it once belonged to can dial it.
         formation_delay: Duration = Duration::ZERO;
-        /// The address that clients are told to connect to.
-        advertised: Endpoint = advertised;
+        /// The listeners for clients; at least one. The driver names them by their position.
+        listeners: Vec<Listener> = vec![Listener::new(Listener::DEFAULT_NAME, advertised)];
         /// The path of the data directory. It is only reported to clients.
         directory: String = String::new();
         /// The source of every random stream of this start. Drivers draw it from the system, simulators choose it.

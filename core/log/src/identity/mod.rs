@@ -66,7 +66,7 @@ pub struct Identity {
 /// The addresses at which a data directory was last used in its cluster. At other addresses it may be a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Home {
-    /// A hash of the node's peer address and advertised address.
+    /// A hash of the node's peer address and advertised addresses.
     pub addresses: u64,
     /// Node addresses are trusted from this metadata version on. In a copy, older ones may lead to the original
     /// cluster.

@@ -7,9 +7,9 @@ use std::{
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
-    config::{Endpoint, NodeConfig},
+    config::{Endpoint, Listener},
     ids::{BootNumber, DirectoryId, FeatureLevel, NodeId, ReplicaId},
-    limits::NODE_TEXT_BYTES_MAX,
+    limits::{LISTENERS_MAX, NODE_TEXT_BYTES_MAX},
 };
 
 use super::creation::GroupMember;
@@ -59,7 +59,7 @@ pub struct Registration {
     pub rack: Option<String>,
     /// `host:port` of its listener for peers.
     pub peer_address: String,
-    /// See [`NodeConfig::capacity`].
+    /// See [`kauri_base::config::NodeConfig::capacity`].
     pub capacity: Option<NonZeroU32>,
     /// The size of the node's disk, if known.
     pub disk_bytes: Option<NonZeroU64>,
@@ -71,14 +71,13 @@ pub struct Registration {
 
 /// The highest `transaction.version` that this build serves.
 pub const TRANSACTION_VERSION: u8 = 2;
-const LISTENERS_MAX: usize = 16;
 
 impl Registration {
     /// A registration for this build, with one client listener.
     pub fn new(boot: BootNumber, advertised: Endpoint, rack: Option<String>, peer_address: &str) -> Self {
         Self {
             boot,
-            listeners: vec![(NodeConfig::LISTENER.to_owned(), advertised)],
+            listeners: vec![(Listener::DEFAULT_NAME.to_owned(), advertised)],
             rack,
             peer_address: peer_address.to_owned(),
             capacity: None,
@@ -86,11 +85,6 @@ impl Registration {
             levels: FeatureLevel::FIRST..=FeatureLevel::NEWEST,
             transaction_version: TRANSACTION_VERSION,
         }
-    }
-
-    /// The advertised endpoint of the named listener.
-    pub fn advertised(&self, listener: &str) -> Option<&Endpoint> {
-        self.listeners.iter().find(|(name, _)| name == listener).map(|(_, endpoint)| endpoint)
     }
 
     pub fn is_legal(&self) -> bool {
@@ -203,6 +197,12 @@ impl Node {
     /// The highest feature level in the node's latest registration.
     pub fn newest_level(&self) -> FeatureLevel {
         self.registration.as_ref().map_or(FeatureLevel::FIRST, |known| *known.levels.end())
+    }
+
+    /// The advertised address of the named listener, if the node's latest registration has it.
+    pub fn advertised(&self, listener: &str) -> Option<&Endpoint> {
+        let listeners = &self.registration.as_ref()?.listeners;
+        listeners.iter().find(|(name, _)| name == listener).map(|(_, endpoint)| endpoint)
     }
 
     pub fn rack(&self) -> Option<&str> {

@@ -21,7 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    config::Endpoint,
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, LinkId, NodeId, WriteNumber},
     io::{Effects, Input, PeerDial, PeerSend, Urgency},
     limits,
@@ -66,7 +65,8 @@ pub struct Identity {
     pub configuration: u64,
     /// `host:port` where peers reach this node.
     pub address: String,
-    pub advertised: Endpoint,
+    /// See [`Hello::advertised`].
+    pub advertised: u64,
     pub rack: Option<String>,
 }
 
@@ -564,7 +564,7 @@ impl Peers {
             link,
             configuration: self.own.configuration,
             address: self.own.address.clone(),
-            advertised: self.own.advertised.clone(),
+            advertised: self.own.advertised,
             rack: self.own.rack.clone(),
             empty: self.own.cluster.is_none(),
             seen: peer.seen,

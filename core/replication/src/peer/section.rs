@@ -7,7 +7,6 @@ use std::fmt;
 
 use bytes::{BufMut, Bytes};
 use kauri_base::{
-    config::Endpoint,
     ids::{DirectoryId, GroupId, LinkId, LogIndex, ReplicaId, Term, Uuid, WriteNumber},
     limits,
 };
@@ -44,8 +43,8 @@ pub struct Hello {
     pub configuration: u64,
     /// `host:port` where peers reach the sender.
     pub address: String,
-    /// Where clients reach the sender.
-    pub advertised: Endpoint,
+    /// The [hash](kauri_base::config::advertised_hash) of the addresses where clients reach the sender.
+    pub advertised: u64,
     pub rack: Option<String>,
     /// The sender's data directory holds no cluster yet.
     pub empty: bool,
@@ -210,7 +209,7 @@ impl Hello {
             + 8
             + 8
             + (4 + self.address.len())
-            + (4 + self.advertised.host.len() + 2)
+            + 8
             + (1 + rack.map_or(0, |rack| 4 + rack.len()))
             + 1
             + (1 + self.seen.map_or(0, |_| UUID_BYTES + 8));
@@ -222,8 +221,7 @@ impl Hello {
         out.put_u64(self.link.0);
         out.put_u64(self.configuration);
         put_text(out, &self.address);
-        put_text(out, &self.advertised.host);
-        out.put_u16(self.advertised.port);
+        out.put_u64(self.advertised);
         out.put_u8(u8::from(rack.is_some()));
         if let Some(rack) = rack {
             put_text(out, rack);
@@ -245,7 +243,7 @@ impl Hello {
             link: LinkId(cursor.u64().ok_or(cut)?),
             configuration: cursor.u64().ok_or(cut)?,
             address: text(cursor)?,
-            advertised: Endpoint { host: text(cursor)?, port: cursor.u16().ok_or(cut)? },
+            advertised: cursor.u64().ok_or(cut)?,
             rack: if boolean(cursor)? { Some(text(cursor)?) } else { None },
             empty: boolean(cursor)?,
             seen: if boolean(cursor)? {

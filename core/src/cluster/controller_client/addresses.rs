@@ -15,7 +15,7 @@ use std::{
 
 use crate::{
     codec,
-    config::{Endpoint, NodeConfig},
+    config::{NodeConfig, advertised_hash},
     ids::{ImageVersion, NodeId},
     limits::CLUSTER_NODES_MAX,
     log::identity::{Home, IdentityKeeper},
@@ -42,8 +42,8 @@ pub(in crate::cluster) struct AddressBook {
     usable: Addresses,
     /// Peer addresses that connected nodes have reported, including their own.
     confirmed: BTreeSet<(NodeId, String)>,
-    /// Each node's client endpoint, from its hello message.
-    advertised: BTreeMap<NodeId, Endpoint>,
+    /// The hash of each node's addresses for clients, from its hello message.
+    advertised: BTreeMap<NodeId, u64>,
     has_news: bool,
     warn_at: Option<Monotonic>,
 }
@@ -53,7 +53,8 @@ impl AddressBook {
     pub(in crate::cluster) fn new(config: &NodeConfig, keeper: &mut IdentityKeeper) -> Self {
         let usable: Addresses = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
         let address = usable.get(&config.node).cloned().unwrap_or_default();
-        let own = codec::hash(format!("{address} {}", config.advertised).as_bytes());
+        let advertised = advertised_hash(&config.advertised_listeners());
+        let own = codec::hash(format!("{address} {advertised}").as_bytes());
         let home = keeper.identity().and_then(|identity| identity.home).filter(|home| home.addresses == own);
         keeper.set_home(home);
         Self {
@@ -62,7 +63,7 @@ impl AddressBook {
             version: ImageVersion(0),
             usable,
             confirmed: BTreeSet::from([(config.node, address)]),
-            advertised: BTreeMap::from([(config.node, config.advertised.clone())]),
+            advertised: BTreeMap::from([(config.node, advertised)]),
             has_news: false,
             warn_at: None,
         }
@@ -99,15 +100,15 @@ impl AddressBook {
         let Some(registered) = node.registration.as_ref().filter(|_| !self.trusts_metadata()) else { return true };
         let told = self.advertised.get(&node.id);
         self.confirmed.contains(&(node.id, registered.peer_address.clone()))
-            && (told.is_none() || told == registered.advertised(NodeConfig::LISTENER))
+            && told.is_none_or(|told| *told == advertised_hash(&registered.listeners))
     }
 
     /// Records a peer address reported by a connected node. `advertised` is set if the node reports its own.
-    pub(super) fn confirm(&mut self, node: NodeId, address: &str, advertised: Option<&Endpoint>) {
+    pub(super) fn confirm(&mut self, node: NodeId, address: &str, advertised: Option<u64>) {
         if !self.trusts_metadata() && self.confirmed.len() < CONFIRMED_MAX {
             self.has_news |= self.confirmed.insert((node, address.to_owned()));
             self.usable.entry(node).or_insert_with(|| address.to_owned());
-            self.advertised.extend(advertised.map(|endpoint| (node, endpoint.clone())));
+            self.advertised.extend(advertised.map(|hash| (node, hash)));
         }
     }
 

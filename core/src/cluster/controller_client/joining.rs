@@ -68,7 +68,7 @@ impl Joining {
 
     pub(in crate::cluster) fn on_hello(&mut self, from: NodeId, hello: &Hello) {
         self.formation.hello(from, hello.configuration, hello.empty);
-        self.addresses.confirm(from, &hello.address, Some(&hello.advertised));
+        self.addresses.confirm(from, &hello.address, Some(hello.advertised));
     }
 
     pub(in crate::cluster) fn on_peer_up(&mut self, node: NodeId) {

@@ -41,7 +41,7 @@ fn golden_bytes() {
         1,
         &[&[9; 16], &[0, 0, 0, 1], &[0, 0, 0, 0, 0, 0, 0, 2], &[0, 0, 0, 1], &[7; 16], &[1]],
     );
-    let registered = b"\0\0\0\x01\0\x09PLAINTEXT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
+    let registered = b"\0\0\0\x01\0\x06CLIENT\0\x05kauri\x23\x84\0\x02r1\0\x03p:1";
     let registration = Registration::new(
         BootNumber(3),
         Endpoint { host: "kauri".to_owned(), port: 9092 },

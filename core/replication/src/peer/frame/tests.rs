@@ -1,9 +1,6 @@
 //! Tests of the frame codec: round trips, malformed input and golden bytes.
 
-use kauri_base::{
-    config::Endpoint,
-    ids::{DirectoryId, GroupId, LogIndex, ReplicaId},
-};
+use kauri_base::ids::{DirectoryId, GroupId, LogIndex, ReplicaId};
 use proptest::{collection::vec, option, prelude::*};
 use prost::Message as _;
 use raft::prelude::{Entry, EntryType, Message, MessageType, Snapshot};
@@ -38,7 +35,7 @@ fn hello() -> Hello {
         process: 0xabcd,
         link: LinkId(1 << 63 | 1),
         configuration: 0xfeed,
-        advertised: Endpoint { host: "broker-1".to_owned(), port: 9092 },
+        advertised: 0xadad,
         rack: Some("r1".to_owned()),
         empty: false,
         seen: Some(Seen { directory: DirectoryId(Uuid([0xd2; 16])), durable: WriteNumber(41) }),
@@ -121,12 +118,12 @@ fn golden_bytes() {
     raft(&mut frame, append(&[Bytes::from_static(b"abc")]));
     section::encode_control(ControlKind(0x0102), [Bytes::from_static(b"xyz")], &mut frame);
     let golden = concat!(
-        "00000139",                                                 // length of what follows
+        "00000133",                                                 // length of what follows
         "4b415552",                                                 // magic
         "0001",                                                     // version
         "00",                                                       // lane
         "03",                                                       // flags
-        "f4c3a280",                                                 // checksum
+        "04ff8a47",                                                 // checksum
         "c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",                         // cluster
         "00000001",                                                 // from
         "00000002",                                                 // to
@@ -143,16 +140,14 @@ fn golden_bytes() {
         "0000000000000005",                                         // received, bulk lane: link
         "0000000000000014",                                         // frame
         "01",                                                       // hello
-        "0000005e",                                                 // its length
+        "00000058",                                                 // its length
         "d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1",                         // directory
         "000000000000abcd",                                         // process
         "8000000000000001",                                         // link
         "000000000000feed",                                         // configuration
         "00000003",                                                 // length of the peer address
         "703a31",                                                   // peer address
-        "00000008",                                                 // length of the host
-        "62726f6b65722d31",                                         // host
-        "2384",                                                     // port
+        "000000000000adad",                                         // advertised addresses
         "01",                                                       // there is a rack
         "00000002",                                                 // its length
         "7231",                                                     // rack
@@ -350,16 +345,16 @@ fn any_header() -> impl Strategy<Value = Header> {
 
 fn any_section() -> impl Strategy<Value = Section> {
     let hello = (
-        (any::<[u8; 16]>(), any::<u64>(), any::<u64>(), ".{0,40}", any::<u16>()),
+        (any::<[u8; 16]>(), any::<u64>(), any::<u64>(), ".{0,40}", any::<u64>()),
         (option::of(".{0,20}"), any::<bool>(), option::of((any::<[u8; 16]>(), any::<u64>()))),
     )
-        .prop_map(|((directory, link, configuration, host, port), (rack, empty, seen))| Hello {
+        .prop_map(|((directory, link, configuration, host, advertised), (rack, empty, seen))| Hello {
             address: format!("{host}:1"),
             directory: DirectoryId(Uuid(directory)),
             process: !link,
             link: LinkId(link),
             configuration,
-            advertised: Endpoint { host, port },
+            advertised,
             rack,
             empty,
             seen: seen.map(|(directory, durable)| Seen {

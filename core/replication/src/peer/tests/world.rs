@@ -9,7 +9,6 @@ use std::{
 
 use bytes::Bytes;
 use kauri_base::{
-    config::Endpoint,
     ids::{BootNumber, ClusterId, DirectoryId, GroupId, LinkId, NodeId, ReplicaId, Uuid, WriteNumber},
     io::{Effects, Input},
     rng::Stream,
@@ -108,7 +107,7 @@ pub(super) fn identity(node: NodeId, boot: u64) -> Identity {
         cluster: Some(CLUSTER),
         newest_level: kauri_base::ids::FeatureLevel::ARTIFICIAL,
         configuration: 42,
-        advertised: Endpoint { host: format!("node-{node}"), port: 9092 },
+        advertised: 0xad,
         rack: None,
     }
 }
