@@ -1,0 +1,59 @@
+# docs/operations/containers.md explains how to install, grow and shrink a cluster.
+
+image:
+  # Where you have pushed the image of deploy/Containerfile.
+  repository: kauri
+  # The default is the chart's appVersion.
+  tag: ""
+  pullSecrets: []
+
+# The number of nodes. Raise it to grow. Run `kauri node remove` for the highest ids before you lower it.
+replicas: 3
+# The first pods form the cluster, and the others join it. Never change this after the installation.
+founders: 3
+
+# The Secret whose entry cluster.key is the cluster key. The default is the name of the StatefulSet.
+clusterKeySecret: ""
+# Run without a cluster key. Whoever reaches a port may then do everything.
+insecure: false
+
+# The DNS domain of the Kubernetes cluster.
+clusterDomain: cluster.local
+
+# SASL_PLAINTEXT or PLAINTEXT adds a listener without TLS on port 9093, for example behind a service mesh.
+unencryptedProtocol: ""
+
+# A listener for clients outside of Kubernetes, with one Service for each pod.
+external:
+  # LoadBalancer or NodePort. Empty for none.
+  type: ""
+  # The host that those clients are told. {id} stands for the node's id. You provide the DNS records.
+  host: kauri-{id}.example.com
+  # The port of each LoadBalancer.
+  port: 9094
+  # The NodePort of node 0. The other nodes have the following ports.
+  firstNodePort: 30092
+  # Annotations of the Services. {id} stands for the node's id.
+  annotations: {}
+
+# Further keys of docs/reference/settings.md, such as `default_partitions: 6`.
+settings:
+  log_format: json
+
+storage:
+  size: 100Gi
+  # Empty for the default class.
+  className: ""
+
+resources:
+  requests: {cpu: "1", memory: 2Gi}
+  limits: {memory: 4Gi}
+
+# No two pods share a value of this label of Kubernetes nodes. Empty allows that, for tests on one machine.
+spreadBy: kubernetes.io/hostname
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}
+
+# Admit only the cluster's own pods to the port for peers.
+networkPolicy: true
