@@ -178,7 +178,7 @@ impl Offsets {
                 continue;
             };
             if !cluster.prepare(leader) {
-                search.last = format!("its leader, node {leader}, is unreachable: {}", cluster.last_failure());
+                search.last = cluster.unreachable_leader(&search.topic, search.partition).unwrap_or_default();
                 continue;
             }
             let plan = plans.entry(leader).or_default();

@@ -203,7 +203,14 @@ impl Attempt {
             Route::Any => Some(Target::Any),
             Route::Node(node) => Some(Target::Node(*node)),
             Route::Controller => match cluster.metadata().controller {
-                Some(node) => cluster.prepare(node).then_some(Target::Node(node)),
+                Some(node) => {
+                    let (target, is_connected) = (Target::Node(node), cluster.prepare(node));
+                    if !is_connected {
+                        let failure = cluster.failure_of(target);
+                        self.last_failure = format!("the controller, node {node}, is unreachable: {failure}");
+                    }
+                    is_connected.then_some(target)
+                }
                 // The metadata names no controller. Try any broker, which may know one.
                 None => Some(Target::Any),
             },
@@ -211,6 +218,9 @@ impl Attempt {
             Route::Leader(topic, partition) => {
                 cluster.want_topic(topic);
                 if let Some(leader) = cluster.metadata().leader(topic, *partition) {
+                    if let Some(failure) = cluster.unreachable_leader(topic, *partition) {
+                        self.last_failure = failure;
+                    }
                     return Ok(cluster.prepare(leader).then_some(Target::Node(leader)));
                 }
                 if cluster.is_denied(topic) {

@@ -162,6 +162,10 @@ struct Retry {
     not_before: Monotonic,
     /// The cached access error, valid until `not_before`.
     rejection: Option<AccessError>,
+    /// The address and the reason of the last failure.
+    failure: String,
+    /// A broker has responded at this address, so the address is right.
+    was_reached: bool,
 }
 
 #[derive(Debug)]
@@ -373,6 +377,40 @@ impl Cluster {
         &self.last_failure
     }
 
+    /// Why there is no connection to this broker, with its address, for error messages.
+    pub(crate) fn failure_of(&self, target: Target) -> String {
+        self.failure_on(target.into())
+    }
+
+    fn failure_on(&self, route: Route) -> String {
+        let Route::To(endpoint) = route else { return self.last_failure.clone() };
+        let Some(node) = endpoint.node().and_then(|id| self.metadata.nodes.get(&id)) else {
+            return self.last_failure.clone();
+        };
+        let retry = self.retries.get(&endpoint).filter(|retry| !retry.failure.is_empty());
+        let pending = || format!("{}: it has not responded yet", address(&node.host, node.port));
+        let failure = retry.map_or_else(pending, |retry| retry.failure.clone());
+        let is_bootstrap = self.config.bootstrap.iter().any(|(host, port)| (host, *port) == (&node.host, node.port));
+        let is_ready = self.by_endpoint.get(&endpoint).is_some_and(|id| self.links[id].connection.is_ready());
+        if is_bootstrap || is_ready || retry.is_some_and(|retry| retry.was_reached) {
+            return failure;
+        }
+        format!(
+            "{failure}; node {} advertises that address: if it is up, set its `advertised` (advertised.listeners in \
+             Kafka) to one that this client can reach",
+            node.id
+        )
+    }
+
+    /// Why the partition's leader cannot be reached, if it is known and not connected.
+    pub(crate) fn unreachable_leader(&self, topic: &str, partition: i32) -> Option<String> {
+        let leader = self.metadata.leader(topic, partition)?;
+        let link = self.by_endpoint.get(&Endpoint::Node(leader)).map(|id| &self.links[id]);
+        let is_connected = link.is_some_and(|link| link.takes_calls(self.polled));
+        (!is_connected)
+            .then(|| format!("its leader, node {leader}, is unreachable: {}", self.failure_of(Target::Node(leader))))
+    }
+
     /// Makes a call with the configured timeout.
     pub fn call(&mut self, now: Now, target: Target, request: impl Into<Request>) -> CallId {
         self.call_within(now, target, request, self.config.request_timeout)
@@ -552,9 +590,7 @@ impl Cluster {
         if self.by_endpoint.get(&link.endpoint) == Some(&id) {
             self.by_endpoint.remove(&link.endpoint);
         }
-        // An IPv6 address has colons of its own.
-        let brackets = if link.host.contains(':') { ("[", "]") } else { ("", "") };
-        self.last_failure = format!("{}{}{}:{}: {reason}", brackets.0, link.host, brackets.1, link.port);
+        self.last_failure = format!("{}: {reason}", address(&link.host, link.port));
         let established = link.connect_deadline.is_none();
         let retry = self.retries.entry(link.endpoint).or_default();
         retry.pause = if established || retry.pause.is_zero() {
@@ -564,6 +600,8 @@ impl Cluster {
         };
         retry.not_before = now.monotonic + retry.pause;
         retry.rejection = None;
+        retry.failure.clone_from(&self.last_failure);
+        retry.was_reached |= link.connection.is_ready();
         let calls: Vec<CallId> = link.connection.abandon().collect();
         for call in calls {
             self.answer(now, call, Err(CallError::Disconnected));
@@ -585,9 +623,9 @@ impl Cluster {
             && at <= now.monotonic
         {
             match self.calls[&id].state {
-                CallState::Queued { .. } => {
+                CallState::Queued { route, .. } => {
                     self.queued.retain(|queued| *queued != id);
-                    self.answer(now, id, Err(CallError::Unreachable(self.last_failure.clone())));
+                    self.answer(now, id, Err(CallError::Unreachable(self.failure_on(route))));
                 }
                 CallState::Sent(connection) => {
                     // A metadata refresh may time out behind a slow request. That does not mean that the connection is
@@ -778,4 +816,9 @@ impl Cluster {
         effects.dials.push(Dial { connection, host, port });
         None
     }
+}
+
+fn address(host: &str, port: u16) -> String {
+    // An IPv6 address has colons of its own.
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

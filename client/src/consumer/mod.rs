@@ -585,9 +585,10 @@ impl Consumer {
                 continue;
             }
             if !self.cluster.prepare(node) {
+                let failure = self.cluster.failure_of(Target::Node(node));
                 for place in wants.keys() {
                     let role = if self.followers.has(place) { "follower" } else { "leader" };
-                    let last = format!("its {role}, node {node}, is unreachable: {}", self.cluster.last_failure());
+                    let last = format!("its {role}, node {node}, is unreachable: {failure}");
                     let partition = self.partitions.get_mut(place).expect("what is wanted is assigned");
                     partition.failed(now, last);
                 }

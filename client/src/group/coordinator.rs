@@ -86,7 +86,7 @@ impl Coordinator {
                 self.last = None;
                 return Some(target);
             }
-            self.last = Some(format!("node {node} is unreachable: {}", cluster.last_failure()));
+            self.last = Some(format!("node {node} is unreachable: {}", cluster.failure_of(target)));
         }
         self.ask(now, cluster);
         None

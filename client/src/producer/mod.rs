@@ -266,7 +266,7 @@ impl Producer {
         while let Some(&(at, slot)) = self.timers.first()
             && at <= now.monotonic
         {
-            let gone = self.partitions[slot].wake(now, &self.config, &mut self.results);
+            let gone = self.partitions[slot].wake(now, &self.config, &self.cluster, &mut self.results);
             gone.into_iter().for_each(|identity| self.identity.give_up(identity));
             self.note(now, slot);
         }

@@ -23,7 +23,7 @@ use super::{
     results::{Accepted, Finished, Results, Written},
 };
 use crate::{
-    cluster::CallId,
+    cluster::{CallId, Cluster},
     connection::SendError as CallSendError,
     io::{Monotonic, Now},
 };
@@ -250,7 +250,13 @@ impl Partition {
     }
 
     /// Handles the linger and delivery timeouts. Returns the producer id and epoch if they must be replaced.
-    pub(super) fn wake(&mut self, now: Now, config: &ProducerConfig, results: &mut Results) -> Option<Identity> {
+    pub(super) fn wake(
+        &mut self,
+        now: Now,
+        config: &ProducerConfig,
+        cluster: &Cluster,
+        results: &mut Results,
+    ) -> Option<Identity> {
         if let Some(open) = &mut self.open
             && open.created + config.linger <= now.monotonic
         {
@@ -259,14 +265,18 @@ impl Partition {
         let is_late = |created: Monotonic| created + config.delivery_timeout <= now.monotonic;
         while self.queue.front().is_some_and(|batch| batch.call.is_none() && is_late(batch.created)) {
             let batch = &self.queue[0];
-            let last = if batch.last_error.is_empty() { NEVER_SENT } else { &batch.last_error }.to_owned();
+            let last = if batch.last_error.is_empty() { self.why_unsent(cluster) } else { batch.last_error.clone() };
             self.fail(0, FailureReason::TimedOut { last }, results);
         }
         if self.queue.is_empty() && self.open.as_ref().is_some_and(|open| is_late(open.created)) {
             self.seal();
-            self.fail(0, FailureReason::TimedOut { last: NEVER_SENT.to_owned() }, results);
+            self.fail(0, FailureReason::TimedOut { last: self.why_unsent(cluster) }, results);
         }
         self.drop_identity_if_unused()
+    }
+
+    fn why_unsent(&self, cluster: &Cluster) -> String {
+        cluster.unreachable_leader(&self.topic, self.index).unwrap_or_else(|| NEVER_SENT.to_owned())
     }
 
     /// When `wake` has something to do.
