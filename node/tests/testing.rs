@@ -1,12 +1,6 @@
 //! Tests `kauri::testing::Cluster` in the way that an application's tests use it.
 
-use std::{
-    fs,
-    io::ErrorKind,
-    net::{TcpListener, TcpStream},
-    process::Command,
-    time::Duration,
-};
+use std::{io::ErrorKind, net::TcpStream, process::Command, time::Duration};
 
 use kauri::testing::{Cluster, Error};
 use kauri_client::{Client, connect};
@@ -83,8 +77,10 @@ async fn a_killed_leader_is_replaced_and_returns_with_its_records() {
 
     cluster.kill(leader);
     assert_eq!(TcpStream::connect(&address).unwrap_err().kind(), ErrorKind::ConnectionRefused);
-    let stranger = tokio::net::TcpSocket::new_v4().unwrap().bind(address.parse().unwrap());
-    assert_eq!(stranger.unwrap_err().kind(), ErrorKind::AddrInUse, "the port stays reserved");
+    if cfg!(target_os = "linux") {
+        let stranger = tokio::net::TcpSocket::new_v4().unwrap().bind(address.parse().unwrap());
+        assert_eq!(stranger.unwrap_err().kind(), ErrorKind::AddrInUse, "the port stays reserved");
+    }
     assert_ne!(cluster.leader(TOPIC, 0).await.unwrap(), leader);
     send(&cluster.bootstrap(), "after").await;
 
@@ -150,6 +146,7 @@ async fn a_node_that_is_cut_off_responds_to_clients_and_catches_up_when_it_is_he
     assert_eq!(values(&address).await, ["before", "during", "after"]);
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_dropped_cluster_leaves_nothing_whatever_state_its_nodes_are_in() {
     let _alone = PROCESS.write().await;
@@ -166,7 +163,7 @@ async fn a_dropped_cluster_leaves_nothing_whatever_state_its_nodes_are_in() {
     assert_eq!(node_threads(), 0);
     assert!(!directory.exists());
     for address in bootstrap.split(',') {
-        TcpListener::bind(address).unwrap();
+        std::net::TcpListener::bind(address).unwrap();
     }
 
     assert!(timeout(Duration::ZERO, Cluster::start(7)).await.is_err());
@@ -174,10 +171,11 @@ async fn a_dropped_cluster_leaves_nothing_whatever_state_its_nodes_are_in() {
 }
 
 /// Counts node threads, except those flagged PF_EXITING: Linux briefly lists a thread even after it is joined.
+#[cfg(target_os = "linux")]
 fn node_threads() -> usize {
     const EXITING: u64 = 4;
-    let tasks = fs::read_dir("/proc/self/task").expect("the system lists threads").flatten();
-    let states = tasks.filter_map(|task| fs::read_to_string(task.path().join("stat")).ok());
+    let tasks = std::fs::read_dir("/proc/self/task").expect("the system lists threads").flatten();
+    let states = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
     let flags = |state: &str| state.rsplit_once(')')?.1.split_whitespace().nth(6)?.parse::<u64>().ok();
     states.filter(|state| state.contains("(node-") && flags(state).is_some_and(|flags| flags & EXITING == 0)).count()
 }
