@@ -1,5 +1,7 @@
 //! The output and exit codes of the `kauri` process.
 
+mod command_line;
+
 use std::{
     fs,
     io::{BufRead, BufReader, Read, Write},
@@ -194,7 +196,10 @@ fn topics_records_and_benchmarks_from_the_command_line() {
     assert_eq!(sentence, expected);
     assert_eq!(kauri("", &["topic", "list"]), "orders  3 partitions\n");
     let described = kauri("", &["topic", "describe", "orders"]);
-    assert!(described.contains("  retention.ms = 86400000\n") && described.contains("  partition 2  "), "{described}");
+    assert!(
+        described.contains("  retention.ms = 86400000 (1 d)\n") && described.contains("  partition 2  "),
+        "{described}"
+    );
 
     let sentence = fails_with("v\n", &["produce", "orders", "--partition", "99", "--bootstrap", bootstrap], 1);
     assert_eq!(sentence, "kauri: --partition 99: topic orders has only the partitions 0 to 2");
@@ -387,7 +392,7 @@ fn errors_name_the_responsible_flag() {
     let taken = taken.local_addr().unwrap();
     let root = tempfile::tempdir().unwrap();
     let path = |name: &str| root.path().join(name).to_str().unwrap().to_owned();
-    let in_use = format!("cannot listen on {taken}: Address already in use (os error 98)");
+    let in_use = format!("cannot listen on {taken}: {}", TcpListener::bind(taken).unwrap_err());
 
     let port = taken.port().to_string();
     assert_eq!(fails(&["dev", "--ephemeral", "--nodes", "1", "--port", &port], 1), format!("kauri: --port: {in_use}"));
@@ -405,9 +410,10 @@ fn errors_name_the_responsible_flag() {
         with(&["--data-dir", &path("file"), "--check-config"], 2),
         format!("kauri: --data-dir: {} is not a directory", path("file"))
     );
+    let uncreatable = if cfg!(target_os = "linux") { "/proc/kauri" } else { "/System/kauri" };
     assert_eq!(
-        with(&["--data-dir", "/proc/kauri"], 1),
-        "kauri: --data-dir: /proc/kauri cannot be used: No such file or directory (os error 2)"
+        with(&["--data-dir", uncreatable], 1),
+        format!("kauri: --data-dir: {uncreatable} cannot be used: {}", fs::create_dir(uncreatable).unwrap_err())
     );
     assert_eq!(
         with(&["--config", &path("none.toml")], 2),

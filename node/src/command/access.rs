@@ -21,6 +21,7 @@ use kauri_client::{
     security::{AccessError, ClientCertificate, Hash, Login, Secret, Tls, TokenSource},
 };
 use kauri_core::config::Endpoint;
+use serde_json::Value;
 
 use super::failure::Failure;
 use crate::{
@@ -52,7 +53,7 @@ pub(crate) enum AccessFlagError {
     NoKey,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Mechanism {
     #[value(name = "scram-sha-256")]
     ScramSha256,
@@ -61,7 +62,7 @@ enum Mechanism {
     Plain,
 }
 
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub(super) struct Access {
     /// Use TLS; every credential below implies it
     #[arg(long, help_heading = HEADING)]
@@ -127,6 +128,50 @@ impl Access {
         };
         credentials.tls.iter().try_for_each(Tls::check).map_err(AccessFlagError::Tls)?;
         Ok(credentials)
+    }
+
+    /// These flags if any is given, and else the profile's. Its certificate authorities stay unless a flag excludes them.
+    pub(super) fn over(&self, profile: Self) -> Self {
+        if *self == Self::default() {
+            return profile;
+        }
+        let ca = profile.ca.filter(|_| self.cluster_key.is_none() && !self.plaintext);
+        Self { ca: self.ca.clone().or(ca), ..self.clone() }
+    }
+
+    /// Also names the cluster key that would be found.
+    pub(super) fn with_found_key(self) -> Self {
+        Self { cluster_key: self.key_path(), ..self }
+    }
+
+    /// The flags that are given, as the keys and values of a profile.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&'static str, Value)> + use<> {
+        let Self {
+            tls,
+            ca,
+            certificate,
+            certificate_key,
+            user,
+            password_file,
+            mechanism,
+            token_file,
+            cluster_key,
+            plaintext,
+        } = self;
+        let file = |path: &Option<PathBuf>| path.as_ref().map(|path| Value::from(path.to_string_lossy()));
+        let entries = [
+            ("tls", tls.then_some(true.into())),
+            ("ca", file(ca)),
+            ("certificate", file(certificate)),
+            ("certificate_key", file(certificate_key)),
+            ("user", user.as_deref().map(Value::from)),
+            ("password_file", file(password_file)),
+            ("mechanism", mechanism.and_then(|it| it.to_possible_value()).map(|it| it.get_name().into())),
+            ("token_file", file(token_file)),
+            ("cluster_key", file(cluster_key)),
+            ("plaintext", plaintext.then_some(true.into())),
+        ];
+        entries.into_iter().filter_map(|(key, value)| Some((key, value?)))
     }
 
     pub(super) fn admin_password(&self) -> Result<Secret, Failure> {
@@ -214,6 +259,7 @@ fn client_error(failure: &Failure) -> Option<Error> {
         Failure::Cluster(error)
         | Failure::Topic { error, .. }
         | Failure::Group { error, .. }
+        | Failure::NotCommitted { error, .. }
         | Failure::Transaction { error, .. }
         | Failure::Administration { error, .. } => error.clone(),
         Failure::NoEnd { error, .. } => error.clone().into(),

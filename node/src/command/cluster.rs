@@ -19,6 +19,8 @@ use tokio::{runtime::Builder, task::JoinSet};
 use super::{
     access::{Access, Credentials},
     failure::Failure,
+    profile::{Choice, Origin, Profile},
+    time,
 };
 
 /// How long a listing command waits for each node's response.
@@ -27,46 +29,47 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const HANG_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const DEFAULT_BOOTSTRAP: (&str, u16) = ("127.0.0.1", 9092);
 
+/// What has named the cluster of this process's one command.
+static ORIGIN: OnceLock<Origin> = OnceLock::new();
+
 /// The flags that all client commands have.
 #[derive(Clone, Debug, Args)]
 pub(super) struct Cluster {
-    /// Addresses of the cluster; one reachable node is enough [default: 127.0.0.1:9092, or the local node if its
-    /// cluster key is found]
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
-    bootstrap: Vec<Endpoint>,
-    /// How long to try before giving up
-    #[arg(long, value_name = "SECONDS", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
-    timeout: u32,
+    /// How long to try before giving up, such as 500ms or 2m
+    #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = time::seconds)]
+    timeout: Duration,
     #[command(flatten)]
-    pub(super) access: Access,
+    choice: Choice,
     #[arg(skip)]
     config: Arc<OnceLock<ClusterConfig>>,
 }
 
 impl Cluster {
-    /// The client configuration. The first call reads the credential files, and caches the result.
+    /// The client configuration. The first call reads the profile and the credential files, and caches the result.
     fn config(&self) -> Result<ClusterConfig, Failure> {
         if let Some(config) = self.config.get() {
             return Ok(config.clone());
         }
-        let Credentials { tls, login, node } = self.access.load()?;
-        let endpoints = if self.bootstrap.is_empty() { node.as_slice() } else { &self.bootstrap };
-        let mut bootstrap: Vec<_> = endpoints.iter().map(|endpoint| (endpoint.host.clone(), endpoint.port)).collect();
-        if bootstrap.is_empty() {
-            bootstrap.push((DEFAULT_BOOTSTRAP.0.to_owned(), DEFAULT_BOOTSTRAP.1));
-        }
+        let (Profile { bootstrap, access }, origin) = self.choice.resolve()?;
+        ORIGIN.get_or_init(|| origin);
+        let Credentials { tls, login, node } = access.load()?;
+        let bootstrap = or_local(&bootstrap, node).into_iter().map(|endpoint| (endpoint.host, endpoint.port)).collect();
         let hang_up_timeout = Some(HANG_UP_TIMEOUT);
         let config = ClusterConfig { tls, login, hang_up_timeout, ..ClusterConfig::new(bootstrap, "kauri") };
         Ok(self.config.get_or_init(|| config).clone())
     }
 
+    pub(super) fn access(&self) -> Result<Access, Failure> {
+        Ok(self.choice.resolve()?.0.access)
+    }
+
     pub(super) fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout.into())
+        self.timeout
     }
 
     /// The same cluster with at most this timeout.
     pub(super) fn within(&self, timeout: Duration) -> Self {
-        Self { timeout: self.timeout.min(timeout.as_secs().try_into().unwrap_or(u32::MAX)), ..self.clone() }
+        Self { timeout: self.timeout.min(timeout), ..self.clone() }
     }
 
     /// A client builder. Commands connect lazily, to wait for a starting cluster and name the failed operation in
@@ -143,6 +146,17 @@ impl Cluster {
             error => Failure::Topic { action: "found", topic: name.to_owned(), error },
         })
     }
+}
+
+/// The flag, variable or profile that has named the cluster, for error messages.
+pub(super) fn origin() -> &'static Origin {
+    ORIGIN.get().unwrap_or(&Origin::Default)
+}
+
+/// The addresses that were named, or else that of the local node, or else the default.
+pub(super) fn or_local(named: &[Endpoint], node: Option<Endpoint>) -> Vec<Endpoint> {
+    let default = || Endpoint { host: DEFAULT_BOOTSTRAP.0.to_owned(), port: DEFAULT_BOOTSTRAP.1 };
+    if named.is_empty() { vec![node.unwrap_or_else(default)] } else { named.to_vec() }
 }
 
 /// Wraps an operation's error in a [`Failure`]. `what` describes the operation that failed.

@@ -1,6 +1,6 @@
 //! How a command fails: a sentence and an exit code.
 
-use std::{collections::BTreeSet, io, path::PathBuf, process::ExitCode};
+use std::{collections::BTreeSet, io, path::PathBuf, process::ExitCode, time::Duration};
 
 use kauri_client::{
     Error,
@@ -10,7 +10,10 @@ use kauri_client::{
 };
 use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
 
-use super::{access::AccessFlagError, acl::RulesError, lines::LineError, moves::list};
+use super::{
+    access::AccessFlagError, acl::RulesError, cluster::origin, lines::LineError, moves::list, profile::ProfileError,
+    time::exact,
+};
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
     identity_file::IdentityError,
@@ -65,7 +68,7 @@ pub(crate) enum Failure {
     NotStopped { seconds: u64 },
     #[error("a second signal aborted the shutdown; nothing that was acknowledged is lost")]
     SecondSignal,
-    #[error("--bootstrap: {}", reason(.0))]
+    #[error("{}: {}", origin(), reason(.0))]
     Cluster(Error),
     #[error("topic {topic} could not be {action}: {}", reason(.error))]
     Topic { action: &'static str, topic: String, error: Error },
@@ -73,6 +76,8 @@ pub(crate) enum Failure {
     Administration { what: String, error: Error },
     #[error("{0}")]
     AccessFlags(#[from] AccessFlagError),
+    #[error("{0}")]
+    Profile(#[from] ProfileError),
     #[error("{0}")]
     Rules(#[from] RulesError),
     #[error("nothing was removed: there are no such rules; `kauri acl list` shows those that exist")]
@@ -133,14 +138,17 @@ pub(crate) enum Failure {
     #[error("{0}")]
     NotRead(PartitionError),
     #[error(
-        "offset {offset} is not in partition {partition} of topic {topic}; give --offset a number from {first} to {end}"
+        "offset {offset} is not in partition {partition} of topic {topic}; give {flag} a number from {first} to {end}"
     )]
-    NoOffset { topic: String, partition: i32, offset: i64, first: i64, end: i64 },
+    NoOffset { topic: String, partition: i32, offset: i64, flag: &'static str, first: i64, end: i64 },
     #[error(
-        "partition {partition} of topic {topic} could not be read for {seconds} s: {last}; see whether its brokers are up, \
-         or give them longer with --timeout"
+        "partition {partition} of topic {topic} could not be read for {}: {last}; see whether its brokers are up, \
+         or give them longer with --timeout",
+        exact(*.timeout)
     )]
-    NotReadInTime { topic: String, partition: i32, seconds: u64, last: String },
+    NotReadInTime { topic: String, partition: i32, timeout: Duration, last: String },
+    #[error("group {group} may get the last records again, because they were not committed: {}", reason(.error))]
+    NotCommitted { group: String, error: Error },
     #[error(transparent)]
     Client(#[from] Error),
     #[error("{0} records were not written")]
@@ -211,6 +219,7 @@ impl Failure {
             | Self::SetAndReset(_)
             | Self::ReplacedWithItself(_)
             | Self::AccessFlags(_)
+            | Self::Profile(_)
             | Self::Rules(_)
             | Self::NotOneUser(_)
             | Self::AdminIsBuiltIn
@@ -275,6 +284,7 @@ impl Failure {
             | Self::NotRead(_)
             | Self::NoOffset { .. }
             | Self::NotReadInTime { .. }
+            | Self::NotCommitted { .. }
             | Self::Client(_)
             | Self::BenchFailures(_)
             | Self::File { .. }

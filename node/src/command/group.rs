@@ -17,6 +17,7 @@ use super::{
     failure::Failure,
     one_line, say,
     table::columns,
+    time,
 };
 
 /// Shows consumer groups, sets their offsets, and deletes them
@@ -72,7 +73,7 @@ struct Describe {
                   Without --yes nothing is changed.\n\n\
                   Examples:\n  \
                   kauri group reset-offsets billing --topic orders --to earliest --dry-run\n  \
-                  kauri group reset-offsets billing --topic orders --to-time 1767225600000 --yes\n  \
+                  kauri group reset-offsets billing --topic orders --to-time 2026-01-31T09:00:00Z --yes\n  \
                   kauri group reset-offsets billing --topic orders --partition 3 --to-offset 1200 --yes\n\n\
                   Exits with 0 if it was done, or after --dry-run; with 1 if it failed; with 3 if\n\
                   --yes was not given."
@@ -88,8 +89,9 @@ struct ResetOffsets {
     /// The oldest record that is kept, or the end
     #[arg(long, value_name = "PLACE", group = "where")]
     to: Option<Place>,
-    /// The first record at or after this time, in milliseconds since 1970
-    #[arg(long, value_name = "MILLISECONDS", group = "where", value_parser = clap::value_parser!(i64).range(0..))]
+    /// The first record at or after this time: 2026-01-31T09:00:00Z, a local time, how long ago (15m, 2d), or
+    /// milliseconds since 1970
+    #[arg(long, value_name = "TIME", group = "where", value_parser = time::instant)]
     to_time: Option<i64>,
     /// This offset, clamped to the offsets that each partition has
     #[arg(long, value_name = "OFFSET", group = "where", value_parser = clap::value_parser!(i64).range(0..))]

@@ -24,6 +24,7 @@ mod maintenance;
 mod moves;
 mod node;
 mod produce;
+mod profile;
 mod quota;
 mod reassign;
 mod recover;
@@ -31,6 +32,7 @@ mod running;
 mod server;
 mod status;
 mod table;
+mod time;
 mod topic;
 mod transaction;
 mod upgrade;
@@ -68,6 +70,7 @@ struct CommandLine {
 enum Command {
     Dev(dev::Dev),
     Server(server::Server),
+    Profile(profile::ProfileCommand),
     Topic(topic::Topic),
     Group(group::Group),
     Transaction(transaction::Transaction),
@@ -96,6 +99,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
     let result = match line.command {
         Command::Dev(dev) => dev.run(new_core).map_err(running::restart_if_asked),
         Command::Server(server) => server.run(new_core).map_err(running::restart_if_asked),
+        Command::Profile(profile) => profile.run(),
         Command::Topic(topic) => topic.run(),
         Command::Group(group) => group.run(),
         Command::Transaction(transaction) => transaction.run(),

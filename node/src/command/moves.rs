@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::table::table;
+pub(super) use super::time::span;
 
 /// The polling interval of commands that watch progress.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -264,14 +265,6 @@ fn size(bytes: u64) -> String {
             format!("{}.{} {unit}", tenths / 10, tenths % 10)
         },
     )
-}
-
-pub(super) fn span(time: Duration) -> String {
-    match time.as_secs() {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
 }
 
 pub(super) fn joined(nodes: &[i32]) -> String {

@@ -273,7 +273,7 @@ async fn watch_removal(admin: &Admin, nodes: &[i32]) -> Result<(), Failure> {
         progress.show(&moves_of(balance, nodes).moves, idle);
         sleep(WATCH_INTERVAL).await;
     }
-    let took = moves::span(progress.elapsed());
+    let took = super::time::span(progress.elapsed());
     drop(progress);
     note(&format!("{}: removed after {took}", named(nodes)));
     Ok(())

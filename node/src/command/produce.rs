@@ -19,6 +19,7 @@ use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
     lines::{Line, name_and_value},
+    time,
 };
 
 /// The maximum number of records that await their results.
@@ -69,23 +70,19 @@ pub(super) struct Sending {
     /// none, gzip, snappy, lz4 or zstd
     #[arg(long, value_name = "NAME", default_value = "none", value_parser = compression)]
     compression: Compression,
-    /// How long a batch waits for more records
-    #[arg(long, value_name = "MILLISECONDS", default_value_t = linger_ms())]
-    linger_ms: u64,
+    /// How long a batch waits for more records; a plain number is milliseconds
+    #[arg(long, visible_alias = "linger-ms", value_name = "DURATION", value_parser = time::milliseconds,
+          default_value = time::exact(ProducerConfig::default().linger))]
+    linger: Duration,
     /// How large a batch gets, before compression. A record above 1 MiB needs a batch that holds it, here and in the
     /// topic's max.message.bytes
     #[arg(long, value_name = "BYTES", default_value_t = ProducerConfig::default().batch_bytes)]
     batch_bytes: usize,
 }
 
-/// The SDK's default linger time.
-fn linger_ms() -> u64 {
-    u64::try_from(ProducerConfig::default().linger.as_millis()).expect("a few milliseconds")
-}
-
 impl Sending {
     pub(super) fn connect(&self, cluster: &Cluster) -> Result<Client, Failure> {
-        let builder = cluster.builder()?.compression(self.compression).linger(Duration::from_millis(self.linger_ms));
+        let builder = cluster.builder()?.compression(self.compression).linger(self.linger);
         let builder = builder.delivery_timeout(cluster.timeout()).producer_config(|config| {
             (config.acks, config.batch_bytes) = (self.acks, self.batch_bytes);
             config.request_bytes = config.request_bytes.max(self.batch_bytes);

@@ -25,7 +25,7 @@ use crate::driver::{Core, Node, NodeEnd, NodeSetup, NodeState, allow_many_files,
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A signal that follows another within this time is the same request.
-const SAME_REQUEST: Duration = Duration::from_secs(1);
+pub(super) const SAME_REQUEST: Duration = Duration::from_secs(1);
 /// How long to wait for the threads of stopped nodes. A thread may hang in disk I/O.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -236,17 +236,17 @@ async fn next_event(signals: &mut Signals, ends: &mut JoinSet<(NodeId, NodeEnd)>
 }
 
 /// Ctrl-C and SIGTERM.
-struct Signals {
+pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Signals {
-    fn new() -> io::Result<Self> {
+    pub(super) fn new() -> io::Result<Self> {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
-    async fn next(&mut self) {
+    pub(super) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

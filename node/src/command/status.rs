@@ -49,14 +49,13 @@ enum Action {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri cluster status --bootstrap one.example.com:9092\n  \
-                        kauri cluster status --watch 5\n  \
+                        kauri cluster status --watch 5s\n  \
                         kauri cluster status --json\n\n\
                         Exits with 0 whatever it shows; `kauri doctor` exits with 1 if something cannot be written.")]
 struct Show {
-    /// Refresh at this interval in seconds, until Ctrl-C
-    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
-        value_parser = clap::value_parser!(u32).range(1..))]
-    watch: Option<u32>,
+    /// Refresh at this interval, until Ctrl-C
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "2s", value_parser = super::time::seconds)]
+    watch: Option<Duration>,
     /// Print a JSON object, with --watch one per line
     #[arg(long)]
     json: bool,
@@ -92,8 +91,8 @@ impl Show {
                 say_bytes(CLEAR.as_bytes())?;
             }
             say(&text)?;
-            let Some(seconds) = self.watch else { return Ok(()) };
-            tokio::time::sleep(Duration::from_secs(seconds.into())).await;
+            let Some(interval) = self.watch else { return Ok(()) };
+            tokio::time::sleep(interval).await;
         }
     }
 }

@@ -16,7 +16,7 @@ use super::{
     lines::name_and_value,
     moves::{count, joined},
     reassign::Reassign,
-    say,
+    say, time,
 };
 use crate::settings::nearest;
 
@@ -53,7 +53,7 @@ enum Action {
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri topic create orders\n  \
-                        kauri topic create orders --partitions 6 --replication-factor 3 --config retention.ms=86400000")]
+                        kauri topic create orders --partitions 6 --replication-factor 3 --config retention.ms=7d")]
 struct Create {
     name: String,
     /// How many partitions [default: what the cluster is configured for]
@@ -62,8 +62,8 @@ struct Create {
     /// How many replicas of each partition [default: what the cluster is configured for]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
-    /// A configuration of the topic; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
+    /// A configuration of the topic; may be repeated. One that ends with .ms also takes a duration, such as 7d
+    #[arg(long, value_name = "NAME=VALUE", value_parser = config)]
     config: Vec<(String, String)>,
     #[command(flatten)]
     cluster: Cluster,
@@ -100,8 +100,8 @@ struct Describe {
                         kauri topic configure orders --reset max.message.bytes")]
 struct Configure {
     name: String,
-    /// A configuration and its new value; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value, required_unless_present = "reset")]
+    /// A configuration and its new value; may be repeated. One that ends with .ms also takes a duration, such as 7d
+    #[arg(long, value_name = "NAME=VALUE", value_parser = config, required_unless_present = "reset")]
     set: Vec<(String, String)>,
     /// A configuration that gets its default again; may be repeated
     #[arg(long, value_name = "NAME")]
@@ -319,10 +319,20 @@ impl Delete {
     }
 }
 
+/// Parses `NAME=VALUE`, and turns a duration into milliseconds. The cluster checks all other values.
+fn config(text: &str) -> Result<(String, String), String> {
+    let (name, value) = name_and_value(text)?;
+    let duration = time::duration(&value).filter(|_| name.ends_with(".ms"));
+    Ok((name, duration.map_or(value, |duration| duration.as_millis().to_string())))
+}
+
 fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reassignments) -> String {
     let mut text = format!("{}  id {}  {}\n", topic.name, topic.id, count(topic.partitions.len(), "partition"));
     for (name, value) in configs {
-        text.push_str(&format!("  {name} = {value}\n"));
+        let millis =
+            value.parse::<i64>().ok().filter(|millis| name.ends_with(".ms") && (1000..i64::MAX).contains(millis));
+        let readable = millis.map(|millis| format!(" ({})", time::exact(Duration::from_millis(millis.unsigned_abs()))));
+        text.push_str(&format!("  {name} = {value}{}\n", readable.unwrap_or_default()));
     }
     for (index, partition) in &topic.partitions {
         let leader = partition.leader.map_or_else(|| "none".to_owned(), |leader| leader.to_string());

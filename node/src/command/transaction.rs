@@ -1,6 +1,6 @@
 //! `kauri transaction`: shows transactions, and aborts one that holds consumers back.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::{Args, Subcommand};
 use kauri_client::{
@@ -16,6 +16,7 @@ use super::{
     failure::Failure,
     one_line, say,
     table::columns,
+    time::{date, exact, span},
 };
 
 /// The states in which a transaction holds the last stable offset of its partitions back.
@@ -175,10 +176,12 @@ fn failure(action: &'static str, id: &str, error: Error) -> Failure {
 
 fn text(found: &TransactionDescription) -> String {
     let TransactionDescription { id, state, producer_id, producer_epoch, timeout, partitions, .. } = found;
-    let age = age_seconds(found).map_or_else(String::new, |age| format!(" for {age} s"));
+    let age = age_seconds(found).zip(found.started).map_or_else(String::new, |(age, started)| {
+        format!(" for {} (since {})", span(Duration::from_secs(age.unsigned_abs())), date(started))
+    });
     let partitions: String = partitions.iter().map(|(topic, index)| format!("  {topic}-{index}\n")).collect();
-    let id = one_line(id);
-    format!("{id}: {state}{age}, timeout {timeout:?}, producer {producer_id}, epoch {producer_epoch}\n{partitions}")
+    let (id, timeout) = (one_line(id), exact(*timeout));
+    format!("{id}: {state}{age}, timeout {timeout}, producer {producer_id}, epoch {producer_epoch}\n{partitions}")
 }
 
 fn object(found: &TransactionDescription) -> Value {

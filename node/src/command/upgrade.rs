@@ -13,10 +13,11 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    moves::{note, span},
+    moves::note,
     node::{describe, named},
     say,
     table::table,
+    time::span,
 };
 
 /// Shows the progress of an upgrade, and finalizes it

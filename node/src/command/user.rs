@@ -142,7 +142,7 @@ impl Add {
 impl Password {
     async fn run(self) -> Result<(), Failure> {
         if bare(&self.name) == ADMIN && self.new_password_file.is_none() {
-            return print(&self.cluster.access.admin_password()?);
+            return print(&self.cluster.access()?.admin_password()?);
         }
         let (name, admin) = (changeable(&self.name)?, self.cluster.admin()?);
         if !users(&admin).await?.contains_key(name) {

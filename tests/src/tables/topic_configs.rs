@@ -8,7 +8,7 @@ const HEAD: &str = "# Configurations of a topic
 
 Kauri accepts the names and values that Kafka 4.4 accepts without remote storage, and describes a value in the same spelling as Kafka. What is not set has Kafka's default.
 
-    kauri topic configure orders --set retention.ms=3600000
+    kauri topic configure orders --set retention.ms=1h
 
 **in force** means that Kauri does what Kafka's documentation says. **kept** means that it is stored and shown, so that tools which set it work, and changes nothing but what its sentence says.
 

@@ -1,6 +1,6 @@
 //! `kauri bench consume`: reads records as fast as they come.
 
-use std::time::Duration;
+use std::{slice, time::Duration};
 
 use clap::Args;
 use tokio::time::Instant;
@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use super::Run;
 use crate::command::{
     cluster::Cluster,
-    consume::{Ends, Reading, subscribe},
+    consume::{Reading, places, ranges},
     failure::Failure,
+    time,
 };
 
 /// Measures how fast records are read
@@ -26,9 +27,9 @@ pub(super) struct Consume {
     /// Read at most this many records
     #[arg(long, value_name = "N")]
     records: Option<u64>,
-    /// Stop after this time
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: Option<u64>,
+    /// Stop after this time, such as 30s or 5m
+    #[arg(long, visible_alias = "seconds", value_name = "DURATION", value_parser = time::seconds)]
+    duration: Option<Duration>,
     /// Print the result as a JSON object
     #[arg(long)]
     json: bool,
@@ -38,13 +39,13 @@ pub(super) struct Consume {
 
 impl Consume {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let assigned = self.cluster.partitions(&self.topic, &[]).await?;
-        let ends = Ends::find(&self.cluster, &self.topic, &assigned).await?;
-        let records = subscribe(&self.cluster, &self.topic, &assigned)?.read_uncommitted().await?;
-        let (ends, timeout) = (Some(ends), self.cluster.timeout());
-        let mut reading = Reading { records, topic: &self.topic, partitions: &assigned, ends, timeout };
+        let places = places(&self.cluster, slice::from_ref(&self.topic), &[]).await?;
+        let client = self.cluster.builder()?.create_topics(false).connect_lazy()?;
+        let ranges = ranges(&self.cluster, &places).await?;
+        let mut reading = Reading::new(client.subscribe(&self.topic).read_uncommitted().await?, None, &self.cluster)?;
+        reading.stop_at(&ranges);
         let run = Run::start();
-        let deadline = self.seconds.map(|seconds| run.start + Duration::from_secs(seconds));
+        let deadline = self.duration.map(|duration| run.start + duration);
         loop {
             let asked = Instant::now();
             if deadline.is_some_and(|deadline| asked >= deadline)
@@ -52,7 +53,7 @@ impl Consume {
             {
                 break;
             }
-            let Some(batch) = reading.next_batch().await? else { break };
+            let Some(batch) = reading.next_batch(u64::MAX).await? else { break };
             let waited = asked.elapsed();
             let (mut records, mut bytes) = (0, 0);
             for record in batch {

@@ -23,7 +23,7 @@ use super::{cluster::block_on, failure::Failure, say};
 /// Measures how fast records are written and read
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
-                        kauri bench produce --size 100 --seconds 30\n  \
+                        kauri bench produce --size 100 --duration 30s\n  \
                         kauri bench consume --json")]
 pub(super) struct Bench {
     #[command(subcommand)]

@@ -22,8 +22,8 @@ const RANDOM_BYTES: usize = 1 << 20;
                         acknowledgement, waiting for its batch included. With --rate it starts when the record is due.\n\n\
                         Examples:\n  \
                         kauri bench produce\n  \
-                        kauri bench produce --size 100 --partitions 6 --seconds 30 --json\n  \
-                        kauri bench produce --rate 1000 --linger-ms 0"
+                        kauri bench produce --size 100 --partitions 6 --duration 30s --json\n  \
+                        kauri bench produce --rate 1000 --linger 0"
 )]
 pub(super) struct Produce {
     /// The topic; it is created if it does not exist
@@ -35,11 +35,11 @@ pub(super) struct Produce {
     /// Replicas of the topic if it is created [default: what the cluster is configured for]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i16).range(1..))]
     replication_factor: Option<i16>,
-    /// How long to write
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: u64,
+    /// How long to write, such as 30s or 5m
+    #[arg(long, visible_alias = "seconds", value_name = "DURATION", default_value = "10s", value_parser = crate::command::time::seconds)]
+    duration: Duration,
     /// Write this many records instead
-    #[arg(long, value_name = "N", conflicts_with = "seconds")]
+    #[arg(long, value_name = "N", conflicts_with = "duration")]
     records: Option<u64>,
     /// How large each record's value is
     #[arg(long, value_name = "BYTES", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(..=1_000_000))]
@@ -66,7 +66,7 @@ impl Produce {
         let turn = (self.sending.batch_bytes() / size.max(1)).max(1) as u64;
         let run = Run::start();
         let collectors: Vec<Collector> = (0..partitions).map(|_| Collector::start(&run, self.size)).collect();
-        let deadline = run.start + Duration::from_secs(self.seconds);
+        let deadline = run.start + self.duration;
         let mut number = 0;
         loop {
             let due = self.rate.map(|rate| run.start + Duration::from_secs_f64(number as f64 / f64::from(rate)));

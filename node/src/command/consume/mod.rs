@@ -1,50 +1,81 @@
 //! `kauri consume`: prints records as lines.
+//!
+//! Invariant: with `--group`, a record is committed only after it was written to standard output.
 
-use std::{collections::BTreeMap, time::Duration};
+mod format;
+mod reading;
 
-use clap::Args;
+use std::{future::pending, pin::pin, process, time::Duration};
+
+use clap::{ArgGroup, Args};
 use kauri_client::{
-    Error, Record, Start, Subscribe, Subscription,
+    Record, Start,
     consumer::{ConsumeError, PartitionError},
+    group::Assignor,
     offsets::OffsetAt,
 };
-use tokio::time::{Instant, sleep_until};
+use tokio::{sync::oneshot, time::Instant};
 
+pub(super) use self::reading::{Reading, ranges};
+use self::{
+    format::Format,
+    reading::{Place, not_read},
+};
 use super::{
     cluster::{Cluster, block_on},
     failure::Failure,
-    lines::{Line, Place},
-    say_bytes,
+    lines::{self, Line},
+    running::{SAME_REQUEST, Signals},
+    say_bytes, time,
 };
 
-/// How often `--exit` checks for the end. It must poll, because empty partitions deliver no records.
-const END_CHECK: Duration = Duration::from_millis(20);
-/// How often a consumer without `--exit` checks whether all its partitions are failing.
-const STALL_CHECK: Duration = Duration::from_millis(250);
+/// How often a group commits. After `kill -9`, the records of this long are printed again.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a broker holds a fetch with `--last`. Each of its seeks waits for the fetch that is in flight.
+const SEEKING_WAIT_MAX: Duration = Duration::from_millis(50);
 
-/// Records that are taken and printed at a time.
-const BATCH_RECORDS_MAX: usize = 1000;
-
-/// Prints the records of a topic
+/// Prints the records of topics
 #[derive(Debug, Args)]
-#[command(after_help = "Each record is printed as its key (if any), its value and its headers, separated\n\
-                        by tabs. With --json each line is an object that `kauri produce --json` can read.\n\n\
-                        Examples:\n  \
-                        kauri consume greetings --exit\n  \
-                        kauri consume orders --partition 0 --offset 42 --count 10 --json\n  \
-                        kauri consume orders --offset @1700000000000")]
+#[command(
+    group = ArgGroup::new("start"),
+    after_help = "Each record is printed as its key (if any), its value and its headers, separated\n\
+                  by tabs. With --json each line is an object that `kauri produce --json` can read.\n\n\
+                  --format takes the fields of kcat, and %d. It adds no line break of its own:\n  \
+                  %s value      %S its length, -1 if null    %R its length as 4 bytes, big-endian\n  \
+                  %k key        %K its length, -1 if null    %h headers as NAME=VALUE,...\n  \
+                  %t topic      %p partition                 %o offset\n  \
+                  %d time       %T milliseconds since 1970   %% \\n \\r \\t \\\\ \\xNN\n\n\
+                  Examples:\n  \
+                  kauri consume greetings --exit\n  \
+                  kauri consume orders payments --last 10 --format '%d %t/%p@%o %k: %s\\n'\n  \
+                  kauri consume orders --group export --exit --json >> orders.jsonl\n  \
+                  kauri consume orders --since 15m\n  \
+                  kauri consume orders --partition 0 --offset 42 --count 10"
+)]
 pub(super) struct Consume {
-    topic: String,
-    /// Read only this partition; may be repeated
+    #[arg(required = true)]
+    topics: Vec<String>,
+    /// Read only this partition of each topic; may be repeated
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Vec<i32>,
-    /// Where to start: earliest, latest, an offset, or @ and a time in milliseconds since 1970
-    #[arg(long, value_name = "OFFSET", default_value = "earliest", value_parser = start)]
-    offset: Start,
+    /// Join this consumer group, and commit what was printed. --offset and --since then apply only to partitions
+    /// without a committed offset
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["partition", "last"],
+          value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    group: Option<String>,
+    /// Where to start: earliest, latest or an offset [default: earliest]
+    #[arg(long, value_name = "OFFSET", group = "start", value_parser = start, allow_negative_numbers = true)]
+    offset: Option<Start>,
+    /// Start at this time: 2026-01-31T09:00:00Z, a local time, how long ago (15m, 2d), or milliseconds since 1970
+    #[arg(long, value_name = "TIME", group = "start", value_parser = time::instant)]
+    since: Option<i64>,
+    /// Start with the newest N records of all partitions together, in the order of their timestamps
+    #[arg(long, value_name = "N", group = "start")]
+    last: Option<usize>,
     /// Stop after this many records
     #[arg(long, value_name = "N")]
     count: Option<u64>,
-    /// Stop at the end offsets that the topic has when the command starts
+    /// Stop at the end offsets that the topics have when the command starts
     #[arg(long)]
     exit: bool,
     /// Skip aborted transactions, and wait for open ones; --exit stops before those
@@ -53,6 +84,9 @@ pub(super) struct Consume {
     /// Read from replicas in this rack where there are any
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
+    /// Print each record in this format; see below
+    #[arg(long, value_name = "FORMAT", conflicts_with = "json", value_parser = Format::parse)]
+    format: Option<Format>,
     /// Print JSON objects
     #[arg(long)]
     json: bool,
@@ -66,37 +100,74 @@ impl Consume {
     }
 
     async fn consume(self) -> Result<(), Failure> {
-        let assigned = self.cluster.partitions(&self.topic, &self.partition).await?;
-        let subscribe = subscribe(&self.cluster, &self.topic, &assigned)?.start(self.offset);
-        let subscribe = subscribe.consumer_config(|config| {
+        let places = places(&self.cluster, &self.topics, &self.partition).await?;
+        let mut reading = self.subscribe().await?;
+        match self.print_all(&mut reading, &places).await {
+            Ok(()) => reading.close().await,
+            Err(failure) => {
+                reading.abandon().await;
+                Err(if let Failure::NotRead(error) = failure { self.explain(error).await } else { failure })
+            }
+        }
+    }
+
+    async fn subscribe(&self) -> Result<Reading, Failure> {
+        let client = self.cluster.builder()?.create_topics(false).connect_lazy()?;
+        let start = self.offset.or(self.since.map(Start::Timestamp)).or(self.last.map(|_| Start::Latest));
+        let mut subscribe = client.subscribe(&self.topics[0]).start(start.unwrap_or(Start::Earliest));
+        subscribe = self.topics.iter().fold(subscribe, |subscribe, topic| subscribe.topic(topic));
+        subscribe = subscribe.consumer_config(|config| {
             (config.read_committed, config.rack) = (self.read_committed, self.rack.clone());
+            if self.last.is_some() {
+                config.wait_max = SEEKING_WAIT_MAX;
+            }
         });
-        let records = subscribe.await.map_err(not_read)?;
-        let ends = match (self.exit, self.read_committed) {
-            (true, false) => Some(Ends::find(&self.cluster, &self.topic, &assigned).await?),
-            (true, true) => Some(Ends::stable(&records, &self.topic, &assigned).await?),
-            (false, _) => None,
-        };
-        let timeout = self.cluster.timeout();
-        let mut reading = Reading { records, topic: &self.topic, partitions: &assigned, ends, timeout };
+        if !self.partition.is_empty() {
+            subscribe = subscribe.partitions(self.partition.iter().copied());
+        }
+        if let Some(group) = &self.group {
+            // With every assignor, the command can join a group of any other client.
+            let assignors = vec![Assignor::Range, Assignor::RoundRobin, Assignor::CooperativeSticky, Assignor::Sticky];
+            subscribe = subscribe.group(group).commit_interval(COMMIT_INTERVAL);
+            subscribe = subscribe.group_config(|config| config.assignors = assignors);
+        }
+        Reading::new(subscribe.await.map_err(not_read)?, self.group.clone(), &self.cluster)
+    }
+
+    async fn print_all(&self, reading: &mut Reading, places: &[Place]) -> Result<(), Failure> {
         let mut left = self.count.unwrap_or(u64::MAX);
-        let mut text = Vec::new();
+        if self.exit || self.last.is_some() {
+            let mut ranges = ranges(&self.cluster, places).await?;
+            if self.read_committed {
+                reading.keep_stable(&mut ranges).await?;
+            }
+            if let Some(count) = self.last {
+                let mut newest = reading.last(&ranges, count, |record| self.text([record])).await?;
+                newest.truncate(left.try_into().unwrap_or(usize::MAX));
+                left -= newest.len() as u64;
+                say_bytes(&newest.concat())?;
+            }
+            if self.exit {
+                reading.stop_at(&ranges);
+            }
+        }
+        // Without a group there is nothing to commit, so a signal keeps its usual effect.
+        let signal = self.group.is_some().then(first_signal).transpose()?;
+        let mut stopped = pin!(async {
+            match signal {
+                Some(signal) => drop(signal.await),
+                None => pending().await,
+            }
+        });
         while left > 0 {
-            let batch = match reading.next_batch().await {
-                Err(Failure::NotRead(error)) => return Err(self.explain(error).await),
-                batch => batch?,
+            let batch = tokio::select! {
+                biased;
+                () = &mut stopped => None,
+                batch = reading.next_batch(left) => batch?,
             };
             let Some(batch) = batch else { break };
-            for record in batch {
-                let end = reading.ends.as_ref().and_then(|ends| ends.of(record.partition));
-                if left == 0 || end.is_some_and(|end| record.offset >= end) {
-                    continue;
-                }
-                left -= 1;
-                self.print(record, &mut text);
-            }
-            say_bytes(&text)?;
-            text.clear();
+            left -= batch.len() as u64;
+            say_bytes(&self.text(batch))?;
         }
         Ok(())
     }
@@ -105,19 +176,31 @@ impl Consume {
     async fn explain(&self, error: PartitionError) -> Failure {
         let ConsumeError::OutOfRange { offset } = error.error else { return Failure::NotRead(error) };
         let Ok(admin) = self.cluster.admin() else { return Failure::NotRead(error) };
-        let partition = error.partition;
+        let (topic, partition) = (error.topic.to_string(), error.partition);
         let find = async |at| {
-            let found = admin.list_offsets([(self.topic.as_str(), partition, at)]).await.ok()?;
+            let found = admin.list_offsets([(topic.as_str(), partition, at)]).await.ok()?;
             found.into_values().next()?.ok()?.map(|found| found.offset)
         };
-        match (find(OffsetAt::Earliest).await, find(OffsetAt::Latest).await) {
-            (Some(first), Some(end)) => Failure::NoOffset { topic: self.topic.clone(), partition, offset, first, end },
-            _ => Failure::NotRead(error),
+        let (Some(first), Some(end)) = (find(OffsetAt::Earliest).await, find(OffsetAt::Latest).await) else {
+            return Failure::NotRead(error);
+        };
+        let flag = if self.group.is_some() { "`kauri group reset-offsets --to-offset`" } else { "--offset" };
+        Failure::NoOffset { topic, partition, offset, flag, first, end }
+    }
+
+    fn text(&self, records: impl IntoIterator<Item = Record>) -> Vec<u8> {
+        let mut text = Vec::new();
+        for record in records {
+            match &self.format {
+                Some(format) => format.print(&record, &mut text),
+                None => self.print(record, &mut text),
+            }
         }
+        text
     }
 
     fn print(&self, record: Record, text: &mut Vec<u8>) {
-        let place = Place { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
+        let place = lines::Place { partition: record.partition, offset: record.offset, timestamp: record.timestamp };
         let headers = record.headers.iter();
         let line = Line {
             key: record.key,
@@ -131,118 +214,37 @@ impl Consume {
     }
 }
 
-/// Reads these partitions of a topic that exists.
-pub(super) fn subscribe(cluster: &Cluster, topic: &str, partitions: &[i32]) -> Result<Subscribe, Failure> {
-    let client = cluster.builder()?.create_topics(false).connect_lazy()?;
-    Ok(client.subscribe(topic).partitions(partitions.iter().copied()))
-}
-
-fn not_read(error: Error) -> Failure {
-    match error {
-        Error::Partition(error) => Failure::NotRead(error),
-        Error::Admin(_) => Failure::Cluster(error),
-        error => error.into(),
+/// The `named` partitions of each topic, or else all. Fails if a topic or a partition does not exist.
+pub(super) async fn places(cluster: &Cluster, topics: &[String], named: &[i32]) -> Result<Vec<Place>, Failure> {
+    let mut places = Vec::new();
+    for topic in topics {
+        places.extend(cluster.partitions(topic, named).await?.into_iter().map(|partition| (topic.into(), partition)));
     }
+    Ok(places)
 }
 
-/// The end offset of each partition, at which the consumer stops.
-pub(super) struct Ends(BTreeMap<i32, i64>);
-
-impl Ends {
-    /// The current end offsets of the partitions.
-    pub(super) async fn find(cluster: &Cluster, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
-        let wanted = partitions.iter().map(|partition| (topic, *partition, OffsetAt::Latest));
-        let found = cluster.admin()?.list_offsets(wanted).await.map_err(Failure::Cluster)?;
-        let mut ends = BTreeMap::new();
-        for ((_, partition), result) in found {
-            let end = result.map_err(|error| Failure::NoEnd { topic: topic.to_owned(), partition, error })?;
-            ends.insert(partition, end.map_or(0, |found| found.offset));
+/// Reports Ctrl-C or SIGTERM. A second signal ends the process, which may be blocked on a full pipe.
+fn first_signal() -> Result<oneshot::Receiver<()>, Failure> {
+    let mut signals = Signals::new().map_err(Failure::System)?;
+    let (sender, receiver) = oneshot::channel();
+    tokio::spawn(async move {
+        signals.next().await;
+        let _ = sender.send(());
+        let first = Instant::now();
+        while first.elapsed() < SAME_REQUEST {
+            signals.next().await;
         }
-        Ok(Self(ends))
-    }
-
-    /// The last stable offsets of the partitions, which are the end offsets for a read_committed consumer.
-    async fn stable(records: &Subscription, topic: &str, partitions: &[i32]) -> Result<Self, Failure> {
-        let mut ends = BTreeMap::new();
-        for &partition in partitions {
-            let end = records.end_offset(topic, partition).await.map_err(|error| match error {
-                Error::Offset(error) => Failure::NoEnd { topic: topic.to_owned(), partition, error },
-                error => error.into(),
-            });
-            ends.insert(partition, end?);
-        }
-        Ok(Self(ends))
-    }
-
-    fn of(&self, partition: i32) -> Option<i64> {
-        self.0.get(&partition).copied()
-    }
-}
-
-/// Reads partitions of a topic, optionally up to fixed end offsets.
-pub(super) struct Reading<'a> {
-    pub(super) records: Subscription,
-    pub(super) topic: &'a str,
-    pub(super) partitions: &'a [i32],
-    pub(super) ends: Option<Ends>,
-    /// How long retriable errors are tolerated.
-    pub(super) timeout: Duration,
-}
-
-impl Reading<'_> {
-    /// The next batch, or `None` once all partitions are at their ends. Keeps waiting while any partition responds.
-    pub(super) async fn next_batch(&mut self) -> Result<Option<Vec<Record>>, Failure> {
-        let check = if self.ends.is_some() { END_CHECK } else { STALL_CHECK };
-        loop {
-            let unfinished: Vec<i32> = self.unfinished().collect();
-            if unfinished.is_empty() {
-                return Ok(None);
-            }
-            tokio::select! {
-                biased;
-                batch = self.records.next_batch(BATCH_RECORDS_MAX) => return batch.transpose().map_err(not_read),
-                () = sleep_until(Instant::now() + check) => {}
-            }
-            let state = unfinished.into_iter().map(|at| (at, self.records.stalled(self.topic, at)));
-            if let Some((partition, last)) = all_stalled(state, self.timeout) {
-                let (topic, seconds) = (self.topic.to_owned(), self.timeout.as_secs());
-                return Err(Failure::NotReadInTime { topic, partition, seconds, last });
-            }
-        }
-    }
-
-    /// The partitions that have not reached their end offset.
-    fn unfinished(&self) -> impl Iterator<Item = i32> {
-        self.partitions.iter().copied().filter(|partition| {
-            let Some(ends) = &self.ends else { return true };
-            let end = ends.of(*partition).unwrap_or(0);
-            // An empty partition is finished.
-            end > 0 && self.records.position(self.topic, *partition).is_none_or(|position| position < end)
-        })
-    }
-}
-
-/// If all partitions have been failing for `timeout`, returns the first one and its last error.
-fn all_stalled(
-    partitions: impl IntoIterator<Item = (i32, Option<(Duration, String)>)>,
-    timeout: Duration,
-) -> Option<(i32, String)> {
-    let mut first = None;
-    for (partition, failing) in partitions {
-        let (_, last) = failing.filter(|(failing_for, _)| *failing_for >= timeout)?;
-        first.get_or_insert((partition, last));
-    }
-    first
+        process::exit(1);
+    });
+    Ok(receiver)
 }
 
 fn start(text: &str) -> Result<Start, &'static str> {
-    const EXPECTED: &str = "must be earliest, latest, an offset, or @ and milliseconds since 1970";
-    let number = |text: &str| text.parse().ok().filter(|&number: &i64| number >= 0).ok_or(EXPECTED);
-    match (text, text.strip_prefix('@')) {
+    match (text, text.parse()) {
         ("earliest", _) => Ok(Start::Earliest),
         ("latest", _) => Ok(Start::Latest),
-        (_, Some(timestamp)) => number(timestamp).map(Start::Timestamp),
-        (_, None) => number(text).map(Start::Offset),
+        (_, Ok(offset @ 0..)) => Ok(Start::Offset(offset)),
+        _ => Err("must be earliest, latest or an offset; --since takes a time, and --last a number of records"),
     }
 }
 
@@ -251,22 +253,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_fails_once_all_partitions_have_failed_for_the_timeout() {
-        let timeout = Duration::from_secs(20);
-        let failing = |seconds, last: &str| Some((Duration::from_secs(seconds), last.to_owned()));
-        let all_stalled = |states: &[Option<(Duration, String)>]| all_stalled((0..).zip(states.to_vec()), timeout);
-        assert_eq!(all_stalled(&[failing(20, "a"), failing(30, "b")]), Some((0, "a".to_owned())));
-        assert_eq!(all_stalled(&[failing(20, "a"), failing(19, "b")]), None, "one of them may still come back");
-        assert_eq!(all_stalled(&[None, failing(30, "b")]), None, "one of them answers");
-    }
-
-    #[test]
-    fn a_start_is_a_word_an_offset_or_a_time() {
+    fn a_start_is_a_word_or_an_offset() {
         assert_eq!(start("earliest"), Ok(Start::Earliest));
         assert_eq!(start("latest"), Ok(Start::Latest));
         assert_eq!(start("0"), Ok(Start::Offset(0)));
-        assert_eq!(start("@1700000000000"), Ok(Start::Timestamp(1_700_000_000_000)));
-        for text in ["", "-1", "@", "@-1", "end", "1.5"] {
+        for text in ["", "-1", "@5", "end", "1.5"] {
             assert!(start(text).is_err(), "{text}");
         }
     }
