@@ -46,7 +46,7 @@ const PLATFORM_WORDS: [&str; 16] = [
     "custom_flags",
     "set_reuse",
     ".exec(",
-    "Command::new(\"",
+    "process::Command",
 ];
 
 /// Asserts that no file broke a rule.
