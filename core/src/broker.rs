@@ -22,6 +22,7 @@ use crate::{
     limits,
     log::{identity::IdentityKeeper, wal::Wal},
     metadata::MetadataImage,
+    metrics::Traffic,
     network::{Decoded, Network, PeerMessage},
     process::Process,
     repair::Repair,
@@ -75,6 +76,7 @@ pub struct Broker {
     pub(crate) follower_fetch: FollowerFetch,
     pub(crate) response_budget: ResponseBudget,
     pub(crate) decompression: DecompressionBudget,
+    pub(crate) traffic: Traffic,
     /// Buffers that are empty between turns.
     group_output: GroupOutput,
     peer_events: Vec<PeerEvent>,
@@ -128,6 +130,7 @@ impl Broker {
             storage: Storage::new(now.monotonic, &config, &replicas, writer, checkpoints, stream("compaction")),
             cluster: Cluster::new(now, &config, logger.clone(), &mut process, &replicas, stream("formation"))?,
             leadership: Leadership::default(),
+            traffic: Traffic::default(),
             controller: Controller::default(),
             coordinators: Coordinators::new(now, &config, incarnation),
             repair: Repair::default(),

@@ -459,7 +459,9 @@ fn settle(
         Reply::Close(_) => measured.failed(context.api, "CONNECTION_CLOSED"),
         Reply::Silent => {}
     }
-    measured.answered(context.api, now.monotonic.since(context.started), context.frame_bytes, reply.bytes());
+    let time = now.monotonic.since(context.started);
+    measured.answered(context.api, time, context.frame_bytes, reply.bytes());
+    broker.traffic.answered(now, context.api, time, context.frame_bytes, reply.bytes());
     sessions.add_work(now, &context.client, api::work::of_response(context.api, reply.bytes()));
     sessions.reply(context.id, reply);
     None

@@ -14,5 +14,5 @@ pub(super) fn start(
     if let Err(error_code) = access(broker, context).cluster(Operation::Describe) {
         return done(context, &DescribeReplicasResponse { error_code, ..Default::default() });
     }
-    done(context, &status::describe_replicas(broker, now, request.topic.as_deref()))
+    done(context, &status::describe_replicas(broker, now, &request))
 }

@@ -141,7 +141,7 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
         all(&UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() }, frames);
     }
     for topics in [None, Some(vec![Str::from(TOPIC), Str::from("none")])] {
-        all(&DescribeReplicasRequest { topic: topics.iter().flatten().next().cloned() }, frames);
+        all(&DescribeReplicasRequest { topic: topics.iter().flatten().next().cloned(), ..Default::default() }, frames);
         all(&UnpinPartitionsRequest { topics }, frames);
     }
 }

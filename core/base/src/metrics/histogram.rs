@@ -38,6 +38,19 @@ impl Histogram {
     pub fn sum(&self) -> Duration {
         self.sum
     }
+
+    /// Estimates the time below which this share (0 to 1) of the times lies, by interpolating within its bucket.
+    pub fn quantile(&self, share: f64) -> Option<Duration> {
+        let (rank, mut lower) = (share * self.count() as f64, (0.0, 0));
+        for (bound, count) in self.cumulative() {
+            if count > lower.1 && count as f64 >= rank {
+                let within = (rank - lower.1 as f64) / (count - lower.1) as f64;
+                return Some(Duration::from_secs_f64(lower.0 + within * (bound - lower.0)));
+            }
+            lower = (bound, count);
+        }
+        (self.count() > 0).then(|| Duration::from_secs_f64(lower.0))
+    }
 }
 
 #[cfg(test)]
@@ -53,5 +66,7 @@ mod tests {
         let upto = |seconds: f64| times.cumulative().find(|(bound, _)| *bound == seconds).unwrap().1;
         assert_eq!((upto(0.0001), upto(0.00025), upto(0.5), upto(1.0), upto(30.0)), (2, 3, 3, 4, 4));
         assert_eq!((times.count(), times.sum()), (5, Duration::from_micros(91_000_201)));
+        let quantiles = [0.2, 0.5, 0.99].map(|share| times.quantile(share).unwrap().as_micros());
+        assert_eq!((quantiles, Histogram::default().quantile(0.5)), ([50, 175, 30_000_000], None));
     }
 }

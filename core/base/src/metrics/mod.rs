@@ -7,11 +7,13 @@
 
 mod histogram;
 mod requests;
+mod traffic;
 
 use std::borrow::Cow;
 
 pub use histogram::Histogram;
 pub use requests::Requests;
+pub use traffic::Traffic;
 
 /// All samples of one metric name.
 #[derive(Clone, Debug, PartialEq)]

@@ -1,16 +1,24 @@
-//! DescribeReplicas (21004, Kauri's own): the Raft state of one node's replicas. Needs no controller or leader.
+//! DescribeReplicas (21004, Kauri's own): one node's disk, traffic and Raft state. Needs no controller or leader.
 
 use crate::error::ErrorCode;
 use crate::wire::Str;
 
 /// The topic name under which the metadata group is reported, as partition 0. DescribeQuorum uses the same.
 pub const METADATA_TOPIC: &str = "__cluster_metadata";
+/// The length of the interval of a [`TrafficReport`].
+pub const TRAFFIC_INTERVAL_MS: i64 = 2000;
+/// How many of these intervals a node keeps.
+pub const TRAFFIC_INTERVALS: i64 = 150;
 
 message! {
     DescribeReplicas request -> DescribeReplicasResponse
     pub struct DescribeReplicasRequest {
         /// Null: all topics. The metadata group is always described.
         topic: Option<Str> [0..],
+        /// With `limit`, selects a page of these topics' partitions, whether the node has replicas of them or not. They
+        /// are ordered by topic name and index, with internal topics last.
+        skip: i32 [0..],
+        limit: i32 [0..] = i32::MAX,
     }
 }
 
@@ -23,6 +31,27 @@ message! {
         replicas: Vec<ReplicaReport> [0..],
         /// The replicas whose files are in the node's directory `diverged/`.
         given_up: Vec<GivenUpReport> [0..],
+        /// The partitions of the requested topics, before `skip` and `limit`.
+        partition_count: i32 [0..],
+        /// The size of the data directory's file system and its free space; -1 if they are not known yet.
+        total_bytes: i64 [0..] = -1,
+        usable_bytes: i64 [0..] = -1,
+        /// The last intervals that had requests, oldest first.
+        traffic: Vec<TrafficReport> [0..],
+    }
+}
+
+structure! {
+    pub struct TrafficReport {
+        /// Milliseconds since 1970, a multiple of [`TRAFFIC_INTERVAL_MS`].
+        start_ms: i64 [0..],
+        /// Of Produce requests.
+        produced_bytes: i64 [0..],
+        /// Of Fetch responses.
+        fetched_bytes: i64 [0..],
+        /// Percentiles of the latency of Produce requests, estimated from a histogram; -1 if there was none.
+        produce_p50_us: i64 [0..],
+        produce_p99_us: i64 [0..],
     }
 }
 
@@ -48,7 +77,13 @@ structure! {
         /// -1 if the replica reaches no leader.
         leader_id: i32 [0..] = -1,
         leader_epoch: i32 [0..],
-        /// An index of the Raft log, not an offset.
+        /// `leader`, `follower`, `learner`, `pre-candidate` or `candidate`.
+        role: Str [0..],
+        /// The bytes of records that the replica keeps.
+        bytes: i64 [0..],
+        /// Indexes of the Raft log, not offsets.
+        last_index: i64 [0..],
+        commit_index: i64 [0..],
         applied_index: i64 [0..],
         /// The log has entries after `applied_index`.
         has_unapplied: bool [0..],

@@ -2,9 +2,12 @@
 //!
 //! Invariant: voters come from the group's Raft log, since during a move or refill the metadata has only the target.
 
-use kauri_protocol::messages::{
-    DescribeReplicasResponse,
-    describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport},
+use kauri_protocol::{
+    messages::{
+        DescribeReplicasRequest, DescribeReplicasResponse,
+        describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport},
+    },
+    wire::Str,
 };
 
 use super::Assignment;
@@ -14,24 +17,50 @@ use crate::{
     io::{Directory, GivenUp},
     repair::partition_of,
     replicas::in_sync,
+    replication::group::Role,
     time::Now,
 };
 
-/// Describes this node's replicas. `only` restricts the report to one topic and the metadata group.
-pub(crate) fn describe_replicas(broker: &Broker, now: Now, only: Option<&str>) -> DescribeReplicasResponse {
-    let mut replicas =
-        Vec::from_iter(report(broker, now, (METADATA_TOPIC, 0), &Assignment::of_metadata(broker.cluster.image())));
-    for topic in broker.cluster.image().topics().filter(|topic| only.is_none_or(|name| name == topic.name.as_str())) {
-        for (partition, index) in
-            topic.partitions.iter().zip(0..).filter(|(it, _)| broker.replicas.contains_key(&it.group))
-        {
+/// Describes this node, and its replicas of the metadata group and of the requested partitions.
+pub(crate) fn describe_replicas(
+    broker: &Broker,
+    now: Now,
+    request: &DescribeReplicasRequest,
+) -> DescribeReplicasResponse {
+    let (image, only) = (broker.cluster.image(), request.topic.as_deref());
+    let mut replicas = Vec::from_iter(report(broker, now, (METADATA_TOPIC, 0), &Assignment::of_metadata(image)));
+    let mut topics: Vec<_> = match only {
+        Some(name) => image.topic_by_name(name).into_iter().collect(),
+        None => image.topics().collect(),
+    };
+    topics.sort_by_key(|topic| topic.machine != MachineKind::PARTITION);
+    let partitions =
+        topics.iter().flat_map(|topic| topic.partitions.iter().zip(0..).map(move |(it, index)| (topic, it, index)));
+    let [skip, limit] = [request.skip, request.limit].map(|count| usize::try_from(count).unwrap_or(0));
+    for (topic, partition, index) in partitions.skip(skip).take(limit) {
+        if broker.replicas.contains_key(&partition.group) {
             replicas.extend(report(broker, now, (topic.name.as_str(), index), &Assignment::of_partition(partition)));
         }
     }
     let given_up = broker.repair.divergences().given_up().map(|given_up| given_up_report(broker, given_up));
     let given_up =
         given_up.filter(|it| only.is_none() || [only, Some(METADATA_TOPIC)].contains(&it.topic.as_deref())).collect();
-    DescribeReplicasResponse { is_disk_full: broker.replicas.has_full_disk(), replicas, given_up, ..Default::default() }
+    let (space, count) =
+        (broker.storage.disk_space(), topics.iter().map(|topic| topic.partitions.len()).sum::<usize>());
+    DescribeReplicasResponse {
+        is_disk_full: broker.replicas.has_full_disk(),
+        replicas,
+        given_up,
+        partition_count: i32::try_from(count).unwrap_or(i32::MAX),
+        total_bytes: space.map_or(-1, |space| signed(space.total_bytes)),
+        usable_bytes: space.map_or(-1, |space| signed(space.free_bytes)),
+        traffic: broker.traffic.reports(),
+        ..Default::default()
+    }
+}
+
+fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }
 
 fn given_up_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
@@ -44,8 +73,8 @@ fn given_up_report(broker: &Broker, given_up: &GivenUp) -> GivenUpReport {
         topic: topic.map(Into::into),
         partition_index,
         has_records,
-        first_offset: i64::try_from(given_up.from).unwrap_or(i64::MAX),
-        end_offset: i64::try_from(given_up.to).unwrap_or(i64::MAX),
+        first_offset: signed(given_up.from),
+        end_offset: signed(given_up.to),
         path: format!("{}/{}-{}", Directory::Diverged.path(), given_up.group, given_up.replica).into(),
     }
 }
@@ -72,7 +101,17 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
         partition_index: index,
         leader_id: replica.leader_node().filter(|node| peers.is_up(*node)).map_or(-1, |node| node.0),
         leader_epoch: LeaderEpoch::from_term(group.term()).0,
-        applied_index: i64::try_from(group.applied().0).unwrap_or(i64::MAX),
+        role: Str::from_static(match group.role() {
+            Role::Follower if group.membership().learners.contains(&group.replica()) => "learner",
+            Role::Follower => "follower",
+            Role::PreCandidate => "pre-candidate",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        }),
+        bytes: signed(replica.partition().map_or(0, |partition| partition.log.kept_bytes())),
+        last_index: signed(group.last_index().0),
+        commit_index: signed(group.commit_index().0),
+        applied_index: signed(group.applied().0),
         has_unapplied: group.applied() < group.last_index(),
         is_leader: replica.is_serving(),
         is_held: replica.hold.is_some(),
