@@ -119,6 +119,7 @@ impl Call {
                 request: request.clone(),
                 not_before: self.not_before,
                 deadline: self.deadline,
+                fails_fast: admin.fails_fast,
                 last_failure: self.last_failure.clone(),
                 reply,
             };

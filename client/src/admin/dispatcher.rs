@@ -55,6 +55,8 @@ pub(super) struct Attempt {
     pub(super) request: Request,
     pub(super) not_before: Monotonic,
     pub(super) deadline: Monotonic,
+    /// See [`Admin::fail_fast`](super::Admin::fail_fast).
+    pub(super) fails_fast: bool,
     /// The latest failure, for the error message if the attempt times out.
     pub(super) last_failure: String,
     pub(super) reply: Reply,
@@ -201,6 +203,10 @@ impl Attempt {
         }
         Ok(match &mut self.route {
             Route::Any => Some(Target::Any),
+            Route::Node(node) if self.fails_fast && !cluster.prepare(*node) => match cluster.unreachable(now, *node) {
+                Some(last) => return Err(AdminError::TimedOut { last: last.to_owned() }),
+                None => None,
+            },
             Route::Node(node) => Some(Target::Node(*node)),
             Route::Controller => match cluster.metadata().controller {
                 Some(node) => {

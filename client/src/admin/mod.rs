@@ -56,18 +56,31 @@ use crate::{
 pub struct Admin {
     dispatcher: Arc<Owner<Dispatcher>>,
     timeout: Duration,
+    fails_fast: bool,
     has_tls: bool,
 }
 
 impl Admin {
     pub(crate) fn start(drivers: &Drivers, cluster: ClusterConfig, timeout: Duration) -> Self {
-        Self { has_tls: cluster.tls.is_some(), dispatcher: Arc::new(drivers.start(Dispatcher::new(cluster))), timeout }
+        Self {
+            has_tls: cluster.tls.is_some(),
+            dispatcher: Arc::new(drivers.start(Dispatcher::new(cluster))),
+            timeout,
+            fails_fast: false,
+        }
     }
 
     /// Replaces the timeout of this handle.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    /// Makes an operation on one particular node time out as soon as an attempt to connect to it fails. That suits
+    /// monitoring, which asks every node and does not want to wait for those that are down.
+    #[must_use]
+    pub fn fail_fast(self) -> Self {
+        Self { fails_fast: true, ..self }
     }
 }
 

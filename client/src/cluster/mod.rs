@@ -160,6 +160,8 @@ impl Link {
 struct Retry {
     pause: Duration,
     not_before: Monotonic,
+    /// The last connection was lost before it was established.
+    is_unreachable: bool,
     /// The cached access error, valid until `not_before`.
     rejection: Option<AccessError>,
     /// The address and the reason of the last failure.
@@ -340,6 +342,12 @@ impl Cluster {
     /// waiting. If not, the next `poll` starts to connect or to log in.
     pub fn prepare(&mut self, node: i32) -> bool {
         self.prepare_endpoint(Endpoint::Node(node))
+    }
+
+    /// Why the last attempt to connect to the broker failed, until the next attempt is due.
+    pub(crate) fn unreachable(&self, now: Now, node: i32) -> Option<&str> {
+        let retry = self.retries.get(&Endpoint::Node(node))?;
+        (retry.is_unreachable && retry.not_before > now.monotonic).then_some(&retry.failure)
     }
 
     /// As [`Cluster::prepare`], for [`Target::Coordinator`].
@@ -599,7 +607,7 @@ impl Cluster {
             (retry.pause * 2).min(self.config.reconnect_pause_max)
         };
         retry.not_before = now.monotonic + retry.pause;
-        retry.rejection = None;
+        (retry.rejection, retry.is_unreachable) = (None, !established);
         retry.failure.clone_from(&self.last_failure);
         retry.was_reached |= link.connection.is_ready();
         let calls: Vec<CallId> = link.connection.abandon().collect();
