@@ -95,9 +95,14 @@ pub(crate) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
 /// Linux refuses connections to a socket that is bound but not listening, and lets a listener with SO_REUSEADDR share
 /// its port. macOS does neither, so there the port is not held.
 pub(crate) fn reserve_port() -> io::Result<(SocketAddr, Option<TcpSocket>)> {
-    let socket = TcpSocket::new_v4()?;
+    hold_port((Ipv4Addr::LOCALHOST, 0).into())
+}
+
+/// As [`reserve_port`], for an address on which nothing listens at present.
+pub(crate) fn hold_port(address: SocketAddr) -> io::Result<(SocketAddr, Option<TcpSocket>)> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
-    socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+    socket.bind(address)?;
     Ok((socket.local_addr()?, IS_LINUX.then_some(socket)))
 }
 

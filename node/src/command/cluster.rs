@@ -10,11 +10,12 @@ use std::{
 use clap::Args;
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, Changed, TopicDescription},
+    admin::{Changed, TopicDescription},
     cluster::ClusterConfig,
 };
+use kauri_console::inspect;
 use kauri_core::config::Endpoint;
-use tokio::{runtime::Builder, task::JoinSet};
+use tokio::runtime::Builder;
 
 use super::{
     access::{Access, Credentials},
@@ -88,46 +89,14 @@ impl Cluster {
         Ok(self.builder()?.timeout(timeout).connect_lazy()?.admin())
     }
 
-    /// Runs a listing on every node and merges the sorted results. Also returns the unresponsive nodes that may hold
-    /// missing entries: the leaders of the coordinator topic `topic`, and the replicas of its leaderless partitions.
-    pub(super) async fn list_from_coordinators<T, F>(
+    /// See [`inspect::list_from_coordinators`].
+    pub(super) async fn list_from_coordinators<T: Ord, F: Future<Output = Result<Vec<T>, Error>>>(
         &self,
         topic: &str,
         list: impl Fn(Admin, i32) -> F,
-    ) -> Result<(Vec<T>, BTreeSet<i32>), Failure>
-    where
-        T: Ord + Send + 'static,
-        F: Future<Output = Result<Vec<T>, Error>> + Send + 'static,
-    {
-        let admin = self.admin()?;
-        let nodes = admin.describe_cluster().await.map_err(Failure::Cluster)?.nodes;
-        let topics = admin.describe_topics([topic]).await.map_err(Failure::Cluster)?;
-        let mut silent = BTreeSet::new();
-        // Ignore errors: the coordinator topic does not exist until it is first used.
-        for partition in topics.into_values().filter_map(Result::ok).flat_map(|topic| topic.partitions.into_values()) {
-            match partition.leader {
-                Some(leader) => silent.extend([leader]),
-                None => silent.extend(partition.replicas),
-            }
-        }
-        let mut answers = JoinSet::new();
-        for node in nodes.into_keys() {
-            let listed = list(self.admin_within(self.timeout().min(NODE_TIMEOUT))?, node);
-            answers.spawn(async move { (node, listed.await) });
-        }
-        let mut all = Vec::new();
-        while let Some(answer) = answers.join_next().await {
-            match answer.expect("a task that lists does not panic") {
-                (node, Ok(more)) => {
-                    silent.remove(&node);
-                    all.extend(more);
-                }
-                (_, Err(Error::Admin(AdminError::TimedOut { .. }))) => {}
-                (_, Err(error)) => return Err(Failure::Cluster(error)),
-            }
-        }
-        all.sort();
-        Ok((all, silent))
+    ) -> Result<(Vec<T>, BTreeSet<i32>), Failure> {
+        let timeout = self.timeout().min(NODE_TIMEOUT);
+        inspect::list_from_coordinators(&self.admin()?, timeout, topic, list).await.map_err(Failure::Cluster)
     }
 
     /// The partitions that `--partition` selects, sorted: the `named` ones, which must exist, or else all.

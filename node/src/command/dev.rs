@@ -3,7 +3,7 @@
 //! Each node has its own listeners, data directory and threads; they talk through real sockets.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     net::{IpAddr, TcpListener},
     path::{Path, PathBuf},
@@ -16,20 +16,24 @@ use kauri_core::{
     limits::NODE_TEXT_BYTES_MAX,
     security::ADMIN,
 };
-use slog::{Logger, o};
+use slog::Logger;
 use tempfile::TempDir;
+use tokio::sync::mpsc;
 
 use super::{
+    console::Console,
+    dev_nodes::DevNodes,
     failure::Failure,
     key,
-    running::{self, Running},
+    running::{self, Running, Switches},
     say,
+    server::is_beyond_loopback,
 };
 use crate::{
-    driver::{Core, DataDirectory, DataDirectoryError, NodeSetup, share_of_machine},
+    driver::{Core, DataDirectoryError, share_of_machine},
     logging::Log,
     security::ClusterKey,
-    settings::{LogFormat, LogLevel, SecuritySettings, can_be_dialled, local_cluster},
+    settings::{ConsoleListen, ConsoleSettings, LogFormat, LogLevel, can_be_dialled, local_cluster},
 };
 
 const HOST: &str = "127.0.0.1";
@@ -72,7 +76,11 @@ pub(super) struct Dev {
     /// The interface of --external
     #[arg(long, value_name = "IP", default_value = "0.0.0.0", requires = "external")]
     external_listen: IpAddr,
-    /// Let anyone who reaches a port of --external do everything
+    /// Where to serve the console, or off; beyond loopback it needs --secure or --insecure [default: the first free port
+    /// of 127.0.0.1:9080 to 9089, or any with --port 0]
+    #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| ConsoleListen::parse(text).ok_or("write HOST:PORT or off"))]
+    console: Option<ConsoleListen>,
+    /// Let anyone who reaches a port of --external or --console do everything
     #[arg(long, conflicts_with = "secure")]
     insecure: bool,
     /// The minimum log level: error, warning, info or debug
@@ -89,8 +97,9 @@ impl Dev {
         new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 'static,
     ) -> Result<(), Failure> {
         if self.external.is_some() && !self.secure && !self.insecure {
-            return Err(Failure::OpenExternal);
+            return Err(Failure::OpenPort("--external"));
         }
+        let console = self.console_settings()?;
         let directory = Directory::choose(self.data_dir.clone(), self.ephemeral)?;
         refuse_server_directory(directory.path())?;
         let ids = self.ids(directory.path())?;
@@ -100,52 +109,44 @@ impl Dev {
         let mut external_listeners = self.external_listeners(nodes)?.into_iter();
         let peer_listeners = peer_listeners(nodes)?;
         let is_formed = ids.iter().any(|node| has_cluster(&node_directory(directory.path(), *node)));
-        let configs = configs(&ids, is_formed, &client_listeners, &peer_listeners)?;
+        let mut configs = configs(&ids, is_formed, &client_listeners, &peer_listeners)?;
 
         let key = self.secure.then(|| cluster_key(directory.path())).transpose()?;
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
         let mut running = Running::new(log.logger.clone());
         let removed = running.outlive_removals();
-        let mut addresses: BTreeMap<NodeId, Vec<Listener>> = BTreeMap::new();
-        for ((mut config, client_listener), peer_listener) in
-            configs.into_iter().zip(client_listeners).zip(peer_listeners)
-        {
-            let mut sockets = vec![client_listener];
+        let mut members =
+            DevNodes::new(self.secure.then(|| directory.path().join(KEY_FILE)), log.logger.clone(), new_core);
+        let mut sockets: Vec<Vec<TcpListener>> = client_listeners.into_iter().map(|socket| vec![socket]).collect();
+        for (config, sockets) in configs.iter_mut().zip(&mut sockets) {
             if let Some((socket, listener)) = external_listeners.next() {
                 sockets.push(socket);
                 config.listeners.push(listener);
             }
-            addresses.insert(config.node, config.listeners.clone());
-            let name = format!("node-{}", config.node);
-            let path = node_directory(directory.path(), config.node);
-            config.directory = path.display().to_string();
-            let data_directory = DataDirectory::open(&path)?;
-            let logger = log.logger.new(o!("broker" => config.node.0));
-            let settings = SecuritySettings::new(directory.path().join(KEY_FILE), &config.listeners);
-            let security = self.secure.then(|| settings.load(&mut config)).transpose()?;
-            let setup = NodeSetup {
-                name,
-                data_directory,
-                client_listeners: sockets.into_iter().zip(config.protocols().map(|(_, protocol)| protocol)).collect(),
-                peer_listener,
-                metrics_listener: None,
-                security,
-                resources: config.resources,
-                logger,
-            };
-            running.start(config, setup, new_core.clone())?;
+            config.directory = node_directory(directory.path(), config.node).display().to_string();
+        }
+        let (switches, requests) = mpsc::channel(1);
+        let switchable = kauri_console::DevNodes { running: members.states(), switches, operator: ADMIN };
+        let console = Console::new(console, &configs, members.security(&configs[0]).as_ref())?;
+        let console = console.start("--console", Some(switchable), &log.logger)?;
+        for ((config, sockets), peer_listener) in configs.iter().zip(sockets).zip(peer_listeners) {
+            members.start(&mut running, config.clone(), sockets, peer_listener)?;
         }
         let result = running.run(
+            Some(Switches { requests, obey: &mut |running, switch| members.obey(running, switch) }),
             // Print only serving nodes: a node that had not yet learned of its removal starts and then exits.
             |nodes| {
                 let of_listener = |position: usize| -> Vec<String> {
-                    let listeners = nodes.iter().filter_map(|node| addresses[node].get(position));
+                    let listeners = configs
+                        .iter()
+                        .filter(|it| nodes.contains(&it.node))
+                        .filter_map(|it| it.listeners.get(position));
                     listeners.map(|listener| listener.advertised.to_string()).collect()
                 };
                 if nodes.is_empty() {
                     Ok(())
                 } else {
-                    say(&directory.greeting(&of_listener(0), &of_listener(1), key.as_ref()))
+                    say(&directory.greeting(&of_listener(0), &of_listener(1), console.as_deref(), key.as_ref()))
                 }
             },
             |nodes| {
@@ -160,6 +161,17 @@ impl Dev {
             fs::remove_dir_all(&path).map_err(|error| Failure::Write { path, error })?;
         }
         result
+    }
+
+    fn console_settings(&self) -> Result<ConsoleSettings, Failure> {
+        let free_port = (self.port == 0).then(|| ConsoleListen::At(endpoint(0)));
+        let settings = ConsoleSettings { listen: self.console.clone().or(free_port), ..ConsoleSettings::default() };
+        match settings.endpoint() {
+            Some(endpoint) if is_beyond_loopback(endpoint) && !self.secure && !self.insecure => {
+                Err(Failure::OpenPort("--console"))
+            }
+            Some(_) | None => Ok(settings),
+        }
     }
 
     /// The nodes to start: the existing ones, and new ones with higher ids.
@@ -318,7 +330,13 @@ impl Directory {
         }
     }
 
-    fn greeting(&self, bootstrap: &[String], external: &[String], key: Option<&ClusterKey>) -> String {
+    fn greeting(
+        &self,
+        bootstrap: &[String],
+        external: &[String],
+        console: Option<&str>,
+        key: Option<&ClusterKey>,
+    ) -> String {
         let (count, all, one) = (bootstrap.len(), bootstrap.join(","), &bootstrap[0]);
         let nodes = if count == 1 { "1 node".to_owned() } else { format!("{count} nodes") };
         let data = match self {
@@ -327,11 +345,12 @@ impl Directory {
         };
         let external =
             if external.is_empty() { String::new() } else { format!("  from elsewhere     {}\n", external.join(",")) };
+        let console = console.map_or_else(String::new, |url| format!("  console            {url}\n"));
         let examples = key.map_or_else(|| open_examples(one), |key| secure_examples(one, self.path(), key));
         let version = env!("CARGO_PKG_VERSION");
         let build = if cfg!(debug_assertions) { " This build is not optimised; measure with --release." } else { "" };
         format!(
-            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n{external}  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
+            "Kauri {version} is ready: {nodes}.{build}\n\n  bootstrap servers  {all}\n{external}{console}  data               {data}\n\n{examples}\nCtrl-C stops it.\n"
         )
     }
 }

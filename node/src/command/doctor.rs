@@ -6,23 +6,26 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
+    pin::Pin,
     time::Duration,
 };
 
 use clap::Args;
 use kauri_client::{
     Admin, Error,
-    admin::{AdminError, Balance, NodeIntent},
+    admin::{AdminError, Balance, NodeIntent, TransactionDescription},
 };
+use kauri_console::{Diagnosis, inspect};
 use kauri_protocol::messages::describe_replicas::{GivenUpReport, METADATA_TOPIC, ReplicaReport, VoterReport};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{
     cluster::{Cluster, block_on},
     failure::{Failure, reason},
-    moves::{list, span},
-    say, transaction,
+    moves::list,
+    say,
+    time::span,
 };
 
 /// How many partitions a finding lists by name.
@@ -38,7 +41,7 @@ const LONG_DOWN: Duration = Duration::from_secs(10 * 60);
 /// An upgrade that has not been finalized is reported after this time.
 const LONG_UNFINALIZED: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Only older transactions are reported.
-const OLD_TRANSACTION_SECONDS: i64 = 10;
+const OLD_TRANSACTION: Duration = Duration::from_secs(10);
 
 /// Says why partitions cannot be written, and what to do
 #[derive(Debug, Args)]
@@ -59,81 +62,124 @@ pub(super) struct Doctor {
 
 impl Doctor {
     pub(super) fn run(self) -> Result<(), Failure> {
-        block_on(self.examine())
+        block_on(self.report())
     }
 
-    async fn examine(self) -> Result<(), Failure> {
-        let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
-        let mut seen = self.look(&admin, &nodes).await?;
-        let until = Instant::now() + ELECTION;
-        if seen.nodes.values().any(|node| matches!(node, NodeView::OutOfReach { .. })) {
-            // Check again: the other nodes responded early, perhaps before noticing that a node had failed.
-            seen = self.look(&admin, &nodes).await?.after(&seen);
+    async fn report(self) -> Result<(), Failure> {
+        if let Some(topic) = &self.topic {
+            self.cluster.topic(topic).await?;
         }
-        while seen.findings().iter().any(|finding| finding.cause.stops()) && Instant::now() < until {
-            sleep(LOOK_PAUSE).await;
-            seen = self.look(&admin, &nodes).await?.after(&seen);
-        }
-        // A missing controller is reported by other findings.
-        let balance = nodes.describe_balance(&[]).await.ok();
-        let mut findings = seen.findings();
-        findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
-        findings.extend(self.old_transactions(&seen).await);
-        let stopped: BTreeSet<&TopicPartition> =
-            findings.iter().filter(|finding| finding.cause.stops()).flat_map(|finding| &finding.partitions).collect();
-        let is_metadata_stopped = stopped.contains(&metadata_place());
-        let (all, stopped) = (seen.partitions.len() - 1, stopped.len() - usize::from(is_metadata_stopped));
+        let examiner = Examiner {
+            admin: self.cluster.admin()?,
+            topic: self.topic,
+            node_timeout: NODE_TIMEOUT,
+            patience: ELECTION,
+        };
+        let examined = examiner.examine().await.map_err(|error| match error.code() {
+            Some(_) => Failure::Administration { what: "the nodes do not describe their replicas".to_owned(), error },
+            None => Failure::Cluster(error),
+        })?;
+        let (text, nodes) =
+            (examined.findings.iter().map(Finding::text).collect::<String>(), examined.seen.nodes.len());
+        let diagnosis = examined.diagnosis();
+        let Diagnosis { partitions: all, stopped, metadata_stopped, .. } = diagnosis;
         if self.json {
-            let findings: Vec<Value> = findings.iter().map(Finding::json).collect();
-            let told = json!({
-                "partitions": all,
-                "stopped": stopped,
-                "metadata_stopped": is_metadata_stopped,
-                "findings": findings,
-            });
-            say(&format!("{told:#}\n"))?;
+            say(&format!("{:#}\n", json!(diagnosis)))?;
         } else {
-            say(&findings.iter().map(Finding::text).collect::<String>())?;
-            if is_metadata_stopped {
+            say(&text)?;
+            if metadata_stopped {
                 say("the metadata cannot be written: topics cannot change, and new producers may get no id\n")?;
             }
             if stopped > 0 {
                 say(&format!("{stopped} of {all} partitions cannot be written\n"))?;
-            } else if !is_metadata_stopped {
-                say(&format!("{all} partitions on {} nodes can be written\n", seen.nodes.len()))?;
+            } else if !metadata_stopped {
+                say(&format!("{all} partitions on {nodes} nodes can be written\n"))?;
             }
         }
-        match stopped + usize::from(is_metadata_stopped) {
+        match stopped + usize::from(metadata_stopped) {
             0 => Ok(()),
             stopped => Err(Failure::NotWritable(stopped)),
         }
     }
+}
 
-    /// Finds long-running transactions. Other findings cover coordinators that do not respond.
-    async fn old_transactions(&self, seen: &ClusterView) -> Vec<Finding> {
-        let cluster = self.cluster.within(NODE_TIMEOUT);
-        let old = transaction::older_than(&cluster, OLD_TRANSACTION_SECONDS).await.unwrap_or_default();
-        let findings = old.into_iter().map(|found| {
-            let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
-            let (id, seconds) = (super::one_line(&found.id), transaction::age_seconds(&found).unwrap_or_default());
-            let cause = if found.state == "Ongoing" {
-                Cause::OpenTransaction { id, seconds, timeout: found.timeout.as_secs() }
-            } else {
-                Cause::MarkersMissing { id, seconds }
-            };
-            Finding { cause, partitions: places.filter(|place| seen.partitions.contains_key(place)).collect() }
-        });
-        findings.filter(|finding| !finding.partitions.is_empty()).collect()
+/// The same examination with shorter waits, because a page repeats it and may show an election in progress.
+pub(super) fn for_console(
+    admin: Admin,
+    topic: Option<String>,
+) -> Pin<Box<dyn Future<Output = Result<Diagnosis, Error>> + Send>> {
+    let examiner = Examiner { admin, topic, node_timeout: inspect::NODE_TIMEOUT, patience: 2 * LOOK_PAUSE };
+    Box::pin(async move { Ok(examiner.examine().await?.diagnosis()) })
+}
+
+struct Examiner {
+    admin: Admin,
+    /// `None`: all topics.
+    topic: Option<String>,
+    node_timeout: Duration,
+    /// How long a partition that seems unavailable is rechecked.
+    patience: Duration,
+}
+
+struct Examined {
+    seen: ClusterView,
+    findings: Vec<Finding>,
+    balance: Option<Balance>,
+}
+
+impl Examined {
+    fn diagnosis(self) -> Diagnosis {
+        let stopping = self.findings.iter().filter(|finding| finding.cause.stops());
+        let mut stopped: BTreeSet<&TopicPartition> = stopping.flat_map(|finding| &finding.partitions).collect();
+        let metadata_stopped = stopped.remove(&metadata_place());
+        Diagnosis {
+            partitions: self.seen.partitions.len() - 1,
+            stopped: stopped.len(),
+            metadata_stopped,
+            findings: self.findings.into_iter().map(Finding::into_report).collect(),
+            balance: self.balance,
+        }
+    }
+}
+
+impl Examiner {
+    async fn examine(&self) -> Result<Examined, Error> {
+        let nodes = self.admin.clone().timeout(self.node_timeout);
+        let (looked, balance, transactions) = tokio::join!(
+            self.look_until_settled(&nodes),
+            nodes.describe_balance(&[]),
+            inspect::running_transactions(&nodes, self.node_timeout),
+        );
+        // Other findings cover a missing controller, and coordinators that do not respond.
+        let ((seen, mut findings), balance) = (looked?, balance.ok());
+        findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
+        findings
+            .extend(transactions.into_iter().flat_map(|(running, _)| running).filter_map(|it| seen.finding_of(&it)));
+        Ok(Examined { seen, findings, balance })
     }
 
-    async fn look(&self, admin: &Admin, nodes: &Admin) -> Result<ClusterView, Failure> {
-        let cluster = admin.describe_cluster().await.map_err(Failure::Cluster)?;
-        let topics = match &self.topic {
-            Some(topic) => vec![self.cluster.topic(topic).await?],
-            None => {
-                let topics = admin.describe_all_topics().await.map_err(Failure::Cluster)?;
-                topics.into_values().filter_map(Result::ok).collect()
+    async fn look_until_settled(&self, nodes: &Admin) -> Result<(ClusterView, Vec<Finding>), Error> {
+        let mut seen = self.look(nodes).await?;
+        let until = Instant::now() + self.patience;
+        if seen.nodes.values().any(|node| matches!(node, NodeView::OutOfReach { .. })) {
+            // Check again: the other nodes responded early, perhaps before noticing that a node had failed.
+            seen = self.look(nodes).await?.after(&seen);
+        }
+        loop {
+            let findings = seen.findings();
+            if !findings.iter().any(|finding| finding.cause.stops()) || Instant::now() >= until {
+                return Ok((seen, findings));
             }
+            sleep(LOOK_PAUSE).await;
+            seen = self.look(nodes).await?.after(&seen);
+        }
+    }
+
+    async fn look(&self, nodes: &Admin) -> Result<ClusterView, Error> {
+        let cluster = self.admin.describe_cluster().await?;
+        let topics = match &self.topic {
+            Some(topic) => vec![self.admin.describe_topic(topic).await?],
+            None => self.admin.describe_all_topics().await?.into_values().filter_map(Result::ok).collect(),
         };
         let mut seen = ClusterView::default();
         seen.partitions.insert(metadata_place(), PartitionView::default());
@@ -165,12 +211,7 @@ impl Doctor {
                     }
                     NodeView::Up { disk_is_full: response.is_disk_full }
                 }
-                Err(error @ Error::Admin(AdminError::Refused { .. } | AdminError::Unsendable(_))) => {
-                    return Err(Failure::Administration {
-                        what: format!("node {id} does not describe its replicas"),
-                        error,
-                    });
-                }
+                Err(error @ Error::Admin(AdminError::Refused { .. } | AdminError::Unsendable(_))) => return Err(error),
                 Err(error) => NodeView::OutOfReach { address, error: reason(&error) },
             };
             seen.nodes.insert(id, node);
@@ -281,9 +322,9 @@ enum Cause {
     /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
     /// The partition is writable, but an open transaction holds its last stable offset back.
-    OpenTransaction { id: String, seconds: i64, timeout: u64 },
+    OpenTransaction { id: String, seconds: u64, timeout: u64 },
     /// The partition is writable, but a decided transaction still lacks markers.
-    MarkersMissing { id: String, seconds: i64 },
+    MarkersMissing { id: String, seconds: u64 },
     /// The partition is writable, but its move does not advance.
     MoveBlocked { obstacle: String },
     /// A node has been down for a long time.
@@ -509,6 +550,20 @@ impl ClusterView {
         findings.into_iter().map(|(cause, partitions)| Finding { cause, partitions }).collect()
     }
 
+    /// The finding about a transaction that has been running for long.
+    fn finding_of(&self, found: &TransactionDescription) -> Option<Finding> {
+        let seconds = inspect::age(found).filter(|age| *age >= OLD_TRANSACTION)?.as_secs();
+        let id = super::one_line(&found.id);
+        let cause = if found.state == "Ongoing" {
+            Cause::OpenTransaction { id, seconds, timeout: found.timeout.as_secs() }
+        } else {
+            Cause::MarkersMissing { id, seconds }
+        };
+        let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
+        let partitions: Vec<_> = places.filter(|place| self.partitions.contains_key(place)).collect();
+        (!partitions.is_empty()).then_some(Finding { cause, partitions })
+    }
+
     fn responds(&self, node: i32) -> bool {
         matches!(self.nodes.get(&node), Some(NodeView::Up { .. }))
     }
@@ -592,15 +647,18 @@ impl Finding {
         text
     }
 
-    fn json(&self) -> Value {
-        let partitions = self.partitions.iter().map(|(topic, index)| json!({ "topic": topic, "partition": index }));
-        json!({
-            "cause": self.cause.name(),
-            "stops": self.cause.stops(),
-            "why": self.cause.why(),
-            "do": self.cause.advice(),
-            "partitions": partitions.collect::<Vec<_>>(),
-        })
+    fn into_report(self) -> kauri_console::Finding {
+        let Self { cause, partitions } = self;
+        let partitions =
+            partitions.into_iter().map(|(topic, partition)| kauri_console::TopicPartition { topic, partition });
+        let (why, advice) = (cause.why(), cause.advice());
+        kauri_console::Finding {
+            cause: cause.name(),
+            stops: cause.stops(),
+            why,
+            advice,
+            partitions: partitions.collect(),
+        }
     }
 }
 

@@ -37,8 +37,8 @@ pub(crate) enum Failure {
          or set allow_unencrypted = true"
     )]
     Unencrypted { name: String, protocol: &'static str },
-    #[error("--external serves other machines: add --secure, or --insecure on a network that you trust")]
-    OpenExternal,
+    #[error("{0} serves other machines: add --secure, or --insecure on a network that you trust")]
+    OpenPort(&'static str),
     #[error("{} exists, and the nodes that have it would be locked out; `kauri key new --help` shows how to rotate a key", .0.display())]
     KeyExists(PathBuf),
     #[error("--data-dir: {0}")]
@@ -234,7 +234,7 @@ impl Failure {
             | Self::DataDirectory(DataDirectoryError::Locked { .. })
             | Self::Insecure { .. }
             | Self::Unencrypted { .. }
-            | Self::OpenExternal
+            | Self::OpenPort(_)
             | Self::KeyExists(_)
             | Self::NoConsent
             | Self::RemovalRefused { .. }

@@ -12,8 +12,7 @@ use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::table::table;
-pub(super) use super::time::span;
+use super::{table::table, time::span};
 
 /// The polling interval of commands that watch progress.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);

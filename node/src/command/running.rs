@@ -3,8 +3,9 @@
 //! Invariant: the process always exits. A node that does not stop in time is abandoned, and a second signal ends the
 //! wait. Two signals in quick succession count as one, because some supervisors signal both a process and its group.
 
-use std::{io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
+use std::{collections::BTreeSet, io, net::TcpListener, sync::mpsc, thread::Builder, time::Duration};
 
+use kauri_console::Switch;
 use kauri_core::{
     config::{Endpoint, NodeConfig},
     ids::NodeId,
@@ -14,7 +15,7 @@ use slog::{Logger, error, info};
 use tokio::{
     runtime,
     signal::unix::{Signal, SignalKind, signal},
-    sync::watch,
+    sync::{mpsc::Receiver, watch},
     task::JoinSet,
     time::{Instant, timeout},
 };
@@ -31,12 +32,21 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct Running {
     nodes: Vec<(NodeId, Node)>,
+    /// The nodes that the console has killed, and may start again.
+    killed: BTreeSet<NodeId>,
     logger: Logger,
     /// Receives the nodes that the cluster removes. If `None`, a removal ends the process.
     removed: Option<mpsc::Sender<NodeId>>,
 }
 
+/// The console's requests to kill and start nodes, and what carries them out.
+pub(super) struct Switches<'a> {
+    pub(super) requests: Receiver<Switch>,
+    pub(super) obey: &'a mut dyn FnMut(&mut Running, Switch),
+}
+
 enum Event {
+    Switch(Switch),
     Signal,
     Ended(NodeId, NodeEnd),
 }
@@ -44,7 +54,7 @@ enum Event {
 impl Running {
     pub(crate) fn new(logger: Logger) -> Self {
         allow_many_files(&logger);
-        Self { nodes: Vec::new(), logger, removed: None }
+        Self { nodes: Vec::new(), killed: BTreeSet::new(), logger, removed: None }
     }
 
     /// Keeps the process running when the cluster removes a node. The receiver yields the removed nodes.
@@ -63,24 +73,48 @@ impl Running {
         let node = config.node;
         let logger = setup.logger.clone();
         let started = Node::start(setup, move || new_core(config, logger)).map_err(Failure::System)?;
+        self.killed.remove(&node);
         self.nodes.push((node, started));
         Ok(())
     }
 
+    /// Ends a node as a crash would, and waits until its ports and its data directory are free.
+    pub(super) fn kill(&mut self, node: NodeId) {
+        self.killed.insert(node);
+        self.nodes.extract_if(.., |(id, _)| *id == node).for_each(|(_, node)| node.kill());
+    }
+
     /// Runs until a signal arrives or a node ends, then stops all nodes. Calls `when_serving` with the serving nodes
     /// once all are serving or removed. If that takes long, calls `when_slow` with the nodes that are still starting.
-    pub(crate) fn run(
-        self,
+    pub(super) fn run(
+        mut self,
+        mut switches: Option<Switches<'_>>,
         when_serving: impl FnOnce(&[NodeId]) -> Result<(), Failure>,
         when_slow: impl FnOnce(&[NodeId]),
     ) -> Result<(), Failure> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::System)?;
-        let result = runtime.block_on(async {
-            let mut signals = Signals::new().map_err(Failure::System)?;
-            let watched = self.until_asked_to_stop(&mut signals, when_serving, when_slow).await;
-            let stopped = self.stop(&mut signals).await;
-            watched.and(stopped)
-        });
+        let mut signals = runtime.block_on(async { Signals::new() }).map_err(Failure::System)?;
+        let mut event = runtime.block_on(self.until_serving(&mut signals, when_serving, when_slow));
+        let watched = loop {
+            match event {
+                Ok(None) => {}
+                // Outside of the runtime, because a node owns runtimes of its own.
+                Ok(Some(Event::Switch(switch))) => {
+                    (switches.as_mut().expect("it came from there").obey)(&mut self, switch);
+                }
+                Ok(Some(Event::Signal)) => {
+                    info!(self.logger, "asked to stop");
+                    break Ok(());
+                }
+                Ok(Some(Event::Ended(node, end))) => {
+                    error!(self.logger, "a node ended"; "node" => node.0, "reason" => %end);
+                    break Err(self.failure(node, end));
+                }
+                Err(failure) => break Err(failure),
+            }
+            event = Ok(Some(runtime.block_on(self.next_event_or_switch(&mut signals, switches.as_mut()))));
+        };
+        let result = watched.and(runtime.block_on(self.stop(&mut signals)));
         // The runtime has only watcher tasks, so there is nothing to wait for.
         runtime.shutdown_background();
         match &result {
@@ -91,12 +125,13 @@ impl Running {
         result
     }
 
-    async fn until_asked_to_stop(
+    /// Returns the event that came before all nodes served, if there was one.
+    async fn until_serving(
         &self,
         signals: &mut Signals,
         when_serving: impl FnOnce(&[NodeId]) -> Result<(), Failure>,
         when_slow: impl FnOnce(&[NodeId]),
-    ) -> Result<(), Failure> {
+    ) -> Result<Option<Event>, Failure> {
         const SLOW: Duration = Duration::from_secs(10);
         let mut ends = self.ends();
         let all_serve = async {
@@ -107,34 +142,25 @@ impl Running {
         };
         let mut all_serve = std::pin::pin!(all_serve);
         let mut when_slow = Some(when_slow);
-        let event = loop {
+        loop {
             tokio::select! {
                 biased;
-                event = next_event(signals, &mut ends) => break Some(event),
-                () = &mut all_serve => break None,
+                event = next_event(signals, &mut ends, false) => return Ok(Some(event)),
+                () = &mut all_serve => return when_serving(&self.alive(|state| state.serving)).map(|()| None),
                 () = tokio::time::sleep(SLOW), if when_slow.is_some() => {
                     if let Some(when_slow) = when_slow.take() {
                         when_slow(&self.alive(|state| !state.serving));
                     }
                 }
             }
-        };
-        let event = match event {
-            Some(event) => event,
-            None => {
-                when_serving(&self.alive(|state| state.serving))?;
-                next_event(signals, &mut ends).await
-            }
-        };
-        match event {
-            Event::Signal => {
-                info!(self.logger, "asked to stop");
-                Ok(())
-            }
-            Event::Ended(node, end) => {
-                error!(self.logger, "a node ended"; "node" => node.0, "reason" => %end);
-                Err(self.failure(node, end))
-            }
+        }
+    }
+
+    async fn next_event_or_switch(&self, signals: &mut Signals, switches: Option<&mut Switches<'_>>) -> Event {
+        let (mut ends, has_killed) = (self.ends(), !self.killed.is_empty());
+        tokio::select! {
+            event = next_event(signals, &mut ends, has_killed) => event,
+            Some(switch) = async { switches?.requests.recv().await } => Event::Switch(switch),
         }
     }
 
@@ -220,14 +246,14 @@ async fn another_request(mut next: impl AsyncFnMut()) {
     }
 }
 
-async fn next_event(signals: &mut Signals, ends: &mut JoinSet<(NodeId, NodeEnd)>) -> Event {
+async fn next_event(signals: &mut Signals, ends: &mut JoinSet<(NodeId, NodeEnd)>, has_killed: bool) -> Event {
     loop {
         tokio::select! {
             () = signals.next() => return Event::Signal,
             Some(ended) = ends.join_next() => {
                 let (node, end) = ended.expect("watching a node does not panic");
                 // No signal has arrived, so `Stopped` means that the node was removed. Any other nodes keep running.
-                if end != NodeEnd::Exit(Exit::Stopped) || ends.is_empty() {
+                if end != NodeEnd::Exit(Exit::Stopped) || ends.is_empty() && !has_killed {
                     return Event::Ended(node, end);
                 }
             }

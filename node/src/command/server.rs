@@ -13,6 +13,7 @@ use kauri_core::{
 use slog::{Logger, info, o, warn};
 
 use super::{
+    console::Console,
     failure::Failure,
     running::{self, Running},
     say,
@@ -92,6 +93,8 @@ impl Server {
         refuse_unencrypted_listeners(&settings)?;
         refuse_joining_from_loopback(&settings.config)?;
         delay_formation_if_alone(&mut settings.config);
+        let console =
+            Console::new(settings.console.clone(), std::slice::from_ref(&settings.config), settings.security.as_ref())?;
         if check_only {
             DataDirectory::check(&settings.data_directory)?;
             return say(&summary(&settings));
@@ -102,6 +105,7 @@ impl Server {
             listeners_key,
             peer_listen,
             metrics_listen,
+            console: _,
             log_format,
             log_level,
             security: files,
@@ -136,6 +140,9 @@ impl Server {
         for (listener, _) in config.protocols().filter(|(_, it)| config.security.is_some() && !it.has_tls()) {
             warn!(logger, "a listener is not encrypted: its traffic can be read and changed"; "listener" => &listener.name);
         }
+        if let Some(url) = console.start("--console-listen", None, &logger)? {
+            info!(logger, "the console listens"; "url" => url);
+        }
         let mut running = Running::new(logger.clone());
         let name = format!("node-{}", config.node);
         let setup = NodeSetup {
@@ -150,6 +157,7 @@ impl Server {
         };
         running.start(config, setup, new_core)?;
         let result = running.run(
+            None,
             |_| {
                 info!(logger, "serving");
                 Ok(())
@@ -193,6 +201,7 @@ fn refuse_open_listeners(settings: &ServerSettings) -> Result<(), Failure> {
     }
     let clients = settings.config.listeners.iter().map(|listener| (settings.listeners_key, listener.listen.clone()));
     let listeners = clients.chain([(Key::PeerListen, settings.peer_listen.clone())]);
+    let listeners = listeners.chain(settings.console.endpoint().map(|it| (Key::ConsoleListen, it.clone())));
     let mut endpoints = listeners.chain(join_addresses(&settings.config).map(|it| (Key::Join, it)));
     match endpoints.find(|(_, endpoint)| is_beyond_loopback(endpoint)) {
         Some((key, endpoint)) => Err(Failure::Insecure { key: key.name(), endpoint }),
@@ -240,7 +249,7 @@ fn join_addresses(config: &NodeConfig) -> impl Iterator<Item = Endpoint> {
 }
 
 /// Whether the endpoint resolves to a non-loopback address. A failed lookup is reported later, on listen or dial.
-fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
+pub(super) fn is_beyond_loopback(endpoint: &Endpoint) -> bool {
     let mut addresses = (endpoint.host.as_str(), endpoint.port).to_socket_addrs().into_iter().flatten();
     addresses.any(|address| !address.ip().is_loopback())
 }

@@ -1,12 +1,13 @@
 //! `kauri transaction`: shows transactions, and aborts one that holds consumers back.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use clap::{Args, Subcommand};
 use kauri_client::{
     Admin, Error,
     admin::{TransactionDescription, TransactionListing},
 };
+use kauri_console::inspect::{RUNNING, age};
 use kauri_core::coordinator::transaction::TRANSACTIONS_TOPIC;
 use kauri_protocol::error::ErrorCode;
 use serde_json::{Value, json};
@@ -18,9 +19,6 @@ use super::{
     table::columns,
     time::{date, exact, span},
 };
-
-/// The states in which a transaction holds the last stable offset of its partitions back.
-const RUNNING: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
 
 /// Shows transactions, and aborts them
 #[derive(Debug, Args)]
@@ -149,24 +147,6 @@ async fn list(cluster: &Cluster, states: &'static [&str]) -> Result<(Vec<Transac
     Ok((all, silent))
 }
 
-/// The transactions running for at least `seconds`, oldest first. Skips coordinators that do not respond.
-pub(super) async fn older_than(cluster: &Cluster, seconds: i64) -> Result<Vec<TransactionDescription>, Failure> {
-    let (admin, mut old) = (cluster.admin()?, Vec::new());
-    for listed in list(cluster, &RUNNING).await?.0 {
-        let found = admin.describe_transaction(&listed.id).await;
-        old.extend(found.ok().filter(|found| age_seconds(found) >= Some(seconds)));
-    }
-    old.sort_by_key(|found| found.started);
-    Ok(old)
-}
-
-/// The age of a transaction, or `None` if it is complete.
-pub(super) fn age_seconds(found: &TransactionDescription) -> Option<i64> {
-    let started = found.started.filter(|_| RUNNING.contains(&found.state.as_str()))?;
-    let now = i64::try_from(std::time::UNIX_EPOCH.elapsed().ok()?.as_millis()).ok()?;
-    Some((now - started).max(0) / 1000)
-}
-
 fn failure(action: &'static str, id: &str, error: Error) -> Failure {
     match error.code() {
         Some(ErrorCode::TransactionalIdNotFound) => Failure::NoTransactionalId(id.to_owned()),
@@ -176,9 +156,9 @@ fn failure(action: &'static str, id: &str, error: Error) -> Failure {
 
 fn text(found: &TransactionDescription) -> String {
     let TransactionDescription { id, state, producer_id, producer_epoch, timeout, partitions, .. } = found;
-    let age = age_seconds(found).zip(found.started).map_or_else(String::new, |(age, started)| {
-        format!(" for {} (since {})", span(Duration::from_secs(age.unsigned_abs())), date(started))
-    });
+    let age = age(found)
+        .zip(found.started)
+        .map_or_else(String::new, |(age, started)| format!(" for {} (since {})", span(age), date(started)));
     let partitions: String = partitions.iter().map(|(topic, index)| format!("  {topic}-{index}\n")).collect();
     let (id, timeout) = (one_line(id), exact(*timeout));
     format!("{id}: {state}{age}, timeout {timeout}, producer {producer_id}, epoch {producer_epoch}\n{partitions}")

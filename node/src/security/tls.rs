@@ -132,11 +132,8 @@ impl NodeSecurity {
         let begun =
             LazyConfigAcceptor::new(Acceptor::default(), BufReader::with_capacity(CLIENT_BUFFER_BYTES, stream)).await?;
         let is_admin = begun.client_hello().server_name() == Some(ADMIN_SERVER_NAME);
-        let config = if is_admin {
-            Arc::clone(&self.acceptor)
-        } else {
-            self.certificates().config_for(begun.client_hello().server_name())
-        };
+        let config =
+            if is_admin { Arc::clone(&self.acceptor) } else { self.config_for(begun.client_hello().server_name()) };
         let stream = begun.into_stream(config).await?;
         let (user, until) = match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
             // The client would be ANONYMOUS, which an operator who gave an SSL listener authorities does not expect.
@@ -176,6 +173,16 @@ impl NodeSecurity {
     /// When the first certificate for clients expires.
     pub(crate) fn certificates_expire(&self) -> Option<SystemTime> {
         self.certificates().expire()
+    }
+
+    /// The TLS configuration for clients and browsers that ask for this server name.
+    pub(crate) fn config_for(&self, name: Option<&str>) -> Arc<ServerConfig> {
+        self.certificates().config_for(name)
+    }
+
+    /// The authority that the cluster key derives.
+    pub fn ca_pem(&self) -> String {
+        self.key.ca_pem()
     }
 
     fn certificates(&self) -> Arc<Certificates> {

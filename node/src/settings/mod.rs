@@ -4,6 +4,7 @@
 //! Invariant: every error is one sentence that names its source. Unknown keys and flags are errors, because a misspelt
 //! key would otherwise silently keep its default. core/base/src/config/table.rs declares the keys.
 
+mod console;
 mod environment;
 mod file;
 mod layer;
@@ -19,6 +20,7 @@ pub use kauri_core::config::Key;
 #[cfg(feature = "cli")]
 pub(crate) use self::server::{can_be_dialled, meant};
 pub use self::{
+    console::{ConsoleListen, ConsoleSettings},
     environment::key_meant_by,
     layer::{Layer, Origin},
     security::SecuritySettings,

@@ -11,6 +11,7 @@ use slog::Level;
 
 use super::{
     Key,
+    console::ConsoleSettings,
     layer::{Layer, Origin},
     listeners, literal,
     node_id::{self, NodeSetting},
@@ -28,6 +29,7 @@ pub struct ServerSettings {
     pub peer_listen: Endpoint,
     /// Where to serve metrics and health checks.
     pub metrics_listen: Option<Endpoint>,
+    pub console: ConsoleSettings,
     pub log_format: LogFormat,
     pub log_level: Level,
     /// `None` without a cluster key.
@@ -155,6 +157,7 @@ impl ServerSettings {
             listeners_key,
             peer_listen,
             metrics_listen,
+            console: ConsoleSettings::from_values(&values)?,
             log_format: values.required(Key::LogFormat, LogFormat::NAMES)?,
             log_level: values.required::<LogLevel>(Key::LogLevel, LogLevel::NAMES)?.0,
         })

@@ -83,6 +83,12 @@ settings! {
         /// Where to serve /metrics, /healthz and /readyz by HTTP.
         /// This listener has no TLS. See [monitoring](../operations/monitoring.md).
         MetricsListen = text("metrics_listen", ENDPOINT);
+        /// Where to serve the console, or off.
+        /// With a cluster key it needs TLS and a login. See [the console](../guide/console.md).
+        ConsoleListen = text("console_listen", ENDPOINT).derived("the first free port of 127.0.0.1:9080 to 9089");
+        /// Host names under which browsers may open the console.
+        /// IP addresses, `localhost` and the host of `console_listen` and the advertised hosts are always allowed.
+        ConsoleHosts = text("console_hosts", "HOST,...");
     }
     "Resources" {
         /// The memory of this node, from which its budgets derive.
@@ -243,6 +249,8 @@ settings! {
         CertificateKey = text("certificate_key", "FILE,...").needs(&[Key::Certificate]);
         /// Hosts besides the advertised ones for the certificate that the cluster key signs.
         CertificateNames = text("certificate_names", "HOST,...").needs(&[Key::ClusterKey]);
+        /// The certificate authorities of the nodes' certificates (PEM), which the console verifies.
+        ConsoleCa = text("console_ca", "FILE").derived("those of the system").needs(&[Key::Certificate]);
         /// The certificate authorities whose client certificates count as a login (PEM).
         ClientCa = text("client_ca", "FILE").needs(&[Key::ClusterKey]);
         /// Whether clients may or must present a certificate, like Kafka's ssl.client.auth.

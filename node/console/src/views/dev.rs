@@ -1,0 +1,60 @@
+//! The buttons that kill and start the nodes of `kauri dev`. Every page has them, so they work without a cluster.
+
+use axum::{Json, extract::Path, http::StatusCode};
+use maud::{Markup, html};
+use serde::Deserialize;
+use tokio::sync::oneshot;
+
+use super::done;
+use crate::{
+    DevNodes, Switch,
+    problem::Problem,
+    visit::{Reply, Visit},
+};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Wanted {
+    running: bool,
+}
+
+pub(super) async fn switch(visit: Visit, Path(node): Path<i32>, Json(wanted): Json<Wanted>) -> Reply {
+    let dev = dev_nodes(&visit)?;
+    if !dev.running.borrow().contains_key(&node) {
+        return Err(Problem::new(StatusCode::NOT_FOUND, format!("there is no node {node}")));
+    }
+    let (done_sender, result) = oneshot::channel();
+    // If this fails, it drops the sender of the result.
+    drop(dev.switches.send(Switch { node, runs: wanted.running, done: done_sender }).await);
+    let result = result.await.unwrap_or_else(|_| Err("the cluster is stopping".to_owned()));
+    result.map_err(|reason| Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason))?;
+    done(&if wanted.running { format!("Node {node} is starting.") } else { format!("Node {node} was killed.") })
+}
+
+pub(crate) fn switches(visit: &Visit) -> Markup {
+    let Ok(dev) = dev_nodes(visit) else { return html! {} };
+    let nodes = dev.running.borrow().clone();
+    html! {
+        aside #switches aria-label="Nodes of kauri dev" {
+            span { b { "kauri dev" } span.muted { " Crash a node and watch the " a href="/raft" { "election" } } }
+            @for (node, runs) in nodes {
+                @let action = if runs { "Kill" } else { "Start" };
+                form.good[runs].bad[!runs] method="post" data-api={ "POST /api/nodes/" (node) }
+                    data-body={ "{\"running\":" (!runs) "}" } {
+                    span.dot {} "Node " (node)
+                    button aria-label={ (action) " node " (node) } { (action) }
+                }
+            }
+        }
+    }
+}
+
+fn dev_nodes(visit: &Visit) -> Result<&DevNodes, Problem> {
+    let (session, setup) = (visit.session()?, &visit.console.setup);
+    let elsewhere = || Problem::new(StatusCode::NOT_FOUND, "only the console of `kauri dev` can kill and start nodes");
+    let dev = setup.dev.as_ref().ok_or_else(elsewhere)?;
+    if setup.security.is_some() && session.user.as_deref() != Some(dev.operator) {
+        return Err(Problem::new(StatusCode::FORBIDDEN, format!("only {} may kill and start nodes", dev.operator)));
+    }
+    Ok(dev)
+}

@@ -1,0 +1,126 @@
+//! The addresses of the console, with one module for each view and its actions.
+//!
+//! A view is one serialisable value. Its address shows it as a page, and the same address below `/api` as JSON.
+//! Invariant: GET changes nothing. Actions exist only below `/api`, and the pages' forms call them there.
+
+mod access;
+mod cluster;
+mod dev;
+mod groups;
+mod login;
+mod payload;
+mod produce;
+mod raft;
+mod reading;
+mod records;
+mod reset;
+mod settings;
+mod topic;
+mod topics;
+mod transactions;
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use axum::{
+    Json, Router,
+    extract::DefaultBodyLimit,
+    http::{StatusCode, header::CONTENT_TYPE},
+    response::IntoResponse,
+    routing::{delete, get, patch, post},
+};
+use kauri_client::{Admin, Error, Str, admin::ClusterDescription, offsets::OffsetAt};
+use kauri_protocol::messages::DescribeReplicasResponse;
+use serde::Deserialize;
+use serde_json::json;
+
+pub(crate) use self::{dev::switches, groups::LagHistory, login::login_page};
+use crate::{
+    inspect::{NODE_TIMEOUT, ask_nodes},
+    problem::Problem,
+    visit::Reply,
+};
+
+/// How long an action waits for the cluster.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Enough for a record of the default maximum size in base64.
+const BODY_BYTES_MAX: usize = 2 << 20;
+const LOGIN_BYTES_MAX: usize = 32 << 10;
+
+const ASSETS: [(&str, &str, &str); 3] = [
+    ("/assets/console.css", "text/css; charset=utf-8", include_str!("../../assets/console.css")),
+    ("/assets/console.js", "text/javascript; charset=utf-8", include_str!("../../assets/console.js")),
+    ("/assets/icon.svg", "image/svg+xml", include_str!("../../assets/icon.svg")),
+];
+
+pub(crate) fn router() -> Router {
+    let views = Router::new()
+        .route("/topics", get(topics::show))
+        .route("/topics/{topic}", get(topic::show))
+        .route("/topics/{topic}/records", get(records::show))
+        .route("/topics/{topic}/settings", get(settings::show))
+        .route("/groups", get(groups::show_all))
+        .route("/groups/{group}", get(groups::show))
+        .route("/groups/{group}/reset", get(reset::show))
+        .route("/transactions", get(transactions::show))
+        .route("/raft", get(raft::show))
+        .route("/access", get(access::show));
+    let api = views
+        .clone()
+        .route("/cluster", get(cluster::show))
+        .route("/topics", post(topics::create))
+        .route("/topics/{topic}", delete(settings::delete))
+        .route("/topics/{topic}/partitions", post(settings::enlarge))
+        .route("/topics/{topic}/records", post(produce::produce))
+        .route("/topics/{topic}/settings", patch(settings::configure))
+        .route("/groups/{group}/reset", post(reset::apply))
+        .route("/nodes/{node}", post(dev::switch))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .route("/session", post(login::log_in).delete(login::log_out).layer(DefaultBodyLimit::max(LOGIN_BYTES_MAX)));
+    let mut router = views.route("/", get(cluster::show)).nest("/api", api);
+    for (path, kind, text) in ASSETS {
+        router = router.route(path, get(move || async move { ([(CONTENT_TYPE, kind)], text) }));
+    }
+    router.fallback(|| async { Problem::new(StatusCode::NOT_FOUND, "there is nothing at this address") })
+}
+
+/// The response of an action, with a sentence that says what has happened.
+fn done(message: &str) -> Reply {
+    Ok(Json(json!({ "message": message })).into_response())
+}
+
+/// The body of an action that cannot be undone.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Confirmation {
+    confirm: Option<String>,
+}
+
+fn check_confirmed(confirm: Option<&str>, name: &str) -> Result<(), Problem> {
+    match confirm == Some(name) {
+        true => Ok(()),
+        false => Err(Problem::bad(format!(
+            "nothing was changed, because this cannot be undone: confirm with the name {name}"
+        ))),
+    }
+}
+
+/// The reports of the nodes that respond. See [`Admin::describe_replicas_in`].
+async fn reports(
+    admin: &Admin,
+    cluster: &ClusterDescription,
+    topic: Option<String>,
+    positions: Range<i32>,
+) -> Result<BTreeMap<i32, DescribeReplicasResponse>, Error> {
+    let ask = |admin: Admin, node| {
+        let (topic, positions) = (topic.clone(), positions.clone());
+        async move { admin.describe_replicas_in(node, topic.as_deref(), positions).await }
+    };
+    ask_nodes(admin.clone().timeout(NODE_TIMEOUT), cluster, ask).await
+}
+
+/// One offset of each partition. The result lacks those that have none, or whose leader does not respond in time.
+async fn offsets(admin: &Admin, partitions: &[(Str, i32)], at: OffsetAt) -> Result<BTreeMap<(Str, i32), i64>, Error> {
+    let wanted: Vec<_> = partitions.iter().map(|(topic, partition)| (topic.as_str(), *partition, at)).collect();
+    let found = admin.clone().timeout(NODE_TIMEOUT).list_offsets(wanted).await?;
+    Ok(found.into_iter().filter_map(|(place, found)| Some((place, found.ok()??.offset))).collect())
+}

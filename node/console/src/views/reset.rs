@@ -1,0 +1,170 @@
+//! Resets the offsets of a consumer group. The view shows what would change, and a POST to its address changes it.
+
+use std::collections::BTreeSet;
+
+use axum::{Json, extract::Path, http::StatusCode};
+use kauri_client::{Admin, ErrorCode, Str, offsets::OffsetAt};
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    CHANGE_TIMEOUT, Confirmation, check_confirmed, done,
+    groups::{describe, group_path},
+};
+use crate::{
+    format::{count, known, number, parse_time},
+    html::{Page, Tone, partition_link, table, verdict},
+    problem::Problem,
+    visit::{ListQuery, Paged, Reply, Visit},
+};
+
+const HAS_MEMBERS: &str = "The group has members, so its offsets cannot be reset. Stop its consumers first.";
+
+#[derive(Deserialize)]
+struct Wanted {
+    /// `None`: all partitions that have a committed offset.
+    topic: Option<String>,
+    partition: Option<i32>,
+    to: Target,
+    time: Option<String>,
+    offset: Option<i64>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Target {
+    Earliest,
+    Latest,
+    Time,
+    Offset,
+}
+
+#[derive(Serialize)]
+struct Reset {
+    group: String,
+    has_members: bool,
+    /// How many offsets the group would never process, and how many again.
+    skipped: i64,
+    repeated: i64,
+    changes: Paged<Change>,
+}
+
+#[derive(Serialize)]
+struct Change {
+    topic: String,
+    partition: i32,
+    before: Option<i64>,
+    after: i64,
+}
+
+pub(super) async fn show(visit: Visit, Path(group): Path<String>) -> Reply {
+    let (has_members, changes) = plan(&visit.admin()?, &group, visit.query()?).await?;
+    let steps = || changes.iter().filter_map(|it| Some(it.after.saturating_sub(it.before?)));
+    let skipped = steps().map(|step| step.max(0)).fold(0, i64::saturating_add);
+    let repeated = steps().map(|step| step.saturating_neg().max(0)).fold(0, i64::saturating_add);
+    let changes = visit.query::<ListQuery>()?.page_of(changes);
+    visit.show(&Reset { group, has_members, skipped, repeated, changes }, page)
+}
+
+pub(super) async fn apply(visit: Visit, Path(group): Path<String>, Json(body): Json<Confirmation>) -> Reply {
+    let admin = visit.admin()?;
+    check_confirmed(body.confirm.as_deref(), &group)?;
+    let (_, changes) = plan(&admin, &group, visit.query()?).await?;
+    let offsets: Vec<_> = changes.iter().map(|it| (it.topic.as_str(), it.partition, it.after)).collect();
+    match admin.timeout(CHANGE_TIMEOUT).set_group_offsets(&group, offsets).await {
+        Ok(()) => done(&format!("The offsets of {} were reset.", count(changes.len(), "partition"))),
+        // A group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
+        Err(error) if error.code() == Some(ErrorCode::UnknownMemberId) => {
+            Err(Problem::new(StatusCode::CONFLICT, HAS_MEMBERS))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Whether the group has members, and its new offsets. Fails unless every partition's leader responds.
+async fn plan(admin: &Admin, group: &str, wanted: Wanted) -> Result<(bool, Vec<Change>), Problem> {
+    let (description, before) = describe(admin, group).await?;
+    let mut places: Vec<(Str, i32)> = match &wanted.topic {
+        Some(name) => {
+            admin.describe_topic(name).await?.partitions.into_keys().map(|index| (name.into(), index)).collect()
+        }
+        None => before.keys().cloned().collect(),
+    };
+    places.retain(|(_, index)| wanted.partition.is_none_or(|partition| partition == *index));
+    if places.is_empty() {
+        return Err(Problem::bad("no partition is selected; name a topic, and a partition that it has"));
+    }
+    let ends = find(admin, &places, OffsetAt::Latest).await?;
+    let at = match (wanted.to, &wanted.time, wanted.offset) {
+        (Target::Latest, ..) => None,
+        (Target::Earliest, ..) | (Target::Offset, _, Some(_)) => Some(OffsetAt::Earliest),
+        (Target::Time, Some(time), _) => Some(OffsetAt::Timestamp(parse_time(time)?)),
+        (Target::Time | Target::Offset, ..) => return Err(Problem::bad("give the time or the offset to reset to")),
+    };
+    let found = match at {
+        Some(at) => find(admin, &places, at).await?,
+        None => ends.clone(),
+    };
+    let changes = places.into_iter().zip(found).zip(ends).map(|((place, found), end)| {
+        let end = end.unwrap_or(0);
+        let after = match (wanted.to, wanted.offset) {
+            (Target::Offset, Some(offset)) => offset.min(end).max(found.unwrap_or(0)),
+            _ => found.unwrap_or(end),
+        };
+        Change { before: before.get(&place).copied(), topic: place.0.into(), partition: place.1, after }
+    });
+    Ok((!description.members.is_empty(), changes.collect()))
+}
+
+/// The offsets of sorted partitions, in their order.
+async fn find(admin: &Admin, places: &[(Str, i32)], at: OffsetAt) -> Result<Vec<Option<i64>>, kauri_client::Error> {
+    let wanted: Vec<_> = places.iter().map(|(topic, partition)| (topic.as_str(), *partition, at)).collect();
+    admin.list_offsets(wanted).await?.into_values().map(|found| Ok(found?.map(|found| found.offset))).collect()
+}
+
+pub(super) fn form(group: &str, topics: &BTreeSet<String>) -> Markup {
+    html! {
+        form.fields action={ (group_path(group)) "/reset" } {
+            label { "Topic" select name="topic" { option value="" { "All" } @for topic in topics { option { (topic) } } } }
+            label { "Partition" input name="partition" type="number" min="0" placeholder="all"; }
+            label { "To"
+                select name="to" {
+                    option value="earliest" { "the first record" }
+                    option value="latest" { "the end" }
+                    option value="time" { "a time" }
+                    option value="offset" { "an offset" }
+                }
+            }
+            label.if-time { "Time (UTC)" input name="time" type="datetime-local" step="1"; }
+            label.if-offset { "Offset" input name="offset" type="number" min="0"; }
+            button.primary { "Preview" }
+        }
+    }
+}
+
+fn page(view: &Reset, visit: &Visit) -> Page {
+    let path = group_path(&view.group);
+    let body = html! {
+        header.title { h1 { a.muted href=(path) { bdi { (view.group) } } span.muted { " / " } "Reset offsets" } }
+        @if view.has_members { (verdict(Tone::Bad, &html! { (HAS_MEMBERS) })) } @else {
+            (verdict(Tone::Warning, &html! {
+                "Nothing has changed yet. The group would skip " (count(view.skipped, "offset")) " and read " (number(view.repeated)) " again."
+            }))
+            form.inline method="post" data-api={ "POST /api" (visit.link(&[])) } data-then=(path)
+                data-body=(serde_json::json!({ "confirm": view.group })) {
+                button.danger { "Reset the offsets" }
+                a.button href=(path) { "Cancel" }
+                output {}
+            }
+        }
+        (table("Changes", &["Partition", ">Committed now", ">After the reset"], &html! { @for it in &view.changes.items {
+            tr {
+                th scope="row" { (partition_link(&it.topic, it.partition)) }
+                td.n { (known(it.before, number)) }
+                td.n { b { (number(it.after)) } }
+            }
+        } }))
+        (view.changes.pager(visit))
+    };
+    Page::new("Reset offsets", body)
+}
