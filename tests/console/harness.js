@@ -1,0 +1,127 @@
+// What the console's tests and scripts share: clusters, a browser, HTTP and Kafka clients. `kauri` must be on the PATH.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { execFile, spawn } = require("node:child_process");
+const { once } = require("node:events");
+const readline = require("node:readline");
+const { setTimeout: pause } = require("node:timers/promises");
+const { promisify } = require("node:util");
+const { Kafka, Partitioners, logLevel } = require("kafkajs");
+const { chromium } = require("playwright-core");
+
+const PATIENCE_MS = 60_000;
+
+// Polls until `check` neither throws nor returns false.
+async function until(check, patience = PATIENCE_MS) {
+  for (const deadline = Date.now() + patience; ; await pause(100)) {
+    try {
+      const result = await check();
+      assert.notEqual(result, false, `never true: ${check}`);
+      return result;
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+    }
+  }
+}
+
+// Starts `kauri`, and returns once a line of its output matches `ready`.
+async function start(args, ready) {
+  const child = spawn("kauri", args, { stdio: ["ignore", "pipe", "pipe"] });
+  const ended = once(child, "close");
+  const kill = () => child.kill("SIGKILL");
+  process.once("exit", kill);
+  ended.then(() => process.off("exit", kill));
+  let output = "";
+  await new Promise((resolve, reject) => {
+    ended.then(([code]) => reject(Object.assign(new Error(output), { code })));
+    for (const input of [child.stdout, child.stderr]) {
+      readline.createInterface({ input }).on("line", (line) => {
+        output += `${line}\n`;
+        if (ready.test(line)) resolve();
+      });
+    }
+  });
+  const stop = async (signal = "SIGINT") => (child.kill(signal), (await ended)[0]);
+  return { pid: child.pid, output, stop };
+}
+
+async function dev(...args) {
+  const running = await start(["dev", "--ephemeral", "--port", "0", ...args], /^Ctrl-C/);
+  const field = (name) => running.output.match(new RegExp(`^  ${name} +(\\S+)`, "m"))[1];
+  const [url, brokers] = [field("console"), field("bootstrap servers").split(",")];
+  const kafka = (clientId) => new Kafka({ clientId, brokers, logLevel: logLevel.NOTHING, retry: { retries: 20 } });
+  const run = (words, ...more) => promisify(execFile)("kauri", [...words.split(" "), "--bootstrap", brokers.join(), ...more]);
+  return { ...running, url, directory: field("data"), kafka, run, ...client(url) };
+}
+
+// `send` returns any response. `api` returns the JSON of a successful one. Node's fetch cannot set Host.
+function client(url, options = {}) {
+  async function send(method, path, body, headers = {}) {
+    const text = body === undefined || typeof body === "string" ? body : JSON.stringify(body);
+    const type = text && { "content-type": "application/json", "content-length": Buffer.byteLength(text) };
+    const request = require(`node:${url.split(":")[0]}`).request(url + path, { ...options, method, headers: { ...type, ...headers }, agent: false });
+    const [response] = await once(request.end(text), "response");
+    // The server may close the connection before it has read a body that it refuses.
+    request.on("error", () => {});
+    const content = Buffer.concat(await response.toArray()).toString();
+    return { status: response.statusCode, headers: response.headers, text: content };
+  }
+  async function api(method, path, body) {
+    const { status, text } = await send(method, `/api${path}`, body);
+    assert(status < 300, `${method} ${path}: ${status} ${text}`);
+    return JSON.parse(text);
+  }
+  return { send, api };
+}
+
+// Creates a topic, and waits until every node has its replicas and every partition a leader.
+async function createTopic({ api }, name, partitions, patience) {
+  await api("POST", "/topics", { name, partitions });
+  await until(async () => {
+    const { doctor } = await api("GET", `/topics/${name}`);
+    assert.deepEqual(doctor.findings, []);
+  }, patience);
+}
+
+function launch() {
+  const args = ["--host-resolver-rules=MAP *.example 127.0.0.1", "--disable-gpu"];
+  return chromium.launch({ executablePath: "/usr/bin/chromium", args });
+}
+
+// A page that records script errors and violations of the content security policy in `page.errors`.
+async function newPage(browser, baseURL, options) {
+  const page = await browser.newPage({ baseURL, ignoreHTTPSErrors: true, ...options });
+  page.setDefaultTimeout(PATIENCE_MS);
+  page.errors = [];
+  page.on("pageerror", (error) => page.errors.push(error.message));
+  page.on("console", (message) => /Content.Security.Policy/.test(message.text()) && page.errors.push(message.text()));
+  page.shows = (text, selector = "main") => page.locator(selector, { hasText: text }).first().waitFor();
+  page.button = (name) => page.getByRole("button", { name, exact: true });
+  page.link = (name) => page.getByRole("link", { name, exact: true }).first();
+  return page;
+}
+
+// A member of a group, which calls `work` for each record. Its offsets are committed as it goes.
+async function consume(cluster, groupId, clientId, topic, work = async () => {}) {
+  const consumer = cluster.kafka(clientId).consumer({ groupId, heartbeatInterval: 500, maxWaitTimeInMs: 500 });
+  await consumer.connect();
+  await consumer.subscribe({ topic, fromBeginning: true });
+  await consumer.run({ autoCommitInterval: 200, eachMessage: (message) => work(message, consumer) });
+  return consumer;
+}
+
+async function producer(cluster, options) {
+  const producer = cluster.kafka("shop").producer({ createPartitioner: Partitioners.DefaultPartitioner, ...options });
+  await producer.connect();
+  return producer;
+}
+
+// Commits offsets from outside of the group, by partition.
+async function commit(cluster, group, topic, offsets) {
+  for (const [partition, offset] of offsets.entries()) {
+    await cluster.run(`group reset-offsets --topic ${topic} --partition ${partition} --to-offset ${offset} --yes`, group);
+  }
+}
+
+module.exports = { client, commit, consume, createTopic, dev, launch, newPage, pause, producer, start, until };
