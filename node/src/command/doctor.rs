@@ -25,7 +25,7 @@ use super::{
     failure::{Failure, reason},
     moves::list,
     say,
-    time::span,
+    time::{exact, span},
 };
 
 /// How many partitions a finding lists by name.
@@ -322,9 +322,9 @@ enum Cause {
     /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
     /// The partition is writable, but an open transaction holds its last stable offset back.
-    OpenTransaction { id: String, seconds: u64, timeout: u64 },
+    OpenTransaction { id: String, age: Duration, timeout: Duration },
     /// The partition is writable, but a decided transaction still lacks markers.
-    MarkersMissing { id: String, seconds: u64 },
+    MarkersMissing { id: String, age: Duration },
     /// The partition is writable, but its move does not advance.
     MoveBlocked { obstacle: String },
     /// A node has been down for a long time.
@@ -419,12 +419,15 @@ impl Cause {
             Self::NotInSync { nodes } => {
                 format!("they can be written, but the replicas on the nodes {} are down or behind", list(nodes))
             }
-            Self::OpenTransaction { id, seconds, timeout } => format!(
-                "read_committed consumers wait for the transaction of {id}, which is open for {seconds} s and times out after {timeout} s"
+            Self::OpenTransaction { id, age, timeout } => format!(
+                "read_committed consumers wait for the transaction of {id}, which is open for {} and times out after {}",
+                span(*age),
+                exact(*timeout)
             ),
-            Self::MarkersMissing { id, seconds } => {
+            Self::MarkersMissing { id, age } => {
                 format!(
-                    "the transaction of {id} began {seconds} s ago and is decided, but some of its markers are not written"
+                    "the transaction of {id} began {} ago and is decided, but some of its markers are not written",
+                    span(*age)
                 )
             }
         }
@@ -552,12 +555,12 @@ impl ClusterView {
 
     /// The finding about a transaction that has been running for long.
     fn finding_of(&self, found: &TransactionDescription) -> Option<Finding> {
-        let seconds = inspect::age(found).filter(|age| *age >= OLD_TRANSACTION)?.as_secs();
+        let age = inspect::age(found).filter(|age| *age >= OLD_TRANSACTION)?;
         let id = super::one_line(&found.id);
         let cause = if found.state == "Ongoing" {
-            Cause::OpenTransaction { id, seconds, timeout: found.timeout.as_secs() }
+            Cause::OpenTransaction { id, age, timeout: found.timeout }
         } else {
-            Cause::MarkersMissing { id, seconds }
+            Cause::MarkersMissing { id, age }
         };
         let places = found.partitions.iter().map(|(topic, index)| (topic.to_string(), *index));
         let partitions: Vec<_> = places.filter(|place| self.partitions.contains_key(place)).collect();

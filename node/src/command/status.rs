@@ -40,6 +40,7 @@ pub(super) struct ClusterCommand {
 }
 
 #[derive(Debug, Subcommand)]
+#[expect(clippy::large_enum_variant, reason = "a process parses one command")]
 enum Action {
     Status(Show),
     NewId(super::recover::NewId),

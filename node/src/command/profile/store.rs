@@ -171,7 +171,7 @@ fn parse(text: &str, directory: &Path) -> Result<Profile, String> {
                 return wrong("~ is not expanded: write the whole path".to_owned());
             }
             DeValue::String(file) if is_file(&flags, key) => {
-                words.push(format!("{flag}={}", directory.join(&**file).display()))
+                words.push(format!("{flag}={}", directory.join(&**file).display()));
             }
             DeValue::String(value) => words.push(format!("{flag}={value}")),
             DeValue::Boolean(is_set) => words.extend(is_set.then_some(flag)),
