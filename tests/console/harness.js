@@ -76,12 +76,12 @@ function client(url, options = {}) {
 }
 
 // Creates a topic, and waits until every node has its replicas and every partition a leader.
-async function createTopic({ api }, name, partitions, patience) {
+async function createTopic({ api }, name, partitions) {
   await api("POST", "/topics", { name, partitions });
   await until(async () => {
     const { doctor } = await api("GET", `/topics/${name}`);
     assert.deepEqual(doctor.findings, []);
-  }, patience);
+  });
 }
 
 function launch() {

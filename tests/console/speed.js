@@ -5,16 +5,17 @@
 "use strict";
 
 const fs = require("node:fs");
-const { commit, createTopic, dev, launch, newPage, pause } = require("./harness");
+const { commit, dev, launch, newPage, pause, until } = require("./harness");
 
 const [OPEN_MS_MAX, SHARE_MAX, OPENINGS, REFRESHES, WATCH_MS] = [1000, 0.02, 5, 10, 70_000];
 const VIEWS = ["/", "/topics", "/topics/wide", "/topics/wide/records?follow=true", "/topics/wide/settings", "/groups", "/groups/all", "/transactions", "/raft"];
 
 async function main(partitions) {
   const [cluster, browser] = await Promise.all([dev(), launch()]);
-  await createTopic(cluster, "wide", partitions, 600_000);
+  await cluster.run(`topic create wide --partitions ${partitions} --timeout 10m`);
+  await until(async () => (await cluster.api("GET", "/topics/wide")).doctor.findings.length === 0, 600_000);
   const records = Array.from({ length: partitions }, (_, partition) => ({ partition, value: `{"partition": ${partition}}` }));
-  await cluster.api("POST", "/topics/wide/records", records);
+  while (records.length) await cluster.api("POST", "/topics/wide/records", records.splice(0, 500));
   await commit(cluster, "all", "wide", [0]);
   await cluster.api("POST", "/groups/all/reset?topic=wide&to=earliest", { confirm: "all" });
   const [page, session] = [await newPage(browser, cluster.url), await browser.newBrowserCDPSession()];
