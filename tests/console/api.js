@@ -10,7 +10,7 @@ const http = require("node:http");
 const net = require("node:net");
 const os = require("node:os");
 const { after, afterEach, before, describe, it } = require("node:test");
-const { client, createTopic, dev, launch, newPage, start, until } = require("./harness");
+const { client, commit, createTopic, dev, launch, newPage, start, until } = require("./harness");
 
 async function listening(server) {
   await once(server.listen(0, "127.0.0.1"), "listening");
@@ -90,6 +90,17 @@ describe("the console", () => {
         for (const path of ["/topics/orders", "/topics/orders/records", "/raft"]) assert.equal(await status("GET", `${path}?${query}`), 200);
       }
       assert.deepEqual((await cluster.api("GET", "/topics")).topics.items.map((it) => [it.name, it.partitions]), [["orders", 4]]);
+    });
+
+    it("measures the lag of many partitions as that of a few", async () => {
+      await createTopic(cluster, "wide", 201);
+      await cluster.api("POST", "/topics/wide/records", [7, 200, 200].map((partition) => ({ partition })));
+      await commit(cluster, "all", "wide", [0]);
+      for (const [query, lag, behind] of [["&partition=7", 1, 7], ["", 3, 200]]) {
+        await cluster.api("POST", `/groups/all/reset?topic=wide&to=earliest${query}`, { confirm: "all" });
+        const group = await cluster.api("GET", "/groups/all");
+        assert.deepEqual([group.lag, group.unmeasured, group.furthest_behind.partition], [lag, 0, behind]);
+      }
     });
 
     it("lets another site change and read nothing", async (test) => {

@@ -81,6 +81,8 @@ structure! {
         role: Str [0..],
         /// The bytes of records that the replica keeps.
         bytes: i64 [0..],
+        /// The offset after the last applied record. Unlike in ListOffsets, no majority confirms that it is current.
+        end_offset: i64 [0..],
         /// Indexes of the Raft log, not offsets.
         last_index: i64 [0..],
         commit_index: i64 [0..],

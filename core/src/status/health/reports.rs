@@ -109,6 +109,7 @@ fn report(broker: &Broker, now: Now, (topic, index): (&str, i32), assignment: &A
             Role::Leader => "leader",
         }),
         bytes: signed(replica.partition().map_or(0, |partition| partition.log.kept_bytes())),
+        end_offset: replica.partition().map_or(0, |partition| partition.state.next_offset().0),
         last_index: signed(group.last_index().0),
         commit_index: signed(group.commit_index().0),
         applied_index: signed(group.applied().0),

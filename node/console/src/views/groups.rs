@@ -18,7 +18,7 @@ use kauri_client::{
 use maud::{Markup, html};
 use serde::Serialize;
 
-use super::{offsets, reset};
+use super::{offsets, reports, reset};
 use crate::{
     format::{compact, count, encoded, known, list, number},
     html::{Page, Tone, badge, empty, partition_link, search, table, tiles, topic_path, verdict, with_code},
@@ -31,7 +31,10 @@ use crate::{
 const GROUPS_MAX: usize = 500;
 /// Measuring a group takes four requests, which cost as much as reading this many partitions.
 const ITEMS_PER_GROUP: usize = 40;
-const ITEMS_PER_OFFSET: usize = 3;
+/// ListOffsets wakes a partition's Raft group for a round of heartbeats.
+const ITEMS_PER_CONFIRMED_END: usize = 15;
+/// Beyond this many partitions, their ends come from the reports of the nodes if the user may see those.
+const CONFIRMED_ENDS_MAX: usize = 200;
 /// The trend compares the lag with that of this long ago.
 const TREND_MS: i64 = 30_000;
 const TOPICS_NAMED_MAX: usize = 5;
@@ -144,10 +147,11 @@ pub(super) async fn show_all(visit: Visit) -> Reply {
         missing.add(format!("{} could not be described: {error}", count(failed.len(), "group")));
     }
     let found: Vec<_> = found.into_iter().flatten().collect();
-    let (ends, lags) = (ends(&admin, &found).await?, &visit.session()?.lags);
+    let ((ends, read), lags) = (ends(&admin, &found).await?, &visit.session()?.lags);
+    items += read;
     let mut groups: Vec<Summary> = Vec::new();
     for (description, committed) in &found {
-        items += ITEMS_PER_GROUP + ITEMS_PER_OFFSET * committed.len();
+        items += ITEMS_PER_GROUP + committed.len();
         groups.push(measure(description, committed, &ends, lags, &query).summary);
     }
     groups.sort_by_key(|group| Reverse(group.lag));
@@ -158,23 +162,39 @@ pub(super) async fn show_all(visit: Visit) -> Reply {
 pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     let (admin, query) = (visit.admin()?, visit.query::<ListQuery>()?);
     let found = [describe(&admin, &name).await?];
-    let ends = ends(&admin, &found).await?;
+    let (ends, read) = ends(&admin, &found).await?;
     let [(description, committed)] = &found;
-    visit.show(&measure(description, committed, &ends, &visit.session()?.lags, &query), page)
+    let view = measure(description, committed, &ends, &visit.session()?.lags, &query);
+    visit.show(&view, |view, visit| page(view, visit).live(ITEMS_PER_GROUP + committed.len() + read))
 }
 
 pub(super) async fn describe(admin: &Admin, group: &str) -> Result<(GroupDescription, GroupOffsets), Error> {
     tokio::try_join!(admin.describe_group(group), admin.group_offsets(group))
 }
 
-/// The end offsets of the partitions that these groups read.
-async fn ends(admin: &Admin, groups: &[(GroupDescription, GroupOffsets)]) -> Result<GroupOffsets, Error> {
+/// The end offsets of the partitions that these groups read, and the cost of finding them in items.
+async fn ends(admin: &Admin, groups: &[(GroupDescription, GroupOffsets)]) -> Result<(GroupOffsets, usize), Error> {
     let mut places = BTreeSet::new();
     for (description, committed) in groups {
         places
             .extend(committed.keys().chain(description.members.iter().flat_map(|member| &member.assignment)).cloned());
     }
-    offsets(admin, &Vec::from_iter(places), OffsetAt::Latest).await
+    if places.len() > CONFIRMED_ENDS_MAX {
+        let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
+        let only = topics.first().filter(|_| topics.len() == 1).map(ToString::to_string);
+        if let Ok(reports) = reports(admin, &admin.describe_cluster().await?, only, 0..i32::MAX).await {
+            let replicas: Vec<_> = reports.into_values().flat_map(|report| report.replicas).collect();
+            let (mut ends, read) = (GroupOffsets::new(), replicas.len());
+            for leader in replicas.into_iter().filter(|replica| replica.is_leader) {
+                // A deposed leader may not know of its successor yet.
+                let end = ends.entry((leader.topic, leader.partition_index)).or_default();
+                *end = leader.end_offset.max(*end);
+            }
+            return Ok((ends, read));
+        }
+    }
+    let places = Vec::from_iter(places);
+    Ok((offsets(admin, &places, OffsetAt::Latest).await?, ITEMS_PER_CONFIRMED_END * places.len()))
 }
 
 fn measure(
@@ -309,7 +329,7 @@ fn page(view: &Group, visit: &Visit) -> Page {
         }
         details #reset .card.action { summary { "Reset offsets" } (reset::form(&it.group, &it.topics)) }
     };
-    Page::new(format!("Group {}", it.group), body).live(ITEMS_PER_GROUP + ITEMS_PER_OFFSET * view.partitions.total)
+    Page::new(format!("Group {}", it.group), body)
 }
 
 /// Says who lags, and what to do.
