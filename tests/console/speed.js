@@ -35,7 +35,7 @@ async function main(partitions) {
   // Wait until the groups have gone back to sleep and their records are flushed.
   const idleShare = (time) => measure(() => pause(time)).then(({ kauri, clock }) => kauri / clock);
   let idle = await idleShare(5000);
-  for (let earlier = Infinity; Math.abs(earlier - idle) > 0.005; ) [earlier, idle] = [idle, await idleShare(5000)];
+  for (let earlier = Infinity, rounds = 6; rounds-- && Math.abs(earlier - idle) > 0.005; ) [earlier, idle] = [idle, await idleShare(5000)];
 
   const percent = (share) => `${(100 * share).toFixed(2)} %`;
   console.log(`${partitions} partitions. The idle nodes take ${percent(idle)} of a core, which is subtracted.`);
@@ -55,8 +55,14 @@ async function main(partitions) {
   }
   console.table(rows);
 
+  // The idle cost drifts, so measure it again on both sides.
+  const closed = () => page.goto("about:blank").then(() => idleShare(WATCH_MS / 2));
+  const before = await closed();
   await page.goto("/");
   const { kauri, chromium, clock } = await measure(() => pause(WATCH_MS));
+  const after = await closed();
+  idle = (before + after) / 2;
+  console.log(`Without a page, the nodes take ${percent(before)} before and ${percent(after)} after.`);
   console.log(`The cluster's page, left open for ${WATCH_MS / 1000} s: kauri ${percent(kauri / clock - idle)}, browser ${percent(chromium / clock)}`);
   if (kauri / clock - idle > SHARE_MAX) process.exitCode = 1;
   await Promise.all([browser.close(), cluster.stop()]);
