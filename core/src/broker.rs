@@ -31,7 +31,7 @@ use crate::{
         group::{GroupOutput, ReadToken, Role, RoleChange},
         peer::{PeerEvent, Rejection},
     },
-    requests::{Clients, DecompressionBudget, FetchSessions, FollowerFetch, ResponseBudget, Security},
+    requests::{Clients, Decompression, FetchSessions, FollowerFetch, ResponseBudget, Security},
     rng::Stream,
     storage::{self, CheckpointStart, LogWriter, Storage, StorageEvent},
     time::{Monotonic, Now, earliest},
@@ -59,7 +59,7 @@ pub struct Broker {
     pub config: NodeConfig,
     pub(crate) static_config: NodeConfig,
     pub(crate) logger: Logger,
-    ids: OperationIds,
+    pub(crate) ids: OperationIds,
     pub(crate) waits: Waits,
     pub(crate) network: Network,
     pub(crate) process: Process,
@@ -75,8 +75,8 @@ pub struct Broker {
     pub(crate) fetch_sessions: FetchSessions,
     pub(crate) follower_fetch: FollowerFetch,
     pub(crate) response_budget: ResponseBudget,
-    pub(crate) decompression: DecompressionBudget,
     pub(crate) traffic: Traffic,
+    pub(crate) decompression: Decompression,
     /// Buffers that are empty between turns.
     group_output: GroupOutput,
     peer_events: Vec<PeerEvent>,
@@ -139,7 +139,7 @@ impl Broker {
             fetch_sessions: FetchSessions::new(&config.resources, &mut stream("fetch sessions")),
             follower_fetch: FollowerFetch::default(),
             response_budget: ResponseBudget::new(&config.resources),
-            decompression: DecompressionBudget::default(),
+            decompression: Decompression::default(),
             group_output: GroupOutput::default(),
             peer_events: Vec::new(),
             needs_another_turn: false,
@@ -288,6 +288,7 @@ impl Broker {
         self.with_storage(|storage, host| storage.write_behind(host, now, effects));
         self.process.save_identity(&mut self.ids, effects);
         self.security.finish_turn(now, effects);
+        self.decompression.start_jobs(self.config.resources.validation_threads, effects);
         self.leadership.advance_shutdown(host!(self, leadership), now);
         self.replicas.broadcast_disk_status(&mut self.network, now);
         self.coordinators.flush_messages(&mut self.network, now);

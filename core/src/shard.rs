@@ -102,13 +102,20 @@ impl Shard {
             }
             Input::ClientClosed { connection } => self.client_closed(now, connection),
             Input::Disk { operation, result } => return self.disk(now, operation, result),
+            Input::JobDone { job, output } => {
+                if let Phase::Running(broker) = &mut self.phase {
+                    match broker.decompression.job_done(job) {
+                        Some(connection) => self.sessions.resume(connection, output),
+                        None => return broker.handle(now, Input::JobDone { job, output }),
+                    }
+                }
+            }
             Input::LinkUp { .. }
             | Input::LinkAccepted { .. }
             | Input::LinkFrame { .. }
             | Input::LinkWritten { .. }
             | Input::LinkDown { .. }
             | Input::Verified { .. }
-            | Input::JobDone { .. }
             | Input::DiskSpace(_)
             | Input::Shutdown => match &mut self.phase {
                 Phase::Running(broker) => return broker.handle(now, input),
@@ -241,6 +248,10 @@ impl Shard {
                     && let Some(until) = api::throttled_until(broker, now, &request.context)
                 {
                     self.sessions.throttle(request, until);
+                    continue;
+                }
+                if api::offload(broker, now, &request) {
+                    self.sessions.pause(request);
                     continue;
                 }
                 broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
@@ -470,6 +481,7 @@ fn settle(
 /// Drops the pending requests of a closed connection.
 fn forget(requests: &mut BTreeMap<RequestId, Started>, broker: &mut Broker, connection: ConnectionId) {
     broker.coordinators.producer_connection_closed(connection);
+    broker.decompression.connection_closed(connection);
     let first = RequestId { connection, sequence: 0 };
     let last = RequestId { connection, sequence: u64::MAX };
     let gone: Vec<RequestId> = requests.range(first..=last).map(|(id, _)| *id).collect();

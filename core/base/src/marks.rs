@@ -156,6 +156,8 @@ sites! {
         ConnectionChallenged = "connection-challenged",
         /// A fetch reads a page of aborted transactions from the log.
         AbortedPageRead = "aborted-page-read",
+        /// A job has validated a compressed batch.
+        BatchValidatedByJob = "batch-validated-by-job",
     }
 }
 
@@ -182,6 +184,8 @@ sites! {
         MarkerRepeated = "marker-repeated",
         /// A new transactional id has only a few epochs left.
         FewEpochsLeft = "few-epochs-left",
+        /// A job validates a compressed batch that is small.
+        SmallBatchOffloaded = "small-batch-offloaded",
     }
 }
 

@@ -46,6 +46,8 @@ pub struct Resources {
     pub compaction_key_bytes: usize,
     /// Partitions that are compacted at a time (Kafka's log.cleaner.threads).
     pub compaction_threads: usize,
+    /// Produce requests whose compressed batches are validated at a time.
+    pub validation_threads: usize,
     /// The base rate of background work that has no setting of its own, such as repair.
     pub background_bytes_per_second: u64,
     /// Threads for the sockets of clients (Kafka's num.network.threads).
@@ -78,6 +80,7 @@ impl Resources {
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
             compaction_threads: clamp(machine.cores / 2, 1, 8),
+            validation_threads: clamp(machine.cores.saturating_sub(1), 1, 32),
             background_bytes_per_second: (clamp(machine.cores, 2, 16) * 8 * MIB) as u64,
             // The core has one thread, so more network threads would add no throughput.
             network_threads: clamp(machine.cores / 2, 2, 8),

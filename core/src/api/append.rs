@@ -11,9 +11,9 @@ use crate::{
     ids::{GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
     participant::ProducerIdentity,
-    partition::{Invalid, PartitionCommand, Rules, Valid, validate},
+    partition::{Invalid, PartitionCommand, Rules, Valid},
     replicas::{Machine, Proposal, ProposalOrigin},
-    requests::{Holder, Outcome},
+    requests::{Holder, Outcome, Unvalidated},
     session::RequestContext,
     time::Now,
 };
@@ -51,10 +51,7 @@ pub(crate) fn append(
         return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
     }
     let wall = broker.network.wall(now);
-    let allowed = broker.decompression.allowance(context, rules.message_bytes_max);
-    let mut left = allowed;
-    let valid = validate(records, context.version, rules, wall, &mut left);
-    broker.decompression.unpacked(allowed - left);
+    let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
     let Valid { batch, max_timestamp } = valid.map_err(|Invalid { code: error, message, records }| Refusal {
         message: Some(message),
         records,

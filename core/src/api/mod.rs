@@ -74,7 +74,7 @@ use kauri_protocol::{
     api::ApiKey,
     header::ResponseHeader,
     messages::{Message, leader::NodeEndpoint},
-    wire::{EncodeError, Writer},
+    wire::{EncodeError, Reader, Writer},
 };
 
 use self::{
@@ -89,6 +89,7 @@ use crate::{
 };
 
 pub(crate) use self::{
+    produce::offload,
     quotas::{over_byte_rate_until, throttled_until},
     wait::{Pending, Progress},
 };
@@ -106,6 +107,7 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     if request.unknown_version {
         return Progress::Done(api_versions::unsupported(&request.context));
     }
+    broker.decompression.begin_request(request.prepared.take());
     let progress = (table::row(request.context.api).handler)(broker, now, request);
     let work = work::of_request(&request.context, request.body.elements());
     broker.clients.add_work(work);
@@ -121,7 +123,8 @@ pub(crate) fn turn_away(mut request: Request) -> Reply {
     if request.context.api != ApiKey::ApiVersions {
         return Reply::Close(CloseReason::NotServing);
     }
-    decode(&mut request).map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, None))
+    decode(&mut request.body, request.context.version)
+        .map_or_else(Reply::Close, |body| api_versions::answer(&request.context, body, None))
 }
 
 /// Adds a leader's endpoint to the response, once. This saves the client a Metadata request (KIP-951).
@@ -131,9 +134,9 @@ fn add_endpoint(broker: &Broker, context: &RequestContext, endpoints: &mut Vec<N
 }
 
 /// Decodes a request body. Ignores trailing bytes, as Kafka does: librdkafka sends three when it requests all topics.
-fn decode<M: Message>(request: &mut Request) -> Result<M, CloseReason> {
-    let body = M::decode(&mut request.body, request.context.version).map_err(|_| CloseReason::Malformed)?;
-    (request.body.comparison_bytes() <= REQUEST_COMPARISON_BYTES_MAX).then_some(body).ok_or(CloseReason::TooLarge)
+fn decode<M: Message>(body: &mut Reader, version: i16) -> Result<M, CloseReason> {
+    let message = M::decode(body, version).map_err(|_| CloseReason::Malformed)?;
+    (body.comparison_bytes() <= REQUEST_COMPARISON_BYTES_MAX).then_some(message).ok_or(CloseReason::TooLarge)
 }
 
 fn respond<M: Message>(context: &RequestContext, body: &M) -> Reply {
@@ -170,41 +173,14 @@ fn done<M: Message>(context: &RequestContext, body: &M) -> Progress {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use kauri_protocol::{messages::MetadataRequest, wire::Reader};
+    use kauri_protocol::messages::MetadataRequest;
 
     use super::*;
-    use crate::{
-        ids::{ConnectionId, RequestId},
-        session::Client,
-    };
 
     #[test]
     fn trailing_bytes_from_librdkafka_are_ignored() {
         // The body of Metadata 12 as librdkafka 2.16 sends it, with trailing bytes left from reserving a wider count.
-        let body = Reader::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0, 0]));
-        let id = RequestId { connection: ConnectionId(1), sequence: 0 };
-        let address = core::net::Ipv4Addr::LOCALHOST.into();
-        let client = Client {
-            id: String::new(),
-            address,
-            connected: Default::default(),
-            listener: "".into(),
-            protocol: crate::config::SecurityProtocol::Plaintext,
-            is_tls: false,
-            login: Default::default(),
-        }
-        .into();
-        let context = RequestContext {
-            id,
-            client,
-            started: Default::default(),
-            api: ApiKey::Metadata,
-            version: 12,
-            correlation: 3,
-            frame_bytes: 7,
-        };
-        let request: MetadataRequest =
-            decode(&mut Request { skips_quota: false, context, unknown_version: false, body }).unwrap();
-        assert_eq!(request.topics, None);
+        let mut body = Reader::new(Bytes::from_static(&[0, 0, 0, 0, 1, 0, 0]));
+        assert_eq!(decode::<MetadataRequest>(&mut body, 12).unwrap().topics, None);
     }
 }

@@ -2,18 +2,20 @@
 //! acks=1 and acks=all both mean synced on a majority. acks=0 gets no response, so a failure closes the connection.
 
 use kauri_protocol::{
+    api::ApiKey,
     error::ErrorCode,
     messages::{
         ProduceRequest, ProduceResponse,
         leader::{LeaderIdAndEpoch, NodeEndpoint},
         produce::{PartitionProduceResponse, TopicProduceResponse},
     },
+    records::{BatchHeader, Compression},
     wire::Str,
 };
 
 use super::{
-    Operation, Progress, RequestContext, access, add_endpoint, append, append::Produced, done, quotas, views, wait,
-    waits_for,
+    Operation, Progress, RequestContext, Resource, access, add_endpoint, append, append::Produced, decode, done,
+    quotas, views, wait, waits_for,
 };
 use crate::{
     broker::Broker,
@@ -21,8 +23,9 @@ use crate::{
     ids::{LeaderEpoch, TopicId, Waiter},
     limits::RECORD_ERRORS_MAX,
     metadata::security::QuotaKey,
-    partition::AppendOutcome,
-    session::{CloseReason, Reply},
+    partition::{AppendOutcome, Rules},
+    requests::Unvalidated,
+    session::{CloseReason, Reply, Request},
     time::Now,
 };
 
@@ -31,6 +34,8 @@ const TOPIC_IDS_FROM: i16 = 13;
 /// The minimum timeout of a request with acks=1 or without a positive timeout. Kafka uses the timeout only for
 /// acks=all, so other producers may send any value.
 const UNSET_TIMEOUT_MS: i32 = 5_000;
+/// Fewer compressed bytes decompress in about the time that it takes to wake another thread and to be woken again.
+const OFFLOADED_BYTES_MIN: usize = 4 << 10;
 
 /// The response under construction, and its pending parts.
 #[derive(Debug)]
@@ -51,6 +56,41 @@ waits_for! {
         Appended { part: u32, outcome: Result<AppendOutcome, ErrorCode> },
         Deadline,
     }
+}
+
+/// Queues a job that validates the request's compressed batches, if they are worth one. The caller then pauses the
+/// request until the job ends.
+pub(crate) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool {
+    let context = &request.context;
+    if context.api != ApiKey::Produce || request.prepared.is_some() {
+        return false;
+    }
+    let bytes_min = if rare!(SmallBatchOffloaded) { 1 } else { OFFLOADED_BYTES_MIN };
+    if context.frame_bytes < bytes_min || broker.config.requires_login() && context.client.user_id().is_none() {
+        return false;
+    }
+    let Ok(produce) = decode::<ProduceRequest>(&mut request.body.clone(), context.version) else { return false };
+    let (image, mut parts, mut batches) = (broker.image(), 0.., Vec::new());
+    for topic in produce.topic_data {
+        let by_id = context.version >= TOPIC_IDS_FROM;
+        let known = if by_id { image.topic(TopicId(topic.topic_id)) } else { image.topic_by_name(&topic.name) };
+        let mut rules = None;
+        for (partition, part) in topic.partition_data.into_iter().zip(&mut parts) {
+            let records = partition.records.unwrap_or_default();
+            if BatchHeader::parse(&records).is_ok_and(|it| it.attributes.compression() != Ok(Compression::None)) {
+                let rules = rules.get_or_insert_with(|| {
+                    let may_write = |name| access(broker, context).may(Operation::Write, Resource::Topic, name);
+                    known.filter(|known| may_write(known.name.as_str())).map(|known| Rules::of(&known.configs))
+                });
+                batches.extend(rules.map(|rules| Unvalidated { part, records, rules }));
+            }
+        }
+    }
+    let is_worth_a_job = batches.iter().map(|batch| batch.records.len()).sum::<usize>() >= bytes_min;
+    if is_worth_a_job {
+        broker.decompression.offload(&mut broker.ids, context, broker.network.wall(now), batches);
+    }
+    is_worth_a_job
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ProduceRequest) -> Progress {

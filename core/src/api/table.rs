@@ -38,7 +38,7 @@ macro_rules! table {
             match api {
                 $(ApiKey::$api => const { &Row {
                     versions: ApiKey::$api.api().supported,
-                    handler: |broker, now, request| match decode(request) {
+                    handler: |broker, now, request| match decode(&mut request.body, request.context.version) {
                         Ok(body) => super::$module::$handler(broker, now, &request.context, body),
                         Err(reason) => Progress::Done(Reply::Close(reason)),
                     },

@@ -2,7 +2,7 @@
 //!
 //! These components do not call each other, and nothing in them is durable. Handlers borrow them from the broker.
 
-mod decompression_budget;
+mod decompression;
 mod fetch_sessions;
 mod follower_fetch;
 mod response_budget;
@@ -16,7 +16,7 @@ use slog::{Logger, info, warn};
 
 use self::unsupported_requests::UnsupportedRequests;
 pub(crate) use self::{
-    decompression_budget::DecompressionBudget,
+    decompression::{Decompression, Unvalidated},
     fetch_sessions::{Failure, FetchSessions, Session, Target, topic::TopicKey},
     follower_fetch::{FollowerFetch, Position, Route},
     response_budget::{ResponseBudget, Room},

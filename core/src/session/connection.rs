@@ -14,6 +14,7 @@ use kauri_protocol::{
 use super::{Budget, Client, Login, Request, RequestContext, Session, unsent::Unsent};
 use crate::{
     ids::{ConnectionId, RequestId, UserId},
+    io::JobOutput,
     limits::CLIENT_UNSENT_BYTES_MAX,
     time::Monotonic,
 };
@@ -106,6 +107,8 @@ pub(super) struct Connection {
     alone: Option<u64>,
     /// The newest request waits for a quota.
     pub(super) is_throttled: bool,
+    /// The newest request, if it was paused before its handler ran. No later request starts before it.
+    paused: Option<Request>,
     /// The most requests that may be in progress.
     pub(super) requests_max: usize,
     /// A frame was too short for a header. Later frames are dropped: read credit would not limit a flood of empty ones.
@@ -145,6 +148,7 @@ impl Connection {
             unsent: Unsent::default(),
             alone: None,
             is_throttled: false,
+            paused: None,
             requests_max: CLIENT_REQUESTS_MAX,
             ended: false,
             closing: false,
@@ -247,6 +251,9 @@ impl Connection {
 
     /// The budget that the next request needs; `None` if none may start.
     pub(super) fn next_budget(&self) -> Option<Budget> {
+        if let Some(request) = &self.paused {
+            return self.can_start().then(|| (self.budget_of)(request.context.api));
+        }
         let frame = self.waiting.front().filter(|_| self.can_start())?;
         if self.client.login.is_headerless {
             return Some(Budget::Login);
@@ -255,7 +262,24 @@ impl Connection {
         Some(api.map_or(Budget::Responses, self.budget_of))
     }
 
+    pub(super) fn pause(&mut self, request: Request) {
+        self.paused = Some(request);
+    }
+
+    /// Lets the paused request start with the output of its job.
+    pub(super) fn resume(&mut self, output: JobOutput) {
+        self.paused.as_mut().expect("a request is paused until its job ends").prepared = Some(output);
+    }
+
+    /// The next request of a connection that its client has closed. A paused one starts without its job.
+    pub(super) fn start_remaining(&mut self, now: Monotonic) -> Option<Request> {
+        self.paused.take_if(|_| !self.closing).or_else(|| self.start_next(now))
+    }
+
     pub(super) fn can_start(&self) -> bool {
+        if let Some(request) = &self.paused {
+            return request.prepared.is_some() && !self.closing;
+        }
         !self.waiting.is_empty()
             && !self.closing
             && self.alone.is_none()
@@ -267,6 +291,9 @@ impl Connection {
     pub(super) fn start_next(&mut self, now: Monotonic) -> Option<Request> {
         if !self.can_start() {
             return None;
+        }
+        if self.paused.is_some() {
+            return self.paused.take();
         }
         let frame = self.waiting.pop_front()?;
         let id = RequestId { connection: self.id, sequence: self.first_sequence + self.started.len() as u64 };
@@ -344,7 +371,8 @@ fn parse(now: Monotonic, id: RequestId, client: &mut Arc<Client>, frame: Bytes) 
         started: now,
         client: Arc::clone(client),
     };
-    Ok(Request { context, skips_quota: false, unknown_version: !header.version_is_supported(), body: reader })
+    let unknown_version = !header.version_is_supported();
+    Ok(Request { context, skips_quota: false, prepared: None, unknown_version, body: reader })
 }
 
 /// Wraps a SASL message that came without a header, so that one handler serves both kinds of exchange.

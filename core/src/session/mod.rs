@@ -41,7 +41,7 @@ use users::{Queues, Work};
 use crate::{
     config::{NodeConfig, SecurityProtocol},
     ids::{ConnectionId, RequestId},
-    io::{ClientSend, CreditReport, Effects},
+    io::{ClientSend, CreditReport, Effects, JobOutput},
     limits::{
         CLIENT_IDLE_CROWDED_MAX, CLIENT_STALL_CROWDED_MAX, CLIENT_STALL_MAX, CLIENT_UNSENT_BYTES_MAX, LOGIN_TIMEOUT,
     },
@@ -231,7 +231,7 @@ impl Sessions {
             connection.requests_max = usize::MAX;
         }
         let is_spent = self.work.waits_until(now.monotonic + USER_LAST_TURN, connection.user()).is_some();
-        if is_spent { None } else { connection.start_next(now.monotonic) }
+        if is_spent { None } else { connection.start_remaining(now.monotonic) }
     }
 
     /// Forgets the connection. Replies to its pending requests are discarded.
@@ -295,6 +295,20 @@ impl Sessions {
         let id = request.context.id.connection;
         self.connections.get_mut(&id).expect("the request has just come from it").is_throttled = true;
         self.throttled.insert((until, request.context.started, id), request);
+    }
+
+    /// Delays an unstarted request and later ones of its connection until [`Self::resume`], which keeps their order.
+    pub fn pause(&mut self, request: Request) {
+        let connection = self.connections.get_mut(&request.context.id.connection);
+        connection.expect("the request has just come from it").pause(request);
+    }
+
+    /// [`Self::next_request`] returns the paused request again, with `output`. Ignored if the connection is closed.
+    pub fn resume(&mut self, id: ConnectionId, output: JobOutput) {
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.resume(output);
+            self.ready.insert(id);
+        }
     }
 
     /// Makes all throttled requests due, after quotas have changed.

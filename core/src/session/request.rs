@@ -9,6 +9,7 @@ use super::Login;
 use crate::{
     config::SecurityProtocol,
     ids::{RequestId, UserId},
+    io::JobOutput,
     security::{ADMIN, ANONYMOUS},
     time::Monotonic,
 };
@@ -21,6 +22,8 @@ pub struct Request {
     pub unknown_version: bool,
     /// The request was throttled, and starts early because others wait for its memory. Its client is charged as usual.
     pub skips_quota: bool,
+    /// The output of the job for which the request was paused. See [`super::Sessions::pause`].
+    pub prepared: Option<JobOutput>,
     /// A reader positioned after the header.
     pub body: Reader,
 }

@@ -353,6 +353,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     if rng.below(2) == 0 {
         configuration.resources.segment_index_bytes = 0;
     }
+    configuration.resources.validation_threads = 1 + rng.below(3) as usize;
     if let Some(after) = producers_expire {
         configuration.producer_id_expiration = std::time::Duration::from_nanos(after.0);
     } else if plan.agreed_time().may_leap(configuration.producer_id_expiration) {

@@ -1,5 +1,7 @@
 //! Tests of record batch validation, including headers that do not match the records.
 
+use std::time::Duration;
+
 use kauri_protocol::{
     error::ErrorCode,
     messages::{FetchRequest, ProduceRequest, ProduceResponse},
@@ -120,4 +122,65 @@ fn record_errors_per_response_are_bounded() {
     let response = world.call(connection, &produce_parts(-1, vec![(0, wrong); 4]), 9);
     let named = response.responses[0].partition_responses.iter().map(|part| part.record_errors.len());
     assert_eq!(named.collect::<Vec<_>>(), [600, 400, 1, 1]);
+}
+
+/// A gzip batch of one record, large enough for a job.
+fn incompressible(timestamp: i64) -> bytes::Bytes {
+    let value: String = (0..4000u64).map(|number| format!("{:x}", crc32c::crc32c(&number.to_be_bytes()))).collect();
+    let mut builder = BatchBuilder::new(Compression::Gzip);
+    builder.append(timestamp, None, Some(value.as_bytes()), &[]).unwrap();
+    builder.build(NO_PRODUCER).unwrap()
+}
+
+#[test]
+fn a_batch_that_a_job_validates_keeps_its_place_and_delays_no_other_connection() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    let (sender, other) = (world.connect(leader), world.connect(leader));
+    world.held_jobs = Some(Vec::new());
+    for batch in [incompressible(TIME), batch(&["small"]), incompressible(TIME * 1000), incompressible(TIME)] {
+        world.send(sender, &produce_request(-1, batch), 9);
+    }
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.produce(other, batch(&["other"])).base_offset, 0);
+    assert_eq!(world.end_jobs(), 1, "a connection has one job at a time");
+    let results = [(); 4].map(|()| only_part(world.wait::<ProduceRequest>(sender)));
+    assert_eq!(results.each_ref().map(|it| it.base_offset), [1, 2, -1, 3]);
+    assert_eq!((results[2].error_code, results[2].record_errors.len()), (ErrorCode::InvalidTimestamp, 1));
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn records_with_acks_0_survive_a_close_during_their_job() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    world.held_jobs = Some(Vec::new());
+    let connections = [(); 2].map(|()| world.connect(leader));
+    for connection in connections {
+        world.send(connection, &produce_request(0, incompressible(TIME)), 9);
+        world.send(connection, &produce_request(0, batch(&["last"])), 9);
+    }
+    world.run_for(Duration::from_secs(1));
+    connections.into_iter().for_each(|connection| world.close(connection));
+    world.run_for(Duration::from_secs(1));
+    assert_eq!(world.end_jobs(), 1, "two cores run one job at a time, and the other is dropped with its connection");
+    let is_last: Vec<bool> = world.read_all().iter().map(|value| value == "last").collect();
+    assert_eq!(is_last, [false, true, false, true]);
+    world.assert_nothing_waits();
+}
+
+#[test]
+fn rules_that_change_during_a_job_apply_to_its_batch() {
+    let mut world = World::formed(1);
+    let leader = world.create_topic(1);
+    let connection = world.connect(leader);
+    world.held_jobs = Some(Vec::new());
+    world.send(connection, &produce_request(-1, incompressible(TIME)), 9);
+    world.settle();
+    assert_eq!(
+        super::dynamic_configs::alter(&mut world, (2, TOPIC), "max.message.bytes", Some("1000")),
+        ErrorCode::None
+    );
+    assert_eq!(world.end_jobs(), 1);
+    assert_eq!(only_part(world.wait::<ProduceRequest>(connection)).error_code, ErrorCode::MessageTooLarge);
 }

@@ -24,7 +24,7 @@ const CLUSTER: Resource = (4, "");
 const NODE_2: Resource = (4, "2");
 
 /// Sets a configuration key, or deletes it if `value` is `None`.
-fn alter(world: &mut World, (resource_type, name): Resource, key: &str, value: Option<&str>) -> ErrorCode {
+pub(super) fn alter(world: &mut World, (resource_type, name): Resource, key: &str, value: Option<&str>) -> ErrorCode {
     let config =
         ChangedConfig { name: Str::from(key), config_operation: value.is_none().into(), value: value.map(Str::from) };
     let resources = vec![ChangedResource { resource_type, resource_name: Str::from(name), configs: vec![config] }];

@@ -58,6 +58,8 @@ pub(super) struct World {
     pub(super) transport: Transport,
     /// The position of the listener of new client connections.
     pub(super) listener: usize,
+    /// If set, jobs wait here until [`World::end_jobs`].
+    pub(super) held_jobs: Option<Vec<(NodeId, kauri_core::io::Job)>>,
 }
 
 #[derive(Default)]
@@ -125,6 +127,7 @@ impl World {
             next_link: 1,
             next_connection: 1,
             seen: None,
+            held_jobs: None,
             joined: BTreeSet::new(),
             unlisted: BTreeSet::new(),
             change_config,
@@ -277,6 +280,12 @@ impl World {
         if node.shard.is_some() {
             node.inbox.push_back(input);
         }
+    }
+
+    /// Runs the held jobs, newest first, and holds no more. Returns how many there were.
+    pub(super) fn end_jobs(&mut self) -> usize {
+        let held = self.held_jobs.take().unwrap();
+        held.into_iter().rev().map(|(node, job)| self.input(node, job.run())).count()
     }
 
     pub(super) fn connect(&mut self, node: NodeId) -> ConnectionId {
@@ -444,7 +453,10 @@ impl World {
             }
         }
         for job in effects.jobs {
-            self.input(id, job.run());
+            match &mut self.held_jobs {
+                Some(held) => held.push((id, job)),
+                None => self.input(id, job.run()),
+            }
         }
         for Verification { request, proof } in effects.verifications {
             self.input(id, Input::Verified { request, result: super::logins::verify(proof) });

@@ -21,7 +21,7 @@ use crate::metadata::TopicConfigs;
 const NO_TIMESTAMP: i64 = -1;
 
 /// The topic settings that batches are validated against.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rules {
     pub message_bytes_max: usize,
     /// The size limit of one record in a compressed batch.

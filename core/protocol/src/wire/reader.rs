@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::{DecodeError, Str};
 
 /// Reads primitive values from a frame. Byte strings and strings are slices of the frame, not copies.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reader {
     frame: Bytes,
     position: usize,

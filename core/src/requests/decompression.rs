@@ -1,0 +1,158 @@
+//! Decides where produced batches are decompressed for their validation, and how much: a small request can expand to
+//! gigabytes.
+//!
+//! A request with much compressed data is validated by a job before it starts, while its connection pauses. The shard
+//! validates all other batches itself, and also those that a job found invalid. So a job only saves time: the response
+//! is the same without it.
+//!
+//! Invariants: a request decompresses to at most a fixed size plus a multiple of its own size. Once the shard has
+//! decompressed [`UNPACKED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use crate::{
+    ids::{ConnectionId, OperationId},
+    io::{Effects, Job, JobOutput, OperationIds},
+    limits::UNPACKED_BYTES_MAX,
+    partition::{Invalid, Rules, Valid, validate},
+    session::RequestContext,
+    time::Wall,
+};
+
+const UNPACKED_RATIO_MAX: usize = 64;
+/// Validation may decompress a request to this many bytes plus [`UNPACKED_RATIO_MAX`] times its length. Repetitive text
+/// compresses a hundredfold, and clients fill batches by their compressed size.
+const UNPACKED_BYTES_FREE: usize = 16 << 20;
+/// Once a turn has decompressed this many bytes, further produce requests wait for the next turn.
+const UNPACKED_TURN_BYTES: usize = 16 << 20;
+
+/// One batch of a Produce request.
+#[derive(Debug)]
+pub(crate) struct Unvalidated {
+    /// The position of its partition in the request.
+    pub(crate) part: u32,
+    pub(crate) records: Bytes,
+    pub(crate) rules: Rules,
+}
+
+/// What is known about the request that is being validated.
+#[derive(Debug, Default)]
+struct Validated {
+    unpacked_bytes: usize,
+    /// The parts that a job found valid, with the rules that it applied.
+    parts: BTreeMap<u32, (Rules, Option<i64>)>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Decompression {
+    request: Validated,
+    turn_bytes: usize,
+    /// At most one job per connection.
+    queued: VecDeque<(ConnectionId, Job)>,
+    running: BTreeMap<OperationId, ConnectionId>,
+}
+
+impl Decompression {
+    /// Queues a job that validates `batches`. Pass its output to [`Self::begin_request`].
+    pub(crate) fn offload(
+        &mut self,
+        ids: &mut OperationIds,
+        context: &RequestContext,
+        wall: Wall,
+        batches: Vec<Unvalidated>,
+    ) {
+        let (version, frame_bytes) = (context.version, context.frame_bytes);
+        let job = Job::new(ids.next_id(), move || {
+            let mut validated = Validated::default();
+            for Unvalidated { part, records, rules } in batches {
+                let (Ok(valid), bytes) = validated.check(records, version, frame_bytes, rules, wall) else { break };
+                validated.unpacked_bytes += bytes;
+                validated.parts.insert(part, (rules, valid.max_timestamp));
+            }
+            validated
+        });
+        self.queued.push_back((context.id.connection, job));
+    }
+
+    /// Hands queued jobs to the driver, oldest first, until `threads` are running.
+    pub(crate) fn start_jobs(&mut self, threads: usize, effects: &mut Effects) {
+        while self.running.len() < threads
+            && let Some((connection, job)) = self.queued.pop_front()
+        {
+            self.running.insert(job.id, connection);
+            effects.jobs.push(job);
+        }
+    }
+
+    /// The connection whose job has ended; `None` for the job of another owner.
+    pub(crate) fn job_done(&mut self, job: OperationId) -> Option<ConnectionId> {
+        self.running.remove(&job)
+    }
+
+    pub(crate) fn connection_closed(&mut self, connection: ConnectionId) {
+        self.queued.retain(|(of, _)| *of != connection);
+    }
+
+    /// Called before a request starts, with the output of its job if it had one.
+    pub(crate) fn begin_request(&mut self, output: Option<JobOutput>) {
+        self.request = output.map_or_else(Validated::default, |it| *it.downcast().expect("`offload` made the job"));
+    }
+
+    /// Validates a batch of the current request, unless its job did so under the same rules.
+    pub(crate) fn validate(
+        &mut self,
+        context: &RequestContext,
+        wall: Wall,
+        Unvalidated { part, records, rules }: Unvalidated,
+    ) -> Result<Valid, Invalid> {
+        if let Some((applied, max_timestamp)) = self.request.parts.remove(&part)
+            && applied == (Rules { record_errors_max: applied.record_errors_max, ..rules })
+        {
+            sometimes!(BatchValidatedByJob);
+            return Ok(Valid { batch: records, max_timestamp });
+        }
+        let (result, bytes) = self.request.check(records, context.version, context.frame_bytes, rules, wall);
+        self.request.unpacked_bytes += bytes;
+        self.turn_bytes = self.turn_bytes.saturating_add(bytes);
+        result
+    }
+
+    /// Whether a request with records may start in this turn.
+    pub(crate) fn has_room(&self) -> bool {
+        self.turn_bytes < UNPACKED_TURN_BYTES
+    }
+
+    /// Whether a disconnected client's request may start. It cannot wait for another turn, so its limit is higher.
+    pub(crate) fn has_room_for_last(&self) -> bool {
+        self.turn_bytes < UNPACKED_BYTES_MAX
+    }
+
+    /// Resets the budget. Returns whether it was exhausted, so that requests may be waiting.
+    pub(crate) fn end_turn(&mut self) -> bool {
+        let had_room = self.has_room();
+        self.turn_bytes = 0;
+        !had_room
+    }
+}
+
+impl Validated {
+    /// Validates the request's next batch, and returns how many bytes that decompressed. Up to `max.message.bytes`, any
+    /// ratio of compression is allowed.
+    fn check(
+        &self,
+        records: Bytes,
+        version: i16,
+        frame_bytes: usize,
+        rules: Rules,
+        wall: Wall,
+    ) -> (Result<Valid, Invalid>, usize) {
+        let (paid, free) = (frame_bytes.saturating_mul(UNPACKED_RATIO_MAX), UNPACKED_BYTES_FREE);
+        let total = paid.saturating_add(free.max(rules.message_bytes_max)).min(UNPACKED_BYTES_MAX);
+        let allowed = total.saturating_sub(self.unpacked_bytes);
+        let mut left = allowed;
+        let result = validate(records, version, rules, wall, &mut left);
+        (result, allowed - left)
+    }
+}
