@@ -1,6 +1,6 @@
 //! Drives the Raft groups: ticks, messages, writes, commits.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use slog::{debug, info};
 
@@ -32,6 +32,8 @@ const UNACKNOWLEDGED_HEARTBEAT_TICKS: u64 = 3;
 const HEARTBEAT_GROUPS: u64 = 64;
 /// The most payload bytes handed to a state machine at once.
 const APPLY_BYTES: usize = 4 << 20;
+/// Entries that every member has may fill one in this many parts of the cache. Only a new leader would need them.
+const REPLICATED_PART: usize = 16;
 
 impl Replicas {
     /// Returns whether the groups have ticked.
@@ -295,26 +297,27 @@ impl Replicas {
         self.membership_changes += 1;
     }
 
-    /// Evicts at least `beyond` bytes of cached Raft entries, and enough for all groups to fit into the budget.
+    /// Evicts at least `beyond` bytes of cached Raft entries, and enough for all groups to fit into the budget. Entries
+    /// that no member lacks may use only a part of the budget.
     pub(crate) fn evict_entries(&mut self, config: &NodeConfig, beyond: usize) {
         let cached: usize = self.replicas.values().map(|replica| replica.group.cached_bytes()).sum();
         self.backpressure.set_entry_bytes(cached);
-        let mut excess = cached.saturating_sub(config.resources.entry_cache_bytes).max(beyond.min(cached));
-        if excess == 0 {
-            return;
+        let budget = config.resources.entry_cache_bytes;
+        let excess = cached.saturating_sub(budget).max(beyond.min(cached));
+        let freed = self.evict(cached.saturating_sub(budget / REPLICATED_PART).max(excess), Group::evict_replicated);
+        self.evict(excess.saturating_sub(freed), Group::evict);
+    }
+
+    /// Evicts from the largest caches first, until `bytes` are freed. Returns how many were.
+    fn evict(&mut self, bytes: usize, evict: fn(&mut Group, usize) -> usize) -> usize {
+        if bytes == 0 {
+            return 0;
         }
-        // Evict from the largest caches first: those groups are busy, and their followers read from memory anyway.
-        let mut holders: Vec<_> =
-            self.replicas.iter().map(|(id, replica)| (replica.group.cached_bytes(), *id)).collect();
-        holders.sort_unstable_by(|a, b| b.cmp(a));
-        for (_, id) in holders {
-            if excess == 0 {
-                break;
-            }
-            if let Some(replica) = self.replicas.get_mut(&id) {
-                excess = excess.saturating_sub(replica.group.evict(excess));
-            }
-        }
+        let mut groups: Vec<&mut Group> = self.replicas.values_mut().map(|replica| &mut replica.group).collect();
+        groups.sort_by_cached_key(|group| Reverse(group.cached_bytes()));
+        groups
+            .into_iter()
+            .fold(0, |freed, group| if freed < bytes { freed + evict(group, bytes - freed) } else { freed })
     }
 
     /// Evicts all of a group's durable entries from memory.

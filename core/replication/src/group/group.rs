@@ -260,7 +260,13 @@ impl Group {
 
     /// Drops payloads of applied entries from memory until `bytes` are freed; returns how many were.
     pub fn evict(&mut self, bytes: usize) -> usize {
-        self.node.mut_store().evict(bytes)
+        self.node.mut_store().evict(bytes, LogIndex(u64::MAX))
+    }
+
+    /// Like [`Group::evict`], but a leader keeps the entries that one of its members lacks.
+    pub fn evict_replicated(&mut self, bytes: usize) -> usize {
+        let matched = self.progress().into_iter().map(|member| member.matched).min();
+        self.node.mut_store().evict(bytes, matched.unwrap_or(LogIndex(u64::MAX)))
     }
 
     /// Caches a payload that was not requested, as recovery does. Ignored if the payload is not needed.

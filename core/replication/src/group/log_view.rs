@@ -414,12 +414,12 @@ impl LogView {
         self.recent_bytes + self.fetched.values().map(Payload::bytes).sum::<usize>()
     }
 
-    /// Drops cached payloads of applied entries, oldest first, until `bytes` are freed.
-    pub(super) fn evict(&mut self, bytes: usize) -> usize {
+    /// Drops cached payloads of applied entries up to `last`, oldest first, until `bytes` are freed.
+    pub(super) fn evict(&mut self, bytes: usize, last: LogIndex) -> usize {
         let mut freed = 0;
         while freed < bytes && !self.recent.is_empty() {
             let index = LogIndex(self.last_log_index().0 + 1 - self.recent.len() as u64);
-            if index > self.applied || self.item(index).location().is_none() {
+            if index > self.applied.min(last) || self.item(index).location().is_none() {
                 break;
             }
             let payload = self.recent.pop_front().expect("there is one");
@@ -700,7 +700,7 @@ mod tests {
             log.placed(LogIndex(index), Term(term), location(index * 100, data));
         }
         log.apply_to(LogIndex(5));
-        assert_eq!(log.evict(12), 12);
+        assert_eq!(log.evict(12, LogIndex(u64::MAX)), 12);
         log
     }
 
@@ -744,7 +744,7 @@ mod tests {
         assert_eq!(log.item(LogIndex(2)).location(), Some(location(400, "other")));
 
         log.apply_to(LogIndex(2));
-        log.evict(usize::MAX);
+        log.evict(usize::MAX, LogIndex(u64::MAX));
         log.supply(LogIndex(2), Term(2), Payload { context: Bytes::new(), data: Bytes::from_static(b"two") });
         assert_eq!(log.payload(LogIndex(2)), None);
     }
