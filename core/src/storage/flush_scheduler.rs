@@ -131,11 +131,19 @@ impl FlushScheduler {
         result
     }
 
-    /// Schedules a log that has work to do: a disk operation completed, or a repair must be written.
+    /// Schedules a log that has work to do, such as a repair that must be written.
     pub(super) fn wake(&mut self, group: GroupId) {
+        self.completed(group, true);
+    }
+
+    /// Schedules a log whose disk operation has completed. A scan follows only if it can start another flush at once:
+    /// with hundreds of logs, a scan for each completion would take most of the shard's time.
+    pub(super) fn completed(&mut self, group: GroupId, has_more: bool) {
         self.logs.entry(group).or_default();
         self.touched.insert(group);
-        self.scan_soon();
+        if has_more || self.urgent && self.chosen.is_empty() {
+            self.scan_soon();
+        }
     }
 
     /// Requests a flush of the log. The caller repeats this in every turn while it waits.
@@ -326,6 +334,17 @@ mod tests {
         assert!(few.scan_at.since(now) >= SCAN_INTERVAL);
         few.wake(GroupId(1));
         assert!(few.scan_at.since(now) < Duration::from_millis(1), "a busy partition does not wait for its next write");
+    }
+
+    #[test]
+    fn a_completion_asks_for_a_scan_only_if_a_flush_can_follow() {
+        let mut scheduler = FlushScheduler::new(Monotonic(0), BUDGET, (0..300).map(GroupId));
+        scheduler.scanned(Monotonic(0), 300, Writes { groups: vec![GroupId(2)], at_once: 0, urgent: true });
+        scheduler.completed(GroupId(1), false);
+        assert_eq!(scheduler.scan_deadline(), None, "the last scan has chosen the next flush");
+        scheduler.next_chosen();
+        scheduler.completed(GroupId(2), false);
+        assert!(scheduler.scan_deadline().is_some(), "memory is short");
     }
 
     #[test]

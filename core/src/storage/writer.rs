@@ -106,8 +106,9 @@ impl LogWriter {
         if matches!(result, Err(DiskError::Full)) && !log.compacts(operation) {
             self.scheduler.found_full();
         }
-        self.wake(log.group());
-        log.handle(operation, result).map(drop)
+        log.handle(operation, result)?;
+        self.scheduler.completed(log.group(), log.wants_flush());
+        Ok(())
     }
 
     /// Passes a result to its log. Ignores other operations.
