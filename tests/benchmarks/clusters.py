@@ -3,6 +3,7 @@
 A cluster owns its processes and its temporary directory, and leaves neither behind. It runs no workload.
 """
 
+import contextlib
 import os
 import pathlib
 import shutil
@@ -95,6 +96,14 @@ class Cluster:
         ticks = sum(int(field) for stat in self.proc("stat") for field in stat.rpartition(")")[2].split()[11:13])
         return ticks / os.sysconf("SC_CLK_TCK")
 
+    def threads(self):
+        """For each thread of each node: its name, its seconds on a processor, and how often it has gone to sleep."""
+        for process in self.processes.values():
+            for task in pathlib.Path(f"/proc/{process.pid}/task").iterdir():
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    name, nanoseconds, status = ((task / file).read_text() for file in ["comm", "schedstat", "status"])
+                    yield name.strip(), int(nanoseconds.split()[0]) / 1e9, int(status.split("\nvoluntary_ctxt_switches:")[1].split()[0])
+
     def peak_megabytes(self):
         """The largest resident size that any node has had."""
         return max(int(status.split("VmHWM:")[1].split()[0]) for status in self.proc("status")) * 1024 / 1e6
@@ -142,8 +151,8 @@ class Kafka(Cluster):
             "listeners": f"PLAINTEXT://{self.clients[node]},CONTROLLER://{self.peers[node]}",
             "controller.listener.names": "CONTROLLER",
             "log.dirs": self.directory / str(node),
-            "default.replication.factor": 3,
-            "min.insync.replicas": 2,
+            "default.replication.factor": len(self.nodes),
+            "min.insync.replicas": len(self.nodes) // 2 + 1,
             # The files of one workload must not be deleted during the next one.
             "log.segment.delete.delay.ms": 100,
             "log.initial.task.delay.ms": 100,

@@ -4,7 +4,7 @@ It takes about half an hour, and needs a quiet Linux machine with 8 GB of memory
 
 Examples:
   tests/race
-  tests/race --baseline ../before/target/release/kauri --against none --output /tmp/comparison
+  tests/race --baseline ../before/target/release/kauri v0.1.0 --against none --output /tmp/comparison
   tests/race --quick --against kafka --output /tmp/trial
 """
 
@@ -23,14 +23,18 @@ import time
 
 import disk
 import page
-from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC, Failure, Kafka, Kauri, Nats, wait_until
-from workloads import STEADY_RATE, Workloads
+from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC, NODES, Failure, Kafka, Kauri, Nats, wait_until
+from workloads import Workloads
+
+RUN_SECONDS = 4
+WARM_ROUNDS_MIN = 8
+WARM_SECONDS_MAX = 600
 
 
 def parse():
     parser = argparse.ArgumentParser("tests/race", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", nargs="+", choices=["kafka", "nats", "none"], default=["kafka", "nats"])
-    parser.add_argument("--baseline", type=pathlib.Path, metavar="KAURI", help="another build of Kauri to compare with")
+    parser.add_argument("--baseline", nargs=2, metavar=("KAURI", "COMMIT"), help="another build of Kauri to compare with, and its commit")
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
     parser.add_argument("--quick", action="store_true", help="one short run of each: shows only that the race works")
     parser.add_argument("--output", type=pathlib.Path, default="docs/reference", metavar="DIR", help="for the page and its files (docs/reference)")
@@ -38,6 +42,7 @@ def parse():
     parser.add_argument("--page-only", action="store_true", help="write the page again from benchmarks/results.json")
     # For tests/race.
     parser.add_argument("--kauri", type=pathlib.Path, help=argparse.SUPPRESS)
+    parser.add_argument("--commit", help=argparse.SUPPRESS)
     parser.add_argument("--tools", type=pathlib.Path, help=argparse.SUPPRESS)
     parser.add_argument("--needs", action="store_true", help=argparse.SUPPRESS)
     return parser.parse_args()
@@ -54,9 +59,11 @@ class Race:
         self.results = {
             "date": str(datetime.date.today()),
             "machine": f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory} GiB, Linux {platform.release()}",
-            "fsync_ms": statistics.median(disk.sync_latencies(1, 200, 4096)[0]),
+            "fsync_ms": statistics.median(disk.sync_latencies(1, 200, 4096)),
             "quick": options.quick,
-            "versions": {},
+            "commits": {KAURI: options.commit} | ({BASELINE: options.baseline[1]} if options.baseline else {}),
+            "versions": self.work.versions(),
+            "warming": [],
             "workloads": {},
             "finished": [],
         }
@@ -91,47 +98,68 @@ class Race:
                 self.results["versions"][cluster.name] = cluster.version()
             yield clusters
 
+    def warm_up(self, clusters, workloads):
+        """Repeats the workloads until Kafka's CPU per byte is level: three rounds in a row have gained under 5 %."""
+        for cluster in clusters:
+            costs, began = [], time.monotonic()
+            while not costs or cluster.name == KAFKA and not self.options.quick and time.monotonic() - began < WARM_SECONDS_MAX:
+                costs.append(statistics.geometric_mean(workload(cluster)["server CPU", "s/GB"] for workload in workloads))
+                print(f"warming up {cluster.name}: {page.number(costs[-1])} s/GB after {time.monotonic() - began:.0f} s", flush=True)
+                if len(costs) >= WARM_ROUNDS_MIN and min(costs[-3:]) > 0.95 * min(costs[:-3]):
+                    break
+            if cluster.name == KAFKA:
+                self.results["warming"].append({"nodes": len(cluster.nodes), "seconds": round(time.monotonic() - began), "costs": costs})
+
     def kafka_protocol(self, everybody):
-        work, scaled = self.work, self.scaled
+        work, scaled, seconds = self.work, self.scaled, self.scaled(RUN_SECONDS)
         rivals = [cluster for cluster in everybody if cluster.name != BASELINE]
-        for cluster in everybody:
-            print(f"warming up {cluster.name}", flush=True)
-            work.latency(cluster, 2000, scaled(45 if cluster.name == KAFKA else 1), 0)
-            work.throughput(cluster, 1024, 6, scaled(20))
-        self.measure(page.THROUGHPUT, everybody, work.throughput, 1024, 6, scaled(8))
-        self.measure("100 B, 6 partitions", everybody, work.throughput, 100, 6, scaled(6))
-        self.measure(page.STEADY, everybody, work.latency, STEADY_RATE, scaled(20))
-        self.measure("2,000 records/s, linger 0", everybody, work.latency, 2000, scaled(5), 0)
-        self.measure("First record of a new producer", everybody, work.first_record)
-        maxima = page.medians(self.results, page.THROUGHPUT, "produce")
-        slower = min(maxima[cluster.name] for cluster in rivals) * 1e6 / 1024
-        for share in page.SHARES:
-            self.measure(page.share_title(share), rivals, work.latency, max(1, round(slower * share / 100)), scaled(5))
-        self.measure("Java producer, 1 KiB", rivals, work.java, 1024, scaled(150_000))
-        self.measure("Java producer, 100 B", rivals, work.java, 100, scaled(1_000_000))
-        self.measure("Java producer, 20,000 records/s", rivals, work.java, 1024, scaled(160_000), STEADY_RATE)
-        self.measure("1 KiB, 600 partitions", rivals, work.throughput, 1024, 600, scaled(6))
-        self.measure("100 B, 600 partitions", rivals, work.throughput, 100, 600, scaled(6))
-        self.measure(page.MEMORY, rivals, work.memory, once=True)
-        # These come last, because they leave Kafka with a cold JVM.
-        self.measure("20,000 records/s while a node restarts", rivals, work.restart, scaled(45), once=True)
-        self.measure("kill -9 of a node", rivals, work.kill)
+        warming = [
+            lambda cluster: work.java(cluster, scaled(12), reader="tail"),
+            lambda cluster: work.java(cluster, scaled(3), "batch.size=262144"),
+            lambda cluster: work.java(cluster, scaled(3), "compression.type=lz4"),
+            lambda cluster: work.librdkafka(cluster, scaled(50), True),
+        ]
+        self.warm_up(everybody, warming)
+        self.measure(page.JAVA, everybody, work.java, seconds)
+        self.measure(page.LARGE, everybody, work.java, seconds, "batch.size=262144")
+        self.measure(page.LZ4, rivals, work.java, seconds, "batch.size=262144 compression.type=lz4")
+        self.measure(page.GZIP, rivals, work.java, seconds, "compression.type=gzip")
+        self.measure(page.ZSTD, rivals, work.java, seconds, "compression.type=zstd")
+        self.measure(page.PARTITIONS, everybody, work.java, seconds, "", 300)
+        self.measure(page.JAVA_READS, everybody, work.java, seconds, "", 6, "tail")
+        self.measure(page.LIBRDKAFKA, rivals, work.librdkafka, scaled(120), False)
+        self.measure(page.LIBRDKAFKA_READS, rivals, work.librdkafka, scaled(120), True)
+        self.measure(page.THROUGHPUT, everybody, work.throughput, 1024, 6, seconds)
+        self.measure(page.STEADY, everybody, work.java_latency, scaled(8))
+        self.measure(page.ONE_BY_ONE, everybody, work.one_by_one, scaled(2000))
+        self.measure("200 records/s, linger 0", everybody, work.latency, 200, scaled(3), 0)
+        self.measure(page.MEMORY, everybody, work.memory, once=True)
+        self.measure(page.BEHIND, everybody, work.behind, scaled(60), once=True)
+        # This comes last, because it leaves Kafka with a cold JVM.
+        self.measure(page.KILL, rivals, work.kill, once=True)
 
     def run(self):
         """Each part has its own clusters, so an interrupted race can continue with the next one."""
-        for part in [self.kafka_part, self.nats_part, self.stalls_part]:
+        for part in [self.kafka_part, self.single_node_part, self.nats_part]:
             if part.__name__ not in self.results["finished"]:
                 part()
                 self.results["finished"].append(part.__name__)
                 self.file.write_text(json.dumps(self.results, ensure_ascii=False) + "\n")
 
-    def kafka_part(self):
+    def clusters(self, nodes):
         options = self.options
-        clusters = [Kauri(KAURI, options.kauri)]
-        clusters += [Kafka(KAFKA, options.tools / "apache-kafka")] if "kafka" in options.against else []
-        clusters += [Kauri(BASELINE, options.baseline)] if options.baseline else []
-        with self.running(clusters):
+        clusters = [Kauri(KAURI, options.kauri, nodes)]
+        return clusters + ([Kafka(KAFKA, options.tools / "apache-kafka", nodes)] if "kafka" in options.against else [])
+
+    def kafka_part(self):
+        baseline = [Kauri(BASELINE, pathlib.Path(self.options.baseline[0]))] if self.options.baseline else []
+        with self.running(self.clusters(NODES) + baseline) as clusters:
             self.kafka_protocol(clusters)
+
+    def single_node_part(self):
+        with self.running(self.clusters(range(1))) as clusters:
+            self.warm_up(clusters, [lambda cluster: self.work.small_records(cluster, self.scaled(6))])
+            self.measure(page.SINGLE, clusters, self.work.small_records, self.scaled(RUN_SECONDS))
 
     def nats_part(self):
         options, work = self.options, self.work
@@ -139,17 +167,9 @@ class Race:
             with self.running([Nats(name, options.tools / "nats-server") for name in [NATS, NATS_FSYNC]]) as clusters:
                 for cluster in clusters:
                     wait_until(f"{cluster.name} can place three replicas", lambda: work.nats_is_ready(cluster))
-                self.measure(page.THROUGHPUT, clusters, work.nats_throughput, self.scaled(6))
-                self.measure("NATS, one message at a time (closed loop)", clusters, work.nats_latency)
+                self.measure(page.THROUGHPUT, clusters, work.nats_throughput, self.scaled(3), once=True)
+                self.measure(page.ONE_BY_ONE, clusters, work.nats_latency)
                 self.measure(page.MEMORY, clusters, work.memory, once=True)
-
-    def stalls_part(self):
-        with self.running([Kauri(KAURI, self.options.kauri)]) as clusters:
-            self.measure(page.STALLS, clusters, self.work.stalls, self.scaled(300), once=True)
-        # Three replicas, each written to a WAL and to a segment.
-        times, stalls = disk.sync_latencies(self.scaled(60), 120, STEADY_RATE * 1024 * 6 // 120)
-        figures = {(f"p{share:g}", "ms"): times[int(len(times) * share / 100)] for share in [50, 95, 99, 99.9]}
-        self.record(page.DISK, "Disk", figures | {("max", "ms"): times[-1], (f"syncs above {disk.STALL_MS} ms", "count"): stalls})
 
 
 def main():

@@ -1,37 +1,48 @@
-"""Turns the results of one race into benchmarks.md and its plots. Every figure and verdict comes from those results."""
+"""Turns the results of one race into benchmarks.md and its plot. Every figure and verdict comes from those results."""
 
 import statistics
 
 from clusters import BASELINE, KAFKA, KAURI, NATS, NATS_FSYNC
 
-THROUGHPUT = "1 KiB, 6 partitions"
-STEADY = "20,000 records/s"
+JAVA = "Java producer, defaults"
+LARGE = "Java producer, batches of 256 KiB"
+LZ4 = "Java producer, batches of 256 KiB, lz4"
+GZIP = "Java producer, gzip"
+ZSTD = "Java producer, zstd"
+PARTITIONS = "Java producer, 300 partitions"
+JAVA_READS = "Java producer and consumer"
+LIBRDKAFKA = "librdkafka producer"
+LIBRDKAFKA_READS = "librdkafka producer and consumer"
+THROUGHPUT = "Our own client, 1 KiB"
+SINGLE = "One node, Java producer, 100 B"
+STEADY = "Java producer and consumer, 20,000 records/s"
+ONE_BY_ONE = "One record at a time"
+BEHIND = "A consumer a minute behind"
+KILL = "kill -9 of a node"
 MEMORY = "Memory"
-STALLS = "Five minutes at 20,000 records/s"
-DISK = "The disk alone"
-SHARES = [1, 20, 50, 80]
+SUMMARY = [JAVA, LARGE, LZ4, GZIP, ZSTD, PARTITIONS, JAVA_READS, LIBRDKAFKA, LIBRDKAFKA_READS, THROUGHPUT]
+# More of these is better, and less of all others.
+RATES = ["MB/s", "records/s"]
 COLOURS = {KAURI: "#1b7f5c", BASELINE: "#9ccbb9", KAFKA: "#444444", NATS: "#3b76c4", NATS_FSYNC: "#a3c0e8"}
 NOTES = {
     THROUGHPUT: "NATS has one stream instead of partitions, and its own client. A read from disk bypasses the page cache of this "
     "machine, but no cache of a server or a hypervisor.",
     MEMORY: "The largest resident size during the workloads above, without the page cache. NATS ran fewer workloads.",
-    STALLS: "A new cluster, with no other one running. Beside it a probe appends 4 KiB and syncs, 50 times a second.",
-    DISK: "No server runs. For one minute a loop appends and syncs as many bytes as three nodes of Kauri write at 20,000 records/s.",
+    ONE_BY_ONE: "Records of 1 KiB, each sent after the last was acknowledged. Kauri and Kafka get them from librdkafka, NATS from its own client.",
+    BEHIND: "Our own client writes 20,000 records of 1 KiB per second, and after a minute reads the first half of them.",
 }
 METHOD = """\
-- Three nodes and the client share the machine and its disk. Every record has three replicas, and `acks=all`. Records have 1 KiB
-  and topics 6 partitions unless a title says otherwise.
+- Three nodes and the clients share the machine and its disk. Every record has three replicas, and `acks=all`. Records are JSON of
+  about 450 bytes, and topics have 6 partitions, unless a title says otherwise.
 - **Kauri syncs every record on a majority before it acknowledges. Kafka does not sync**, and has `min.insync.replicas=2`.
   NATS runs with its default, and with `sync_interval: always`. [clusters.py](../../tests/benchmarks/clusters.py) has all settings.
-- The clusters of Kauri and Kafka are warmed up, stay running and take turns, run by run. The two of NATS take turns afterwards.
+- The clusters of Kauri and Kafka stay running and take turns, run by run. The two of NATS take turns afterwards.
+  [The Java clients](../../tests/benchmarks/Load.java) stay in one warm JVM.
 - A cell shows the median and the range of its runs. A cell without a range is a single run. Runs last seconds, so Kafka's
   writes mostly stay in the page cache, and one stall can decide a p99.
-- `kauri bench --rate` is an open loop: latency starts when a record is due. Kafka's Java tool starts it at `send`.
+- Bytes are those of the values before compression. Server CPU is that of all nodes, without the kernel's own threads.
+- A run at a given rate is an open loop: latency starts when a record is due.
 - Compare ratios within one race. The absolute figures of a virtual machine change from hour to hour."""
-
-
-def share_title(share):
-    return f"{share} % of the slower system's maximum"
 
 
 def medians(results, title, figure):
@@ -60,7 +71,7 @@ def losses(results):
             values = medians(results, title, name)
             ours = values.pop(KAURI, None)
             for system, theirs in values.items():
-                if ours is not None and (ours < theirs if figure["unit"] == "MB/s" else ours > theirs):
+                if ours is not None and (ours < theirs if figure["unit"] in RATES else ours > theirs):
                     lost.setdefault(system, []).append(f"{name} {number(ours)} / {number(theirs)} {figure['unit']}")
         yield from (row(title, system, "; ".join(figures)) for system, figures in lost.items())
 
@@ -84,28 +95,39 @@ def plot(results, directory):
     import matplotlib.figure
 
     matplotlib.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "race", "axes.spines.top": False, "axes.spines.right": False})
-    summary, latency = (matplotlib.figure.Figure((10, 2.8), layout="constrained") for _ in range(2))
+    summary = matplotlib.figure.Figure((10, 2.4), layout="constrained")
     panels = [
-        (THROUGHPUT, "produce", "Produce 1 KiB, MB/s\n(more is better)"),
-        (THROUGHPUT, "server CPU", "Server CPU, s per GB\n(less is better)"),
+        (JAVA, "produce", "Java producer, MB/s\n(more is better)"),
+        (JAVA, "server CPU", "Server CPU, s per GB\n(less is better)"),
         (STEADY, "p99", "p99 at 20,000 records/s, ms\n(less is better)"),
     ]
-    labels = {KAURI: "Kauri with fsync"}
+    labels = {KAURI: "Kauri with fsync", KAFKA: "Kafka without"}
     for axes, (title, name, heading) in zip(summary.subplots(1, 3), panels):
-        values = {system: value for system, value in medians(results, title, name).items() if system != BASELINE}
-        bars = axes.barh([labels.get(system, system) for system in values], list(values.values()), color=[COLOURS[system] for system in values])
+        values = {system: value for system, value in medians(results, title, name).items() if system in labels}
+        bars = axes.barh([labels[system] for system in values], list(values.values()), color=[COLOURS[system] for system in values])
         axes.bar_label(bars, fmt=number, padding=3)
-        axes.set(xticks=[], xmargin=0.25, ylim=(3.6, -0.6))
+        axes.set(xticks=[], xmargin=0.25, ylim=(1.6, -0.6))
         axes.set_title(heading, fontsize=10)
         axes.spines.bottom.set_visible(False)
-    for axes, name in zip(latency.subplots(1, 3), ["p50", "p95", "p99"]):
-        points = [medians(results, share_title(share), name) for share in SHARES]
-        for system in points[0]:
-            axes.plot(SHARES, [point[system] for point in points], "o-", color=COLOURS[system], label=labels.get(system, system))
-        axes.set(title=f"{name}, ms", xlabel="% of the slower system's maximum", xticks=SHARES, ylim=(0, None))
-    latency.axes[0].legend(frameon=False)
     summary.savefig(directory / "summary.svg", metadata={"Date": None})
-    latency.savefig(directory / "latency.svg", metadata={"Date": None})
+
+
+def against_kafka(results):
+    """The table of throughput and CPU, if Kafka took part."""
+    if KAFKA not in results["versions"]:
+        return []
+    heads = ["Workload", "Kauri, MB/s", "Kafka, MB/s", "Throughput, Kauri ÷ Kafka", "Server CPU, Kauri ÷ Kafka"]
+    lines = ["## Against a warm Kafka", "", row(*heads), row(*["---"] * len(heads))]
+    for title in SUMMARY:
+        speed, cpu = medians(results, title, "produce"), medians(results, title, "server CPU")
+        lines.append(row(title, number(speed[KAURI]), number(speed[KAFKA]), *(f"{it[KAURI] / it[KAFKA]:.2f}" for it in [speed, cpu])))
+    return [*lines, ""]
+
+
+def warming(results):
+    for it in results["warming"]:
+        nodes, costs = "one node" if it["nodes"] == 1 else "three nodes", ", ".join(map(number, it["costs"]))
+        yield f"- Kafka with {nodes} was warmed for {it['seconds']} s. Its CPU per byte in the rounds, in s/GB: {costs}."
 
 
 def write(results, directory):
@@ -114,8 +136,8 @@ def write(results, directory):
         "# Benchmarks",
         "",
         f"`tests/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
-        "To repeat it: `cargo build --release -p kauri && tests/race`.",
-        *(["It was interrupted between two of its parts (Kafka, NATS, stalls) and resumed."] if results.get("resumed") else []),
+        "To repeat it: `tests/race`.",
+        *(["It was interrupted between two of its parts (three nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",
         f"The machine: {results['machine']}. An append of 4 KiB with fsync takes {results['fsync_ms']:.2f} ms.",
@@ -123,8 +145,7 @@ def write(results, directory):
         "",
         "![Throughput, CPU and tail latency](benchmarks/summary.svg)",
         "",
-        "![Latency by load](benchmarks/latency.svg)",
-        "",
+        *against_kafka(results),
         "## Where Kauri loses",
         "",
         "Every median in which another system did better, however slightly.",
@@ -136,6 +157,8 @@ def write(results, directory):
         "## Method",
         "",
         METHOD,
+        *warming(results),
+        *(f"- {system} is commit {commit}." for system, commit in results["commits"].items()),
         *(f"- {system}: {version}" for system, version in results["versions"].items()),
         "",
         "## All figures",

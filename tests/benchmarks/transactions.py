@@ -11,7 +11,7 @@ from workloads import Workloads
 RUNS = 3
 kauri, tools = map(pathlib.Path, sys.argv[1:])
 work = Workloads(kauri, tools)
-print(f"three nodes and the Java client on one machine; an fsync takes {statistics.median(disk.sync_latencies(1, 200, 4096)[0]):.2f} ms")
+print(f"three nodes and the Java client on one machine; an fsync takes {statistics.median(disk.sync_latencies(1, 200, 4096)):.2f} ms")
 with Kauri(KAURI, kauri) as ours, Kafka(KAFKA, tools / "apache-kafka") as theirs:
     results = {ours: [], theirs: []}
     # The first run warms the brokers up.

@@ -5,17 +5,39 @@ import csv
 import itertools
 import json
 import os
-import re
+import pathlib
+import random
 import signal
+import subprocess
+import sys
+import tempfile
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-import disk
 from clusters import Failure, run, wait_until
 
 PERCENTILES = ["p50", "p95", "p99", "p99.9", "max"]
 # Records of 1 KiB per second at which the tail is examined.
 STEADY_RATE = 20_000
+HERE = pathlib.Path(__file__).parent
+# The number of different values. A batch of 1 MB repeats none, so repetition does not help compression.
+VALUES = 10_000
+SMALL_BYTES = 100
+# librdkafka's defaults, except that it is idempotent like the Java producer.
+WRITER = "-X enable.idempotence=true"
+# By default librdkafka stops fetching for a second whenever its queue is full.
+READER = "-X queued.min.messages=10000000 -X queued.max.messages.kbytes=2000000"
+
+
+def event(draw):
+    """An order in about 450 bytes of JSON."""
+    items = [{"sku": f"SKU-{draw.randrange(10**5):05}", "quantity": draw.randrange(1, 9), "price": draw.randrange(10**4) / 100} for _ in range(3)]
+    order = {"id": str(uuid.UUID(int=draw.getrandbits(128))), "type": draw.choice(["order.created", "order.paid", "order.shipped"])}
+    order |= {"time": f"2026-12-{draw.randrange(1, 29):02}T{draw.randrange(24):02}:{draw.randrange(60):02}:{draw.randrange(60):02}Z", "items": items}
+    customer = draw.randrange(10**6)
+    order |= {"customer": {"id": customer, "email": f"user{customer}@example.com", "country": draw.choice(["NZ", "DE", "US", "JP"])}}
+    return json.dumps(order | {"currency": "EUR", "channel": draw.choice(["web", "app", "store"]), "trace": draw.randbytes(16).hex()})
 
 
 def latencies(result):
@@ -24,9 +46,15 @@ def latencies(result):
 
 def with_costs(cluster, produce):
     """`produce` returns the bytes of values that it wrote, and its MB/s."""
-    device, cpu = cluster.device_bytes(), cluster.cpu_seconds()
+
+    def shard_seconds():
+        return sum(seconds for name, seconds, _ in cluster.threads() if name.endswith("-core"))
+
+    device, cpu, shard = cluster.device_bytes(), cluster.cpu_seconds(), shard_seconds()
     written, megabytes = produce()
     figures = {("produce", "MB/s"): megabytes, ("server CPU", "s/GB"): (cluster.cpu_seconds() - cpu) / written * 1e9}
+    if shard:
+        figures["CPU of the shard threads", "s/GB"] = (shard_seconds() - shard) / written * 1e9
     if device is not None:
         figures["disk writes", "bytes/byte"] = (cluster.device_bytes() - device) / written
     return figures
@@ -44,6 +72,15 @@ class Workloads:
         self.numbers = itertools.count()
         # The measuring commands since the caller last cleared this list, without addresses and topics.
         self.commands = []
+        self.directory = tempfile.TemporaryDirectory(prefix="race-")
+        # It ends with its standard input.
+        self.jvm = None
+
+    def versions(self):
+        java = next(self.tools.glob("jars/kafka-clients-*.jar")).stem
+        kcat = next(line for line in run("kcat", "-V").splitlines() if "librdkafka" in line and "Version" in line)
+        python = run(sys.executable, "-c", "import confluent_kafka as it; print(it.libversion()[0])").strip()
+        return {"Clients": f"{java}; kcat with librdkafka {kcat.split('librdkafka ')[1].split()[0]}; librdkafka {python} for single records"}
 
     def client(self, cluster, *words):
         return run(self.kauri, *words, "--bootstrap", cluster.bootstrap, "--timeout", 120)
@@ -58,12 +95,12 @@ class Workloads:
         except Failure:
             # A broker of Kafka may not know a new topic yet.
             return False
-        return all(len(partition["in_sync"]) == 3 for partition in partitions)
+        return all(len(partition["in_sync"]) == len(cluster.nodes) for partition in partitions)
 
     @contextlib.contextmanager
     def topic(self, cluster, partitions=6):
         name = f"race-{next(self.numbers)}"
-        self.client(cluster, "topic", "create", name, "--partitions", partitions, "--replication-factor", 3)
+        self.client(cluster, "topic", "create", name, "--partitions", partitions, "--replication-factor", len(cluster.nodes))
         wait_until("the topic is in sync", lambda: self.is_in_sync(cluster, name))
         # Every partition has taken a record before the clock starts.
         self.client(cluster, "bench", "produce", "--topic", name, "--records", partitions, "--size", 600, "--batch-bytes", 1024)
@@ -90,37 +127,82 @@ class Workloads:
             result = self.bench(cluster, topic, f"produce --rate {rate} --linger-ms {linger} --seconds {seconds}")
             return latencies(result) | {("server CPU", "µs/record"): (cluster.cpu_seconds() - cpu) / result["records"] * 1e6}
 
-    def first_record(self, cluster):
-        with self.topic(cluster) as topic:
-            times = sorted(self.bench(cluster, topic, "produce --records 1")["latency_ms"]["max"] for _ in range(9))
-            return {("median of 9 producers", "ms"): times[4], ("slowest", "ms"): times[-1]}
-
     def memory(self, cluster):
         return {("peak of one node", "MB"): cluster.peak_megabytes()}
 
-    def java(self, cluster, size, records, rate=-1):
-        """Kafka's own tool. The first half of the records warms up its JVM, and counts in no figure."""
-        flags = f"--record-size {size} --num-records {2 * records} --warmup-records {records} --throughput {rate}"
-        flags += " --command-property acks=all linger.ms=5 batch.size=131072"
-        self.commands.append(f"kafka-producer-perf-test.sh {flags}")
-        with self.topic(cluster) as topic:
-            tool = ["java", "-cp", f"{self.tools}/jars/*", "org.apache.kafka.tools.ProducerPerformance"]
-            output = run(*tool, "--bootstrap-server", cluster.bootstrap, "--topic", topic, *flags.split())
-        line = output.strip().splitlines()[-1]
-        if "steady state" not in line or not re.search(rf"^{2 * records} records sent", output, re.MULTILINE):
-            raise Failure(f"kafka-producer-perf-test did not send all records:\n{output}")
-        if rate < 0:
-            return {("produce", "MB/s"): float(re.search(r"([\d.]+) records/sec", line)[1]) * size / 1e6}
-        return {(f"p{name}", "ms"): float(value) for value, name in re.findall(r"(\d+) ms ([\d.]+)th", line)}
+    def java(self, cluster, seconds, settings="", partitions=6, reader="none", values="json"):
+        def produce():
+            result = self.load(cluster, topic, values, seconds, 0, reader, settings)
+            return result["bytes"], result["bytes"] / result["seconds"] / 1e6
 
-    def restart(self, cluster, seconds):
-        """A node stops cleanly and starts again under load."""
+        with self.topic(cluster, partitions) as topic:
+            return with_costs(cluster, produce)
+
+    def small_records(self, cluster, seconds):
+        figures = self.java(cluster, seconds, "batch.size=131072", values="small")
+        return {("produce", "records/s"): figures["produce", "MB/s"] * 1e6 / SMALL_BYTES} | {key: figures[key] for key in figures if "CPU" in key[0]}
+
+    def java_latency(self, cluster, seconds):
+        with self.topic(cluster) as topic:
+            result = self.load(cluster, topic, "json", seconds, STEADY_RATE, "tail", "")
+            return {(name, "ms"): value for name, value in zip(PERCENTILES, result["latency_ms"])}
+
+    def load(self, cluster, topic, values, *arguments):
+        """One run of Load.java, whose process stays for the next."""
+        arguments = " ".join(map(str, arguments)).strip()
+        self.commands.append(f"Load.java {values} {arguments}")
+        if not self.jvm:
+            java = ["java", "-Xms1G", "-Xmx1G", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{self.tools}/jars/*"]
+            self.jvm = subprocess.Popen([*java, HERE / "Load.java"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        print(cluster.bootstrap, topic, self.values(values), arguments, file=self.jvm.stdin, flush=True)
+        if not (line := self.jvm.stdout.readline()):
+            raise Failure(f"the Java client failed on {cluster.name}")
+        return json.loads(line)
+
+    def values(self, kind, copies=1):
+        """A file with `VALUES` lines, repeated: events in JSON, or `SMALL_BYTES` of hexadecimal digits."""
+        file = pathlib.Path(self.directory.name, f"{kind}-{copies}")
+        if not file.exists():
+            draw = random.Random(0)
+            lines = "".join(f"{event(draw) if kind == 'json' else draw.randbytes(SMALL_BYTES // 2).hex()}\n" for _ in range(VALUES))
+            with file.open("w") as out:
+                out.writelines(itertools.repeat(lines, copies))
+        return file
+
+    def librdkafka(self, cluster, copies, reads):
+        """kcat writes a file of JSON lines. If `reads`, another kcat reads meanwhile, and the run ends with its last record."""
+
+        def produce():
+            began = time.monotonic()
+            with ThreadPoolExecutor() as pool:
+                reader = reads and pool.submit(run, *kcat, "-C", "-q", "-o", "beginning", "-c", copies * VALUES, "-f", "", *READER.split())
+                run(*kcat, "-P", "-l", file, *WRITER.split())
+                reader and reader.result()
+            written = file.stat().st_size - copies * VALUES
+            return written, written / (time.monotonic() - began) / 1e6
+
+        file = self.values("json", copies)
+        self.commands += [f"kcat -P -l json {WRITER}", *([f"kcat -C {READER}"] if reads else [])]
+        with self.topic(cluster) as topic:
+            kcat = ["kcat", "-b", cluster.bootstrap, "-t", topic]
+            return with_costs(cluster, produce)
+
+    def one_by_one(self, cluster, records):
+        self.commands.append(f"one_by_one.py {records}")
+        with self.topic(cluster) as topic:
+            cpu, sleeps = cluster.cpu_seconds(), sum(count for _, _, count in cluster.threads())
+            times = json.loads(run(sys.executable, HERE / "one_by_one.py", cluster.bootstrap, topic, records))
+            figures = {(name, "ms"): times[int(share * (records - 1))] for name, share in [("p50", 0.5), ("p99", 0.99), ("max", 1)]}
+            figures["server CPU", "µs/record"] = (cluster.cpu_seconds() - cpu) / records * 1e6
+            return figures | {("thread wake-ups", "per record"): (sum(count for _, _, count in cluster.threads()) - sleeps) / records}
+
+    def behind(self, cluster, seconds):
+        """A consumer starts `seconds` behind the writes, and reads half of its backlog as fast as it can."""
         with self.topic(cluster) as topic, ThreadPoolExecutor() as pool:
-            load = pool.submit(self.bench, cluster, topic, f"produce --rate {STEADY_RATE} --seconds {seconds}")
-            time.sleep(seconds / 10)
-            cluster.stop(0, signal.SIGTERM)
-            took = self.start_again(cluster, topic)
-            return latencies(load.result()) | took
+            load = pool.submit(self.bench, cluster, topic, f"produce --rate {STEADY_RATE} --seconds {seconds + 1}")
+            time.sleep(seconds)
+            read = self.bench(cluster, topic, f"consume --records {STEADY_RATE * seconds // 2}")
+            return {("consume", "MB/s"): read["megabytes_per_second"], ("p99 of the writes", "ms"): load.result()["latency_ms"]["p99"]}
 
     def kill(self, cluster):
         with self.topic(cluster) as topic, ThreadPoolExecutor() as pool:
@@ -135,13 +217,6 @@ class Workloads:
         cluster.start(0)
         wait_until("the node is in sync", lambda: cluster.listens(0) and self.is_in_sync(cluster, topic))
         return {("from start to in sync", "s"): time.monotonic() - began}
-
-    def stalls(self, cluster, seconds):
-        with self.topic(cluster) as topic, ThreadPoolExecutor() as pool:
-            probe = pool.submit(disk.sync_latencies, seconds, 50, 4096)
-            figures = latencies(self.bench(cluster, topic, f"produce --rate {STEADY_RATE} --seconds {seconds}"))
-            times, stalls = probe.result()
-        return figures | {("probe: max", "ms"): times[-1], (f"probe: syncs above {disk.STALL_MS} ms", "count"): stalls}
 
     def nats_bench(self, cluster, arguments):
         self.commands.append(f"nats bench js {arguments} --size 1024")
