@@ -42,7 +42,7 @@ use super::{
     crypto::{Crypto, Handshakes},
     event::{Event, Events, SendOnDrop, tell},
     places::{ConnectionSlot, ConnectionSlots},
-    socket::{self, Reader},
+    socket::{self, Attached, Shared},
 };
 use crate::security::{Accepted, Socket};
 
@@ -63,6 +63,7 @@ const HANDSHAKES_MAX: usize = 1024;
 pub(crate) struct Client {
     /// `None` once the core has closed the connection.
     sends: Option<mpsc::UnboundedSender<Vec<Bytes>>>,
+    shortcut: Arc<Shared>,
     grants: Arc<Grants>,
     aborted: Arc<Notify>,
     /// Whether the client has logged in or needs no login.
@@ -79,11 +80,15 @@ struct Grants {
 }
 
 impl Client {
-    pub(crate) fn send(&self, slices: Vec<Bytes>) {
-        if let Some(sends) = &self.sends {
+    /// Returns how many bytes the socket took at once, at most `bytes_max`. The connection's task reports the rest.
+    pub(crate) fn send(&self, slices: Vec<Bytes>, bytes_max: usize) -> usize {
+        let Some(sends) = &self.sends else { return 0 };
+        let (written, rest) = self.shortcut.write(slices, bytes_max);
+        if !rest.is_empty() {
             // This fails only for a closed connection, which its task reports to the core.
-            drop(sends.send(slices));
+            drop(sends.send(rest));
         }
+        written
     }
 
     pub(crate) fn credit(&self, bytes: usize) {
@@ -216,32 +221,35 @@ impl Listener {
 }
 
 async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, listener: &Listener, logger: &Logger) {
-    let (Accepted { mut socket, transport, until }, events) = (accepted, &listener.events);
-    let grants = Arc::<Grants>::default();
+    let (Accepted { socket, transport, until }, events) = (accepted, &listener.events);
+    let (grants, shortcut) = (Arc::<Grants>::default(), Arc::<Shared>::default());
     let (sends, mut outgoing) = mpsc::unbounded_channel();
     let aborted = Arc::new(Notify::new());
     let is_known =
         Arc::new(AtomicBool::new(!listener.requires_login || matches!(transport, Transport::Tls { user: Some(_) })));
     let client = Client {
         sends: Some(sends),
+        shortcut: Arc::clone(&shortcut),
         grants: Arc::clone(&grants),
         aborted: Arc::clone(&aborted),
         is_known: Arc::clone(&is_known),
     };
     drop(events.send(Event::ClientConnected { connection, listener: listener.position, address, transport, client }));
     let _on_close = SendOnDrop::new(events.clone(), Input::ClientClosed { connection });
-    let (mut reader, mut writer) = socket.split();
+    let socket = shortcut.attach(socket);
+    let mut writer = &socket;
     let write = socket::write_all(&mut writer, &mut outgoing, IDLE, |bytes| {
+        shortcut.task_wrote(bytes);
         tell(events, Input::ClientWritten { connection, bytes });
     });
     let valid_for = until.map(super::clock::time_until);
     let end = tokio::select! {
-        read = read_frames(&mut reader, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
+        read = read_frames(&socket, connection, events, &grants, &is_known) => read.err().unwrap_or(End::Closed),
         () = sleep(valid_for.unwrap_or_default()), if valid_for.is_some() => End::Expired,
         written = write => written.map_or_else(End::Socket, |()| End::ClosedByCore),
         () = aborted.notified() => End::Aborted,
     };
-    drop((reader, writer));
+    let mut socket = socket.into_socket();
     match end {
         // These are routine, or the core has logged the reason.
         End::Closed | End::ClosedByCore | End::Aborted | End::Idle | End::Socket(_) => {
@@ -274,7 +282,7 @@ async fn serve(accepted: Accepted, connection: ConnectionId, address: IpAddr, li
 
 /// Reads frames until the client closes the connection or an error occurs.
 async fn read_frames(
-    socket: &mut Reader<'_>,
+    socket: &Attached<'_>,
     connection: ConnectionId,
     events: &Events,
     grants: &Grants,
@@ -325,7 +333,12 @@ async fn read_frames(
 }
 
 /// Reads up to `room` bytes into the splitter. Dropping the future loses none.
-async fn read(socket: &mut Reader<'_>, frames: &mut FrameSplitter, room: usize, since: Instant) -> Result<usize, End> {
+async fn read(
+    mut socket: &Attached<'_>,
+    frames: &mut FrameSplitter,
+    room: usize,
+    since: Instant,
+) -> Result<usize, End> {
     let is_idle = frames.is_idle();
     let wait_max = if is_idle { BUFFER_KEPT } else { FRAME_PAUSE_MAX };
     if let Ok(count) = timeout_at(since + wait_max, socket.read(frames.spare_up_to(room))).await {
@@ -348,7 +361,7 @@ async fn read(socket: &mut Reader<'_>, frames: &mut FrameSplitter, room: usize, 
 async fn linger(socket: &mut Socket) {
     let mut sink = [0; 1024];
     let drain = async {
-        socket.split().1.shutdown().await?;
+        socket.stream().shutdown().await?;
         let stream = socket.tcp();
         let mut drained = match stream.try_read(&mut sink) {
             Ok(count) if count > 0 => count,

@@ -10,7 +10,7 @@ use std::{
 
 use kauri_core::{
     ids::{ConnectionId, LinkId},
-    io::{Effects, Input, Notice, Urgency},
+    io::{ClientSend, Effects, Input, Notice, Urgency},
     time::Now,
 };
 use slog::Logger;
@@ -27,7 +27,11 @@ use super::{
     job_threads::JobThreads,
     links::{Link, LinkFrame},
     node::{NodeEnd, NodeState},
+    socket::SHORTCUT_BYTES_MAX,
 };
+
+/// A turn with more responses leaves all of them to the sockets' threads, because this thread limits a busy node.
+const CLIENT_SHORTCUTS_MAX: usize = 2;
 
 /// The resources that the core's effects act on.
 pub(crate) struct World {
@@ -171,9 +175,11 @@ impl World {
                 .expect("clients log in only with a cluster key")
                 .verify(verification, self.events.clone());
         }
-        for send in effects.client_sends.drain(..) {
-            if let Some(client) = self.clients.get(&send.connection) {
-                client.send(send.slices);
+        let bytes_max = if effects.client_sends.len() <= CLIENT_SHORTCUTS_MAX { SHORTCUT_BYTES_MAX } else { 0 };
+        for ClientSend { connection, slices } in effects.client_sends.drain(..) {
+            let bytes = self.clients.get(&connection).map_or(0, |client| client.send(slices, bytes_max));
+            if bytes > 0 {
+                inbox.put_first(Input::ClientWritten { connection, bytes });
             }
         }
         for (connection, bytes) in effects.client_credits.drain(..) {

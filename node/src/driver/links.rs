@@ -33,7 +33,7 @@ use tokio::{
 use super::{
     crypto::{Crypto, Handshakes},
     event::{Event, Events, SendOnDrop, tell},
-    socket::{self, Reader, Shortcut},
+    socket::{self, Attached, SHORTCUT_BYTES_MAX, Shared},
 };
 use crate::security::Socket;
 
@@ -51,14 +51,14 @@ const _: () = assert!(QUEUED_BYTES_MAX > limits::PEER_FRAME_BYTES_MAX + limits::
 /// The core thread's handle to a link. Dropping it closes the link at once.
 pub(crate) struct Link {
     sends: mpsc::UnboundedSender<Vec<Bytes>>,
-    shortcut: Arc<Shortcut>,
+    shortcut: Arc<Shared>,
     task: AbortHandle,
 }
 
 impl Link {
     /// Returns how many bytes the socket took at once. The link's task reports the rest.
     pub(crate) fn send(&self, slices: Vec<Bytes>) -> usize {
-        let (written, rest) = self.shortcut.write(slices);
+        let (written, rest) = self.shortcut.write(slices, SHORTCUT_BYTES_MAX);
         if !rest.is_empty() {
             // This fails only for a closed link, which its task reports to the core.
             drop(self.sends.send(rest));
@@ -78,7 +78,7 @@ impl Link {
         let logger =
             logger.new(o!("link" => id.0, "peer" => dial.node.map(|node| node.0), "address" => dial.address.clone()));
         let (sends, outgoing) = mpsc::unbounded_channel();
-        let shortcut = Arc::<Shortcut>::default();
+        let shortcut = Arc::<Shared>::default();
         let shared = Arc::clone(&shortcut);
         // Created outside the task, so that `LinkDown` is sent even if the task is aborted before its first poll.
         let on_close = SendOnDrop::new(events.clone(), Input::LinkDown { link: id });
@@ -163,7 +163,7 @@ pub(crate) async fn accept(listener: TcpListener, crypto: Option<Arc<Crypto>>, e
 
 fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events, runtime: &Handle, logger: Logger) {
     let (sends, outgoing) = mpsc::unbounded_channel();
-    let shortcut = Arc::<Shortcut>::default();
+    let shortcut = Arc::<Shared>::default();
     let shared = Arc::clone(&shortcut);
     let (known, is_known) = oneshot::channel::<SendOnDrop>();
     let task = runtime.spawn({
@@ -181,35 +181,28 @@ fn adopt(socket: Socket, id: LinkId, slot: OwnedSemaphorePermit, events: &Events
 }
 
 async fn serve(
-    mut socket: Socket,
+    socket: Socket,
     id: LinkId,
     mut outgoing: mpsc::UnboundedReceiver<Vec<Bytes>>,
-    shortcut: &Shortcut,
+    shortcut: &Shared,
     events: &Events,
     logger: &Logger,
 ) {
-    // The shortcut bypasses TLS, so only plaintext links use it.
-    let _attached = match matches!(socket, Socket::Plaintext(_)).then(|| shortcut.attach(socket.tcp())).transpose() {
-        Ok(attached) => attached,
-        Err(error) => {
-            debug!(logger, "closed"; "reason" => %error);
-            return;
-        }
-    };
-    let (mut reader, mut writer) = socket.split();
+    let socket = shortcut.attach(socket);
+    let mut writer = &socket;
     let write = socket::write_all(&mut writer, &mut outgoing, WRITE_TIMEOUT, |bytes| {
         shortcut.task_wrote(bytes);
         tell(events, Input::LinkWritten { link: id, bytes });
     });
     let end = tokio::select! {
-        read = read_frames(&mut reader, id, events) => read.err().unwrap_or(End::Closed),
+        read = read_frames(&socket, id, events) => read.err().unwrap_or(End::Closed),
         // Dropping the `Link` drops the sender, which ends this branch.
         written = write => written.map_or_else(End::Socket, |()| End::Closed),
     };
     debug!(logger, "closed"; "reason" => %end);
 }
 
-async fn read_frames(socket: &mut Reader<'_>, link: LinkId, events: &Events) -> Result<(), End> {
+async fn read_frames(mut socket: &Attached<'_>, link: LinkId, events: &Events) -> Result<(), End> {
     const PEER: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_FRAME_BYTES_MAX };
     const UNVERIFIED: FrameLimits = FrameLimits::Fixed { bytes_max: limits::PEER_HELLO_BYTES_MAX };
     // The small limit for the first frame also applies to dialled links, where no large frame is expected.

@@ -5,12 +5,12 @@
 
 use std::{
     collections::VecDeque,
-    io::{self, IoSlice, Write as _},
-    net::{SocketAddr, TcpStream},
-    os::fd::AsFd,
+    future::poll_fn,
+    io::{self, IoSlice},
+    net::SocketAddr,
     pin::Pin,
     sync::{
-        Arc, OnceLock, Weak,
+        Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     task::{Context, Poll},
@@ -20,8 +20,8 @@ use std::{
 use bytes::{Buf, Bytes};
 use slog::{Logger, warn};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader, ReadBuf},
-    net::tcp,
+    io::{AsyncBufRead, AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf},
+    net::{TcpListener, TcpStream},
     sync::mpsc::UnboundedReceiver,
     time::{sleep, timeout},
 };
@@ -32,13 +32,13 @@ use crate::security::Socket;
 const SLICES_MAX: usize = 128;
 
 /// The largest message that the core's thread writes itself. Beyond this, waking the socket's task is cheaper.
-const SHORTCUT_BYTES_MAX: usize = 16 << 10;
+pub(crate) const SHORTCUT_BYTES_MAX: usize = 64 << 10;
 
 /// The backoff after a failed accept, such as for lack of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The next connection. An IPv4 client of a dual-stack listener gets its IPv4 address.
-pub(crate) async fn accept(listener: &tokio::net::TcpListener, logger: &Logger) -> (tokio::net::TcpStream, SocketAddr) {
+pub(crate) async fn accept(listener: &TcpListener, logger: &Logger) -> (TcpStream, SocketAddr) {
     loop {
         match listener.accept().await {
             Ok((stream, address)) => {
@@ -54,81 +54,60 @@ pub(crate) async fn accept(listener: &tokio::net::TcpListener, logger: &Logger) 
     }
 }
 
-/// The reading half of a [`Socket`].
-pub(crate) enum Reader<'a> {
-    Plaintext(tcp::ReadHalf<'a>),
-    /// Has a one-byte buffer, because the only way to tell that a TLS stream is readable is to decrypt a byte.
-    Tls(BufReader<Box<dyn AsyncRead + Send + Unpin + 'a>>),
-}
-
 impl Socket {
-    pub(crate) fn tcp(&self) -> &tokio::net::TcpStream {
+    pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plaintext(stream) => stream,
             Self::Tls(stream) => stream.get_ref().0.get_ref(),
         }
     }
 
-    pub(crate) fn split(&mut self) -> (Reader<'_>, Box<dyn AsyncWrite + Send + Unpin + '_>) {
+    pub(crate) fn stream(&mut self) -> Pin<&mut dyn Stream> {
         match self {
-            Self::Plaintext(stream) => {
-                let (reader, writer) = stream.split();
-                (Reader::Plaintext(reader), Box::new(writer))
-            }
-            Self::Tls(stream) => {
-                let (reader, writer) = tokio::io::split(stream);
-                (Reader::Tls(BufReader::with_capacity(1, Box::new(reader))), Box::new(writer))
-            }
+            Self::Plaintext(stream) => Pin::new(stream),
+            Self::Tls(stream) => Pin::new(stream),
         }
     }
 }
 
-impl Reader<'_> {
-    /// Waits for bytes or the end, and needs no buffer meanwhile.
-    pub(crate) async fn readable(&mut self) -> io::Result<()> {
-        match self {
-            Self::Plaintext(reader) => reader.readable().await,
-            Self::Tls(reader) => reader.fill_buf().await.map(drop),
-        }
-    }
-}
+/// Both directions of a [`Socket`].
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl AsyncRead for Reader<'_> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plaintext(reader) => Pin::new(reader).poll_read(context, buffer),
-            Self::Tls(reader) => Pin::new(reader).poll_read(context, buffer),
-        }
-    }
-}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Lets one other thread write small messages to a non-blocking socket while the socket's task has nothing queued.
+/// A socket that its task shares with the core's thread. That thread writes small messages itself while the task has
+/// nothing queued, which saves waking the task, and being woken by its report.
 #[derive(Default)]
-pub(crate) struct Shortcut {
-    socket: OnceLock<Weak<TcpStream>>,
+pub(crate) struct Shared {
+    /// `None` before and after the task serves the socket.
+    socket: Mutex<Option<Socket>>,
     /// Bytes that were left to the task and are not written yet.
     queued: AtomicUsize,
 }
 
-impl Shortcut {
-    /// Enables the shortcut with a duplicate of the descriptor, until the result is dropped.
-    pub(crate) fn attach(&self, socket: &impl AsFd) -> io::Result<Arc<TcpStream>> {
-        let socket = Arc::new(TcpStream::from(socket.as_fd().try_clone_to_owned()?));
-        self.socket.set(Arc::downgrade(&socket)).expect("a shortcut has one socket");
-        Ok(socket)
+/// Closes the shared socket when its task ends or is aborted.
+pub(crate) struct Attached<'a>(&'a Shared);
+
+impl Shared {
+    pub(crate) fn attach(&self, socket: Socket) -> Attached<'_> {
+        *self.lock() = Some(socket);
+        Attached(self)
     }
 
-    /// Returns how many bytes were written, and the rest, which the caller must hand to the task.
-    pub(crate) fn write(&self, slices: Vec<Bytes>) -> (usize, Vec<Bytes>) {
+    /// Writes a message of at most `bytes_max` without blocking. Returns how many bytes were written, and the rest, which the caller
+    /// must hand to the task.
+    pub(crate) fn write(&self, slices: Vec<Bytes>, bytes_max: usize) -> (usize, Vec<Bytes>) {
         let bytes: usize = slices.iter().map(Bytes::len).sum();
         let mut written = 0;
-        if bytes <= SHORTCUT_BYTES_MAX
+        if bytes <= bytes_max
             && self.queued.load(SeqCst) == 0
-            && let Some(socket) = self.socket.get().and_then(Weak::upgrade)
+            && let Ok(socket) = self.socket.try_lock()
+            // Encrypting is the task's work.
+            && let Some(Socket::Plaintext(stream)) = &*socket
         {
             let slices: Vec<_> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
             // On an error the task retries the write, and handles the error.
-            written = (&*socket).write_vectored(&slices).unwrap_or(0);
+            written = stream.try_write_vectored(&slices).unwrap_or(0);
         }
         self.queued.fetch_add(bytes - written, SeqCst);
         let mut rest = slices.into();
@@ -138,6 +117,67 @@ impl Shortcut {
 
     pub(crate) fn task_wrote(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, SeqCst);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<Socket>> {
+        // A panic ends the node anyway.
+        self.socket.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Attached<'_> {
+    /// Ends the sharing.
+    pub(crate) fn into_socket(self) -> Socket {
+        self.0.lock().take().expect("it is attached")
+    }
+
+    fn with<T>(&self, work: impl FnOnce(&mut Socket) -> T) -> T {
+        work(self.0.lock().as_mut().expect("it is attached"))
+    }
+
+    /// Waits for bytes or the end, and needs no buffer meanwhile.
+    pub(crate) async fn readable(&self) -> io::Result<()> {
+        poll_fn(|context| {
+            self.with(|socket| match socket {
+                Socket::Plaintext(stream) => stream.poll_read_ready(context),
+                Socket::Tls(stream) => Pin::new(stream).poll_fill_buf(context).map_ok(drop),
+            })
+        })
+        .await
+    }
+}
+
+impl Drop for Attached<'_> {
+    fn drop(&mut self) {
+        self.0.lock().take();
+    }
+}
+
+impl AsyncRead for &Attached<'_> {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.with(|socket| socket.stream().poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for &Attached<'_> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.with(|socket| socket.stream().poll_write_vectored(context, slices))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|socket| socket.stream().poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.with(|socket| socket.stream().poll_shutdown(context))
     }
 }
 
@@ -230,19 +270,23 @@ mod tests {
         assert_eq!(reported, expected.len(), "every byte the socket took was reported");
     }
 
-    #[test]
-    fn the_shortcut_never_overtakes_what_the_task_has_queued() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let shortcut = Shortcut::default();
+    #[tokio::test]
+    async fn the_shortcut_never_overtakes_what_the_task_has_queued() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        socket.writable().await.unwrap();
+        let shared = Shared::default();
         let message = || vec![Bytes::from_static(b"ping")];
-        assert_eq!(shortcut.write(message()), (0, message()), "there is no socket yet");
-        let attached = shortcut.attach(&socket).unwrap();
-        assert_eq!(shortcut.write(message()), (0, message()));
-        shortcut.task_wrote(8);
-        assert_eq!(shortcut.write(message()), (4, vec![]));
+        assert_eq!(shared.write(message(), 4), (0, message()), "there is no socket yet");
+        let attached = shared.attach(Socket::Plaintext(socket));
+        assert_eq!(shared.write(message(), 4), (0, message()));
+        shared.task_wrote(8);
+        assert_eq!(shared.write(message(), 4), (4, vec![]));
         drop(attached);
-        assert_eq!(shortcut.write(message()), (0, message()));
+        assert_eq!(shared.write(message(), 4), (0, message()));
+        let mut received = String::new();
+        listener.accept().await.unwrap().0.read_to_string(&mut received).await.unwrap();
+        assert_eq!(received, "ping", "the socket closed with its task");
     }
 
     #[tokio::test(start_paused = true)]
