@@ -66,6 +66,20 @@ pub(crate) fn forget_pages(file: &File) {
     rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).ok();
 }
 
+/// Opens an existing file for writes that bypass the page cache. Their memory, offset and length must be aligned to
+/// pages. Fails with `InvalidInput` or `Unsupported` where the file system or the system has no such writes.
+#[cfg_attr(target_os = "macos", expect(unused_variables))]
+pub(crate) fn open_direct(path: &Path) -> io::Result<File> {
+    #[cfg(target_os = "linux")]
+    let opened = {
+        use rustix::fs::{Mode, OFlags, open};
+        Ok(open(path, OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC, Mode::empty())?.into())
+    };
+    #[cfg(target_os = "macos")]
+    let opened = Err(io::ErrorKind::Unsupported.into());
+    opened
+}
+
 /// Reads into the spare capacity of `bytes`, and returns how many bytes it appended.
 pub(crate) fn read_appending(file: &File, bytes: &mut Vec<u8>, offset: u64) -> io::Result<usize> {
     Ok(retry_on_intr(|| pread(file, spare_capacity(bytes), offset))?)

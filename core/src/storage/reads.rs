@@ -67,6 +67,8 @@ pub(crate) struct Reads {
     open: BTreeMap<OperationId, Purpose>,
     /// Issued, not yet handed to the driver.
     start: Vec<DiskOperation>,
+    /// See [`Effects::consumed`].
+    consumed: Vec<GroupId>,
     fetch_bytes: usize,
     side_file_bytes: usize,
     /// Reads of entries that are not complete.
@@ -182,6 +184,7 @@ impl Reads {
 
     pub(super) fn take_operations(&mut self, effects: &mut Effects) {
         effects.disk.append(&mut self.start);
+        effects.consumed.append(&mut self.consumed);
     }
 
     /// Memory that reads under way for fetches will take.
@@ -205,7 +208,8 @@ impl Reads {
     }
 
     pub(super) fn start(&mut self, id: OperationId, action: DiskAction, purpose: Purpose) {
-        if let Purpose::Fetch { plan, .. } = &purpose {
+        if let Purpose::Fetch { group, plan, .. } = &purpose {
+            self.consumed.push(*group);
             self.fetch_bytes += plan.bytes();
         }
         if let DiskAction::Read { file: FileName::Segment { kind: SegmentFile::Checksums, .. }, length, .. } = action {

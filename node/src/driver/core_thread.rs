@@ -154,11 +154,10 @@ impl World {
         if let Some(exit) = effects.exit.take() {
             return Some(NodeEnd::Exit(exit));
         }
-        for operation in effects.wal.drain(..) {
-            if self.disk.wal.send(operation).is_err() {
-                return Some(NodeEnd::Panicked { thread: "wal".to_owned() });
-            }
+        if !effects.wal.is_empty() && self.disk.wal.send(std::mem::take(&mut effects.wal)).is_err() {
+            return Some(NodeEnd::Panicked { thread: "wal".to_owned() });
         }
+        effects.consumed.drain(..).for_each(|group| self.disk.consumed(group));
         for operation in effects.disk.drain(..) {
             if self.disk.send(operation).is_err() {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });

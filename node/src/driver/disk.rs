@@ -11,7 +11,7 @@ use std::{
     io::{self, IoSlice},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard},
     time::Instant,
 };
 
@@ -23,6 +23,7 @@ use kauri_core::{
 
 use super::{
     data_directory::{DataDirectory, create_durably},
+    direct_io::DirectIo,
     lost_page::{self, LostPages},
     pacing::{self, Pacing},
 };
@@ -38,6 +39,9 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub struct Disk {
     directory: DataDirectory,
     open: Mutex<OpenFiles>,
+    /// Shared while a file is opened, and exclusive while a name changes, so that no handle is kept under a stale name.
+    names: RwLock<()>,
+    direct: DirectIo,
     lost_pages: LostPages,
     pacing: Pacing,
 }
@@ -52,11 +56,13 @@ struct OpenFiles {
 #[derive(Debug)]
 struct OpenFile {
     file: Arc<File>,
+    /// A second descriptor, for direct writes. Only the WAL keeps it beyond a sync, because descriptors are limited.
+    direct: Option<Arc<File>>,
     last_use: u64,
     /// The number of writes started. `synced` is the value that it had when the last successful sync began.
     writes: u64,
     synced: u64,
-    /// Written since the last sync began.
+    /// Written into the page cache since the last sync began.
     unsynced_bytes: u64,
 }
 
@@ -68,8 +74,14 @@ enum Missing {
 
 impl Disk {
     pub fn new(directory: DataDirectory) -> io::Result<Self> {
-        let disk =
-            Self { directory, open: Mutex::default(), lost_pages: LostPages::default(), pacing: Pacing::default() };
+        let disk = Self {
+            directory,
+            open: Mutex::default(),
+            names: RwLock::default(),
+            direct: DirectIo::default(),
+            lost_pages: LostPages::default(),
+            pacing: Pacing::default(),
+        };
         for directory in Directory::DATA {
             disk.create_directory(directory)?;
         }
@@ -80,7 +92,8 @@ impl Disk {
         match action {
             DiskAction::Create { file, size } => self.create(file, size).map(|()| DiskOutput::Done),
             DiskAction::Write { file, offset, slices } => {
-                self.write_in_slices(file, offset, slices.into()).map(|()| DiskOutput::Done)
+                let write_bytes = slices.iter().map(|slice| slice.len() as u64).sum();
+                self.write_in_slices(file, offset, slices.into(), write_bytes).map(|()| DiskOutput::Done)
             }
             DiskAction::Sync { file } => self.sync(file).map(|()| DiskOutput::Done),
             DiskAction::SyncDirectory { .. } if self.directory.is_temporary() => Ok(DiskOutput::Done),
@@ -102,7 +115,7 @@ impl Disk {
     pub(super) fn carry_out_for_wal(&self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         let DiskAction::Write { file, offset, slices } = action else { return self.carry_out(action) };
         self.pacing.wal_wrote(Instant::now(), slices.iter().map(|slice| slice.len() as u64).sum());
-        self.write(file, offset, &slices).map(|()| DiskOutput::Done).map_err(|error| disk_error(&error))
+        self.write(file, offset, slices).map(|_| DiskOutput::Done).map_err(|error| disk_error(&error))
     }
 
     /// Syncs the file once its unsynced bytes reach the slice size, and returns that size. See [`Pacing`].
@@ -117,15 +130,37 @@ impl Disk {
         Ok(slice_bytes)
     }
 
-    fn write_in_slices(&self, file: FileName, mut offset: u64, mut rest: VecDeque<Bytes>) -> io::Result<()> {
-        let write_bytes = rest.iter().map(|piece| piece.len() as u64).sum();
+    /// Notes that a consumer has read the partition's segments.
+    #[expect(clippy::disallowed_methods, reason = "the core never sees this time")]
+    pub(super) fn consumed(&self, group: GroupId) {
+        self.direct.consumed(Instant::now(), group);
+    }
+
+    /// Whether the file system has refused direct writes.
+    pub(super) fn refuses_direct_writes(&self) -> bool {
+        self.direct.is_refused()
+    }
+
+    /// Slices are larger for a larger `backlog_bytes`.
+    #[expect(clippy::disallowed_methods, reason = "a disk thread may block; its pause follows the time of its write")]
+    fn write_in_slices(
+        &self,
+        file: FileName,
+        mut offset: u64,
+        mut rest: VecDeque<Bytes>,
+        backlog_bytes: u64,
+    ) -> io::Result<()> {
         loop {
             // A failed sync may lose earlier writes, so report EIO: on ENOSPC the core would retry only this write.
-            let slice_bytes = self.pace(file, write_bytes).map_err(|_| Errno::IO)?;
-            let end = (offset + slice_bytes).next_multiple_of(lost_page::PAGE);
-            self.write(file, offset, &take_front(&mut rest, end - offset))?;
+            let slice_bytes = self.pace(file, backlog_bytes).map_err(|_| Errno::IO)?;
+            let (end, began) = ((offset + slice_bytes).next_multiple_of(lost_page::PAGE), Instant::now());
+            let direct_bytes = self.write(file, offset, take_front(&mut rest, end - offset))?;
             if rest.is_empty() {
                 return Ok(());
+            }
+            // A direct write has reached the device, so it needs no sync to be paced.
+            if direct_bytes > 0 {
+                std::thread::sleep(pacing::pause(slice_bytes, began.elapsed()));
             }
             offset = end;
         }
@@ -138,19 +173,44 @@ impl Disk {
         if self.directory.is_temporary() {
             return open.set_len(size);
         }
-        let mut written = 0;
-        while written < size {
-            let chunk = usize::try_from(size - written).unwrap_or(usize::MAX).min(ZEROS.len());
-            self.pace(file, 0)?;
-            self.write(file, written, &[Bytes::from_static(&ZEROS[..chunk])])?;
-            written += chunk as u64;
-        }
-        Ok(())
+        let zeros = |at: u64| Bytes::from_static(&ZEROS[..(size - at).min(ZEROS.len() as u64) as usize]);
+        self.write_in_slices(file, 0, (0..size).step_by(ZEROS.len()).map(zeros).collect(), 0)
     }
 
-    fn write(&self, file: FileName, offset: u64, slices: &[Bytes]) -> io::Result<()> {
+    /// Returns how many of the bytes bypassed the page cache.
+    fn write(&self, file: FileName, offset: u64, slices: Vec<Bytes>) -> io::Result<u64> {
         let open = self.open(file, Missing::IsCreated)?;
-        self.note_write(file, slices.iter().map(|slice| slice.len() as u64).sum());
+        let bytes = slices.iter().map(|slice| slice.len() as u64).sum();
+        self.note_write(file, 0);
+        let direct_bytes = match self.open_direct(file, offset, bytes)? {
+            Some(direct) => self.direct.write(&direct, offset, &slices)? as u64,
+            None => 0,
+        };
+        if direct_bytes < bytes {
+            let mut rest = slices.into();
+            take_front(&mut rest, direct_bytes);
+            self.note_write(file, bytes - direct_bytes);
+            self.write_cached(&open, offset + direct_bytes, rest.make_contiguous())?;
+        }
+        Ok(direct_bytes)
+    }
+
+    /// The descriptor for a direct write; `None` if this write should go through the page cache.
+    #[expect(clippy::disallowed_methods, reason = "the core never sees this time")]
+    fn open_direct(&self, file: FileName, offset: u64, bytes: u64) -> io::Result<Option<Arc<File>>> {
+        // A temporary directory is never synced, so the cache saves all of its device writes.
+        if self.directory.is_temporary() || !self.direct.suits(Instant::now(), file, offset, bytes) {
+            return Ok(None);
+        }
+        let mut files = self.lock();
+        let Some(open) = files.files.get_mut(&file) else { return Ok(None) };
+        if open.direct.is_none() {
+            open.direct = self.direct.unless_refused(platform::open_direct(&self.file_path(file)))?.map(Arc::new);
+        }
+        Ok(open.direct.clone())
+    }
+
+    fn write_cached(&self, open: &File, offset: u64, slices: &[Bytes]) -> io::Result<()> {
         let mut slices: Vec<IoSlice<'_>> = slices.iter().map(|slice| IoSlice::new(slice)).collect();
         let mut rest = &mut slices[..];
         let mut at = offset;
@@ -158,8 +218,8 @@ impl Disk {
         // Drop leading empty slices, so that an empty write skips the loop.
         IoSlice::advance_slices(&mut rest, 0);
         while !rest.is_empty() {
-            let next = || platform::write_vectored_at(&open, rest, at);
-            let written = self.lost_pages.change(&*open, at..end, next)?;
+            let next = || platform::write_vectored_at(open, rest, at);
+            let written = self.lost_pages.change(open, at..end, next)?;
             if written == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
@@ -173,6 +233,7 @@ impl Disk {
         let open = self.open(file, Missing::IsAnError)?;
         let writes = self.lock().files.get_mut(&file).map_or(0, |open| {
             open.unsynced_bytes = 0;
+            open.direct.take_if(|_| !matches!(file, FileName::Wal(_)));
             open.writes
         });
         if !self.directory.is_temporary() {
@@ -209,6 +270,7 @@ impl Disk {
     }
 
     fn rename(&self, from: FileName, to: FileName) -> io::Result<()> {
+        let _names = self.change_names();
         fs::rename(self.file_path(from), self.file_path(to))?;
         let mut open = self.lock();
         open.files.remove(&to);
@@ -219,20 +281,21 @@ impl Disk {
     }
 
     fn remove(&self, file: FileName) -> io::Result<()> {
-        self.lock().files.remove(&file);
-        match fs::remove_file(self.file_path(file)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        let removed = fs::remove_file(self.file_path(file));
+        // Closing frees the file's blocks, which is slow, so it happens after the locks are released.
+        let _closed = {
+            let _names = self.change_names();
+            self.lock().files.remove(&file)
+        };
+        removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
     }
 
     fn previous(&self, action: PreviousFiles) -> io::Result<()> {
         let previous = self.directory.path().join(PreviousFiles::PATH);
         match action {
             PreviousFiles::SetAside { boot, directory } | PreviousFiles::Restore { boot, directory } => {
-                // The lock stays held, so that no other thread opens a file under a name that is about to change.
-                let mut open = self.lock();
-                open.files.retain(|file, _| !directory.lists(*file));
+                let _names = self.change_names();
+                self.lock().files.retain(|file, _| !directory.lists(*file));
                 let parent = previous.join(boot.0.to_string());
                 let (current, aside) = (self.directory_path(directory), parent.join(directory.path()));
                 create_durably(&parent)?;
@@ -298,25 +361,31 @@ impl Disk {
 
     /// Returns the cached handle, or opens the file.
     fn open(&self, file: FileName, missing: Missing) -> io::Result<Arc<File>> {
-        let mut open = self.lock();
-        if let Some(file) = open.touch(file) {
+        if let Some(file) = self.lock().touch(file) {
             return Ok(file);
         }
-        let path = self.file_path(file);
-        let options = || {
+        // Creating a file or its directory waits for the journal. The WAL needs `self.open` meanwhile.
+        let open_now = || {
             let mut options = File::options();
             options.read(true).write(true).truncate(false).create(missing == Missing::IsCreated);
-            options
+            let opened = options.open(self.file_path(file))?;
+            let mut open = self.lock();
+            // Another thread may have opened it too, and the writes to a file must be counted in one place.
+            io::Result::Ok(open.touch(file).unwrap_or_else(|| open.insert(file, opened)))
         };
-        let opened = match options().open(&path) {
-            // A directory that does not exist yet: the first file of a group.
+        let opened = {
+            let _names = self.names.read().unwrap_or_else(PoisonError::into_inner);
+            open_now()
+        };
+        match opened {
+            // The first file of a group. No other thread may use its directory before that is durable.
             Err(error) if error.kind() == io::ErrorKind::NotFound && missing == Missing::IsCreated => {
+                let _names = self.change_names();
                 self.create_directory(file.directory())?;
-                options().open(&path)?
+                open_now()
             }
-            result => result?,
-        };
-        Ok(open.insert(file, opened))
+            result => result,
+        }
     }
 
     fn create_directory(&self, directory: Directory) -> io::Result<()> {
@@ -329,6 +398,10 @@ impl Disk {
             open.writes += 1;
             open.unsynced_bytes += bytes;
         }
+    }
+
+    fn change_names(&self) -> RwLockWriteGuard<'_, ()> {
+        self.names.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, OpenFiles> {
@@ -373,7 +446,14 @@ impl OpenFiles {
             }
         }
         let file = Arc::new(file);
-        let open = OpenFile { file: Arc::clone(&file), last_use: self.uses, writes: 0, synced: 0, unsynced_bytes: 0 };
+        let open = OpenFile {
+            file: Arc::clone(&file),
+            direct: None,
+            last_use: self.uses,
+            writes: 0,
+            synced: 0,
+            unsynced_bytes: 0,
+        };
         self.files.insert(name, open);
         file
     }
@@ -504,6 +584,36 @@ mod tests {
         assert_eq!(disk.read(segment(0), 7, usize::MAX).unwrap(), slices.concat());
         let open = &disk.disk.lock().files[&segment(0)];
         assert!(open.unsynced_bytes <= pacing::SLICE_BYTES_MIN && !open.is_idle());
+    }
+
+    #[test]
+    fn reads_see_direct_writes_over_cached_pages() {
+        let disk = Fixture::new();
+        let (mut expected, page) = (Vec::new(), lost_page::PAGE as usize);
+        // As the core does, each write repeats the partial page in which the last one ended.
+        for (number, length) in (1..).zip([100, 70_000, 3 << 20, page, 65 << 10, 5, (1 << 20) + 1]) {
+            let start = expected.len() / page * page;
+            expected.extend((0..length).map(|at| (at % 251 * number) as u8));
+            let slices = expected[start..].chunks(9001).map(Bytes::copy_from_slice).collect();
+            disk.done(DiskAction::Write { file: segment(0), offset: start as u64, slices });
+            assert!(disk.read(segment(0), 0, usize::MAX).unwrap() == expected, "after write {number}");
+        }
+        disk.done(DiskAction::Create { file: WAL, size: 1 << 20 });
+        for byte in 1..=3 {
+            disk.done(DiskAction::Write { file: WAL, offset: page as u64, slices: vec![vec![byte; page].into()] });
+            assert_eq!(disk.read(WAL, page as u64 - 1, 2).unwrap(), &[0, byte][..]);
+        }
+        let is_direct = disk.disk.lock().files[&WAL].direct.is_some();
+        assert_eq!(is_direct, !disk.disk.refuses_direct_writes());
+    }
+
+    #[test]
+    fn a_file_system_that_refuses_direct_writes_gets_ordinary_ones() {
+        let disk = Fixture::new();
+        disk.disk.direct.unless_refused::<()>(Err(Errno::INVAL.into())).unwrap();
+        disk.write(WAL, 0, &[&[7; 8192]]);
+        assert_eq!(disk.read(WAL, 0, usize::MAX).unwrap(), &[7; 8192][..]);
+        assert!(disk.disk.lock().files[&WAL].direct.is_none());
     }
 
     #[test]

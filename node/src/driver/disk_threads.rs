@@ -13,7 +13,11 @@ use std::{
     thread::JoinHandle,
 };
 
-use kauri_core::io::{DiskAction, DiskOperation, Input};
+use kauri_core::{
+    ids::GroupId,
+    io::{DiskAction, DiskOperation, Input},
+};
+use slog::{Logger, info};
 
 use super::{
     disk::Disk,
@@ -49,12 +53,18 @@ impl Counts {
 
 /// The queues of the disk threads. When this is dropped, the threads finish the queued operations and exit.
 pub(crate) struct DiskQueues {
-    pub(crate) wal: mpsc::Sender<DiskOperation>,
+    pub(crate) wal: mpsc::Sender<Vec<DiskOperation>>,
     large_writes: mpsc::Sender<DiskOperation>,
     disk: mpsc::Sender<DiskOperation>,
+    files: Arc<Disk>,
 }
 
 impl DiskQueues {
+    /// See [`kauri_core::io::Effects::consumed`].
+    pub(crate) fn consumed(&self, group: GroupId) {
+        self.files.consumed(group);
+    }
+
     /// Queues an operation that is not the WAL's. Large writes run one after the other: together they would delay the
     /// WAL's syncs, and leave no thread for reads.
     pub(crate) fn send(&self, operation: DiskOperation) -> Result<(), mpsc::SendError<DiskOperation>> {
@@ -70,18 +80,32 @@ pub(crate) struct Started {
     pub(crate) counts: Arc<Counts>,
 }
 
-pub(crate) fn start(node: &str, io_threads: usize, disk: &Arc<Disk>, events: &Events) -> io::Result<Started> {
+pub(crate) fn start(
+    node: &str,
+    io_threads: usize,
+    disk: &Arc<Disk>,
+    events: &Events,
+    logger: &Logger,
+) -> io::Result<Started> {
     let counts = Arc::new(Counts::default());
-    let (wal, wal_operations) = mpsc::channel::<DiskOperation>();
+    let (wal, wal_operations) = mpsc::channel::<Vec<DiskOperation>>();
     let (other, operations) = mpsc::channel();
     let mut threads = Vec::new();
     threads.push({
         let (disk, events, counts) = (Arc::clone(disk), events.clone(), Arc::clone(&counts));
+        let mut logger = Some(logger.clone());
         thread::spawn(format!("{node}-wal"), events.clone(), move || {
-            for operation in wal_operations {
-                counts.count_wal(&operation.action);
-                let result = disk.carry_out_for_wal(operation.action);
-                tell(&events, Input::Disk { operation: operation.id, result });
+            let carry_out = |DiskOperation { id, action }| {
+                counts.count_wal(&action);
+                Input::Disk { operation: id, result: disk.carry_out_for_wal(action) }
+            };
+            for operations in wal_operations {
+                // A write and its sync are reported together, so that the core's thread wakes once.
+                let results: Vec<Input> = operations.into_iter().map(carry_out).collect();
+                results.into_iter().for_each(|result| tell(&events, result));
+                if let Some(logger) = logger.take_if(|_| disk.refuses_direct_writes()) {
+                    info!(logger, "the file system has no direct writes: all writes go through the page cache");
+                }
             }
         })?
     });
@@ -103,7 +127,7 @@ pub(crate) fn start(node: &str, io_threads: usize, disk: &Arc<Disk>, events: &Ev
             }
         })?);
     }
-    Ok(Started { queues: DiskQueues { wal, large_writes, disk: other }, threads, counts })
+    Ok(Started { queues: DiskQueues { wal, large_writes, disk: other, files: Arc::clone(disk) }, threads, counts })
 }
 
 /// Waits for the next disk operation. The threads share one receiver, so any of them may get it.
@@ -140,7 +164,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, counts } = start("node-1", 4, &disk, &events).unwrap();
+        let Started { queues, threads, counts } =
+            start("node-1", 4, &disk, &events, &Logger::root(slog::Discard, slog::o!())).unwrap();
 
         // Each write overwrites the previous one, and a read sees the last.
         let file = FileName::Wal(FileSequence(1));
@@ -150,7 +175,7 @@ mod tests {
                 2 => DiskAction::Read { file, offset: 0, length: 8 },
                 _ => DiskAction::Write { file, offset: 0, slices },
             };
-            queues.wal.send(DiskOperation { id: OperationId(id), action }).unwrap();
+            queues.wal.send(vec![DiskOperation { id: OperationId(id), action }]).unwrap();
         }
         let mut written = 0;
         for (position, (id, result)) in results(&reports, 200).into_iter().enumerate() {
@@ -173,7 +198,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let disk = Arc::new(Disk::new(DataDirectory::open(root.path()).unwrap()).unwrap());
         let (events, reports) = mpsc::channel();
-        let Started { queues, threads, .. } = start("node-1", 4, &disk, &events).unwrap();
+        let Started { queues, threads, .. } =
+            start("node-1", 4, &disk, &events, &Logger::root(slog::Discard, slog::o!())).unwrap();
         for id in 0..50 {
             let file = FileName::Wal(FileSequence(id));
             let action = DiskAction::Read { file, offset: 0, length: 8 };

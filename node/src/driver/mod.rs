@@ -4,7 +4,7 @@
 //! for the WAL (strictly in order), one for large writes, a few for all other disk operations, and two small tokio
 //! runtimes for sockets: one for clients, and one for peers, whose heartbeats must not wait behind clients. A node with
 //! a cluster key has one more, for handshakes and logins. They talk through queues, except that the core's thread
-//! writes small messages to idle links itself.
+//! writes small messages to idle sockets itself.
 //!
 //! Invariant: the core's thread never blocks on a full queue. The core itself bounds each queue, with credits for
 //! clients, windows for peers and its count of disk operations in flight.
@@ -17,6 +17,7 @@ mod core;
 mod core_thread;
 mod crypto;
 mod data_directory;
+mod direct_io;
 mod disk;
 mod disk_space;
 mod disk_threads;

@@ -119,7 +119,7 @@ impl Node {
         let path = data_directory.path().to_owned();
         let disk = Arc::new(Disk::new(data_directory)?);
         let Started { queues: disk, mut threads, counts } =
-            disk_threads::start(&name, resources.io_threads, &disk, &events)?;
+            disk_threads::start(&name, resources.io_threads, &disk, &events, &logger)?;
         let runtime = |threads: usize, of: &str| {
             let mut builder = Builder::new_multi_thread();
             builder
