@@ -81,6 +81,8 @@ pub struct EntryRecord {
     pub kind: EntryKind,
     pub context: Bytes,
     pub data: Bytes,
+    /// The CRC-32C of `data`, if it is known. The WAL then need not read the data for the entry's checksum.
+    pub data_crc: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

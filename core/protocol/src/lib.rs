@@ -12,6 +12,7 @@
 mod declare;
 pub mod acl;
 pub mod api;
+pub mod crc;
 pub mod error;
 pub mod frame;
 pub mod header;

@@ -77,6 +77,9 @@ pub struct Entry {
     pub sync_log: bool,
     #[prost(bytes = "bytes", tag = "6")]
     pub context: Bytes,
+    /// The CRC-32C of `data`, if the proposer computed it. The checksums of frames and of the WAL are combined from it.
+    #[prost(fixed32, optional, tag = "7")]
+    pub data_crc: Option<u32>,
 }
 
 /// The index, term and membership of a snapshot.

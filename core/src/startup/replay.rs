@@ -105,6 +105,7 @@ impl Replaying {
                     kind,
                     context: payload.context,
                     data: payload.data,
+                    data_crc: None,
                 };
                 let build = (self.build.as_str(), self.poison.as_ref());
                 self.writer.appending(group, |(found, machine)| apply(now, build, found, machine, record, location))?;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kauri_protocol::crc;
 use slog::{debug, error};
 
 use super::{Host, Storage};
@@ -363,7 +364,7 @@ impl Storage {
             Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
             Err(_) => &none,
         };
-        walk.crc = crc32c::crc32c_append(walk.crc, bytes);
+        walk.crc = crc::append(walk.crc, bytes);
         walk.at += bytes.len() as u64;
         let written = *walk.files.front().expect("it is being read");
         let is_over = walk.at >= written.length || bytes.is_empty();

@@ -7,6 +7,7 @@ use std::hash::{Hash as _, Hasher};
 
 use bytes::Bytes;
 use kauri_core::io::{DiskAction, DiskOperation, Input};
+use kauri_protocol::crc;
 
 /// A running 64-bit hash. It is not cryptographic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,14 +38,14 @@ impl Digest {
         let mut crc = 0;
         let mut length = 0;
         for slice in slices {
-            crc = crc32c::crc32c_append(crc, slice);
+            crc = crc::append(crc, slice);
             length += slice.len();
         }
         self.number(u64::from(crc) << 32 ^ length as u64);
     }
 
     pub fn bytes(&mut self, bytes: &[u8]) {
-        self.number(u64::from(crc32c::crc32c(bytes)) << 32 ^ bytes.len() as u64);
+        self.number(u64::from(crc::of(bytes)) << 32 ^ bytes.len() as u64);
     }
 
     pub fn operation(&mut self, operation: &DiskOperation) {

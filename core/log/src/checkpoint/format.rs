@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes};
 use kauri_base::ids::{CheckpointNumber, FileSequence, GroupId, ReplicaId, WriteNumber};
+use kauri_protocol::crc;
 
 use crate::segment::ScrubPosition;
 use crate::wal::WalKey;
@@ -163,7 +164,7 @@ fn check_header(bytes: &[u8], magic: [u8; 8], key: WalKey) -> Result<(), FormatE
 }
 
 fn header_crc(bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..CRC_AT]), &bytes[CRC_AT + 4..])
+    crc::append(crc::of(&bytes[..CRC_AT]), &bytes[CRC_AT + 4..])
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -195,7 +196,7 @@ impl FrameHeader {
     fn new(kind: u8, body: &[Bytes]) -> Self {
         let length = body.iter().map(Bytes::len).sum::<usize>();
         let length = u32::try_from(length).expect("limits keep a section below 4 GiB");
-        let crc = body.iter().fold(seed(length, kind), |crc, slice| crc32c::crc32c_append(crc, slice));
+        let crc = body.iter().fold(seed(length, kind), |crc, slice| crc::append(crc, slice));
         Self { length, crc, kind }
     }
 
@@ -215,7 +216,7 @@ impl FrameHeader {
 
     /// Verifies and decodes the body.
     pub(crate) fn open(&self, body: &Bytes) -> Result<Frame, FormatError> {
-        if body.len() != self.length as usize || crc32c::crc32c_append(seed(self.length, self.kind), body) != self.crc {
+        if body.len() != self.length as usize || crc::append(seed(self.length, self.kind), body) != self.crc {
             return Err(FormatError::Checksum);
         }
         match self.kind {
@@ -227,7 +228,7 @@ impl FrameHeader {
 }
 
 fn seed(length: u32, kind: u8) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&length.to_le_bytes()), &[kind])
+    crc::append(crc::of(&length.to_le_bytes()), &[kind])
 }
 
 impl Closing {

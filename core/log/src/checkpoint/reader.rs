@@ -11,6 +11,7 @@ use kauri_base::{
     io::{DiskError, DiskOutput, Effects, FileName, OperationIds},
     limits::CHECKPOINT_READ_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::{
     format::{
@@ -185,7 +186,7 @@ impl Reader {
             Fetched::Failed(error) => Err(Unusable::Disk { file: file.path(), error }),
             Fetched::Bytes(bytes) if bytes.len() < length => Err(format_error(file, self.offset, FormatError::Length)),
             Fetched::Bytes(bytes) => {
-                self.crc = crc32c::crc32c_append(self.crc, &bytes);
+                self.crc = crc::append(self.crc, &bytes);
                 self.offset += length as u64;
                 Ok(Some(bytes))
             }
@@ -243,7 +244,7 @@ impl Reader {
             return Err(format_error(file, 0, FormatError::Foreign));
         }
         let bytes = whole.slice(IMAGE_HEADER_BYTES..);
-        if crc32c::crc32c(&bytes) != crc {
+        if crc::of(&bytes) != crc {
             return Err(format_error(file, IMAGE_HEADER_BYTES as u64, FormatError::Checksum));
         }
         *image = bytes;

@@ -11,6 +11,7 @@ use kauri_base::{
     io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
     limits::CHECKPOINT_SLICE_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::{
     format::{CheckpointDone, Closing, FRAME_HEADER_BYTES, FrameHeader, Header, ImageHeader, WalPosition},
@@ -107,7 +108,7 @@ impl Writer {
         assert_eq!(self.stage, Stage::Open, "nothing is added after the end");
         let file = FileName::Image { group, checkpoint: self.number };
         let header = ImageHeader { key: self.key, group, checkpoint: self.number }.encode();
-        let image_file = ImageFile { checkpoint: self.number, length: image.len() as u64, crc: crc32c::crc32c(&image) };
+        let image_file = ImageFile { checkpoint: self.number, length: image.len() as u64, crc: crc::of(&image) };
         assert!(self.images.insert(file), "a group is added once");
         let mut offset = header.len() as u64;
         let slices = vec![Bytes::copy_from_slice(&header)];
@@ -151,7 +152,7 @@ impl Writer {
 
     fn append(&mut self, slice: Bytes) {
         self.length += slice.len() as u64;
-        self.crc = crc32c::crc32c_append(self.crc, &slice);
+        self.crc = crc::append(self.crc, &slice);
         self.open_bytes += slice.len();
         self.open.push(slice);
     }

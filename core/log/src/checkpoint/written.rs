@@ -1,7 +1,7 @@
 //! The expected lengths and CRCs of a checkpoint's files, for scrubbing.
 
 use kauri_base::{ids::GroupId, io::FileName};
-use kauri_protocol::records;
+use kauri_protocol::crc;
 
 use super::{
     CheckpointDone, ImageFile,
@@ -30,7 +30,7 @@ impl ImageFile {
         WrittenFile {
             file: FileName::Image { group, checkpoint: self.checkpoint },
             length: IMAGE_HEADER_BYTES as u64 + self.length,
-            crc: records::combine(crc32c::crc32c(&header), self.crc, length),
+            crc: crc::combine(crc::of(&header), self.crc, length),
         }
     }
 }

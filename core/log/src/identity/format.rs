@@ -7,6 +7,7 @@ use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, ImageVersion, NodeId, Uuid},
     io::{Exit, FileName},
 };
+use kauri_protocol::crc;
 
 use super::{DirectoryState, Home, Identity, Move, PreviousIncarnation};
 use crate::wal::WalKey;
@@ -211,7 +212,7 @@ fn crc_holds(copy: &[u8]) -> bool {
 }
 
 fn crc(copy: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&copy[..PREFIX_BYTES - 4]), &copy[PREFIX_BYTES..])
+    crc::append(crc::of(&copy[..PREFIX_BYTES - 4]), &copy[PREFIX_BYTES..])
 }
 
 fn take16(body: &mut Bytes) -> Option<[u8; 16]> {

@@ -9,6 +9,7 @@ use kauri_base::{
     ids::{GroupId, LogIndex},
     io::FileName,
 };
+use kauri_protocol::crc;
 
 use super::Finding;
 use crate::{
@@ -82,7 +83,7 @@ pub fn check(key: WalKey, done: &CheckpointDone, bytes: &Bytes) -> CheckpointFil
             }
         }
     }
-    let whole = bytes.len() as u64 == done.length && crc32c::crc32c(bytes) == done.crc;
+    let whole = bytes.len() as u64 == done.length && crc::of(bytes) == done.crc;
     if found.findings.is_empty() && !(closed && at == bytes.len() && whole) {
         let what = format!("the file is not the one of {} bytes that was finished", done.length);
         found.findings.push(finding(at.min(bytes.len()), what));
@@ -125,7 +126,7 @@ pub fn check_image(key: WalKey, group: GroupId, image: &ImageFile, bytes: Option
             }
             Ok(_) => {
                 let body = bytes.slice(IMAGE_HEADER_BYTES..);
-                if body.len() as u64 == image.length && crc32c::crc32c(&body) == image.crc {
+                if body.len() as u64 == image.length && crc::of(&body) == image.crc {
                     return None;
                 }
                 "the bytes do not have the checksum that the checkpoint names".to_owned()

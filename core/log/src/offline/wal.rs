@@ -11,6 +11,7 @@ use kauri_base::{
     io::FileName,
     limits::WAL_BLOCK_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::{
     Finding,
@@ -197,8 +198,8 @@ fn check_write(
         let (behind, length) = item.payload().unwrap_or((0, 0));
         let offset = header.payload_start().saturating_add(u64::from(behind));
         let (expected, seed) = item.checksum();
-        let payload = place(offset, length)
-            .filter(|payload| item.payload().is_none() || crc32c::crc32c_append(seed, payload) == expected);
+        let payload =
+            place(offset, length).filter(|payload| item.payload().is_none() || crc::append(seed, payload) == expected);
         let intact = payload.is_some() || item.payload().is_none();
         let kind = WalItemKind::of(item);
         if !intact {

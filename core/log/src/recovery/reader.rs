@@ -12,6 +12,7 @@ use kauri_base::{
     io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
     limits::WAL_BLOCK_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::{
     damaged,
@@ -350,7 +351,7 @@ impl Reader {
         let Some(payload) = payload else { return Ok(Flow::Wait) };
         let (expected, seed) = found.checksum();
         let (write, location) = (header.number, found.location(stretch.file, header.payload_start()));
-        if payload.len() == length && crc32c::crc32c_append(seed, &payload) == expected {
+        if payload.len() == length && crc::append(seed, &payload) == expected {
             *item = None;
             let record = found.into_record(payload);
             return Ok(Flow::Record(RecoveredRecord { write, record, location, payload: PayloadState::Intact }));

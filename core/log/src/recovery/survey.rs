@@ -15,6 +15,7 @@ use kauri_base::{
     io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
     limits::{WAL_BLOCK_BYTES, WAL_READ_BYTES},
 };
+use kauri_protocol::crc;
 
 use super::{
     Rules, damaged,
@@ -565,7 +566,7 @@ impl Check {
                     if bytes.len() != wanted {
                         return Ok(Some((Checksum::Holds, Checksum::Fails, partial.offset)));
                     }
-                    partial.crc = crc32c::crc32c_append(partial.crc, &bytes);
+                    partial.crc = crc::append(partial.crc, &bytes);
                     partial.offset += length;
                     partial.left -= length;
                 }

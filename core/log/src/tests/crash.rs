@@ -345,6 +345,7 @@ fn entry_record(index: u64, length: u64) -> EntryRecord {
         kind: EntryKind::Normal,
         context: Bytes::from_static(b"context"),
         data: vec![index as u8; length as usize].into(),
+        data_crc: None,
     }
 }
 

@@ -25,6 +25,7 @@ fn records() -> Vec<WalRecord> {
         kind: EntryKind::ConfChangeV2,
         context: Bytes::from_static(b"context"),
         data: Bytes::from_static(b"data"),
+        data_crc: None,
     };
     vec![
         WalRecord::Create { group, replica, creation: Bytes::from_static(b"creation") },

@@ -421,6 +421,7 @@ pub(super) fn random_record(random: &mut Stream) -> WalRecord {
                 },
                 context: random_bytes(random, context_length),
                 data: random_bytes(random, length),
+                data_crc: None,
             };
             if kind == 7 { WalRecord::Fill(entry) } else { WalRecord::Entry(entry) }
         }

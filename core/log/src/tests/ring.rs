@@ -35,6 +35,7 @@ fn entry(index: u64, length: u64) -> WalRecord {
         kind: EntryKind::Normal,
         context: Bytes::new(),
         data: vec![index as u8; length as usize].into(),
+        data_crc: None,
     })
 }
 

@@ -11,6 +11,7 @@ use kauri_base::{
     ids::{FileSequence, GroupId, LogIndex, Offset, ReplicaId, Term, WriteNumber},
     limits::WAL_BLOCK_BYTES,
 };
+use kauri_protocol::crc;
 
 use crate::record::{BatchOrigin, EntryFile, EntryKind, EntryLocation, EntryRecord, WalRecord};
 
@@ -79,11 +80,11 @@ pub(crate) enum HeaderError {
 
 impl Extent {
     pub(crate) fn of(bytes: &[u8]) -> Self {
-        Self { length: length32(bytes.len()), crc: crc32c::crc32c(bytes) }
+        Self { length: length32(bytes.len()), crc: crc::of(bytes) }
     }
 
     pub(crate) fn matches(self, bytes: &[u8]) -> bool {
-        self.length as usize == bytes.len() && self.crc == crc32c::crc32c(bytes)
+        self.length as usize == bytes.len() && self.crc == crc::of(bytes)
     }
 }
 
@@ -194,8 +195,8 @@ pub(crate) fn block_end(offset: u64) -> u64 {
 }
 
 fn header_crc(bytes: &[u8]) -> u32 {
-    let crc = crc32c::crc32c(&bytes[..CRC_AT]);
-    crc32c::crc32c_append(crc, &bytes[CRC_AT + 4..HEADER_BYTES])
+    let crc = crc::of(&bytes[..CRC_AT]);
+    crc::append(crc, &bytes[CRC_AT + 4..HEADER_BYTES])
 }
 
 fn length32(length: usize) -> u32 {
@@ -265,8 +266,8 @@ const KIND_FETCHED: u8 = 10;
 /// CRC-32C of an entry's group, index, term and payload. It is equal on all replicas.
 pub fn entry_crc(group: GroupId, index: LogIndex, term: Term, context: &[u8], data: &[u8]) -> u32 {
     let identity = entry_identity(group, index, term, length32(context.len()));
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&identity), context);
-    crc32c::crc32c_append(crc, data)
+    let crc = crc::append(crc::of(&identity), context);
+    crc::append(crc, data)
 }
 
 /// Like [`entry_crc`], for an entry whose context and data are concatenated in one slice.
@@ -277,7 +278,7 @@ pub(crate) fn entry_payload_crc(
     context_length: u32,
     payload: &[u8],
 ) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&entry_identity(group, index, term, context_length)), payload)
+    crc::append(crc::of(&entry_identity(group, index, term, context_length)), payload)
 }
 
 fn entry_identity(group: GroupId, index: LogIndex, term: Term, context_length: u32) -> [u8; 28] {
@@ -293,7 +294,7 @@ fn entry_identity(group: GroupId, index: LogIndex, term: Term, context_length: u
 impl Item {
     /// Builds the directory item of a record whose payload starts at byte `place` of the write's payloads.
     pub(crate) fn of(record: &WalRecord, place: u32) -> Self {
-        let blob = |bytes: &Bytes| Blob { place, length: length32(bytes.len()), crc: crc32c::crc32c(bytes) };
+        let blob = |bytes: &Bytes| Blob { place, length: length32(bytes.len()), crc: crc::of(bytes) };
         match *record {
             WalRecord::Entry(ref entry) => Self::Entry(EntryItem::of(entry, place)),
             WalRecord::Fill(ref entry) => Self::Fill(EntryItem::of(entry, place)),
@@ -418,7 +419,7 @@ impl Item {
         match *self {
             Self::Entry(entry) | Self::Fill(entry) => {
                 let identity = entry_identity(entry.group, entry.index, entry.term, entry.context_length);
-                (entry.crc, crc32c::crc32c(&identity))
+                (entry.crc, crc::of(&identity))
             }
             Self::Create { blob, .. }
             | Self::Switch { blob, .. }
@@ -458,6 +459,7 @@ impl Item {
             kind: entry.kind,
             context: Bytes::new(),
             data: Bytes::new(),
+            data_crc: None,
         };
         match self {
             Self::Entry(entry) => Some(WalRecord::Entry(empty(entry))),
@@ -502,6 +504,8 @@ fn encode_replica(kind: u8, group: GroupId, replica: ReplicaId, out: &mut Vec<u8
 
 impl EntryItem {
     fn of(entry: &EntryRecord, place: u32) -> Self {
+        let before_data = entry_crc(entry.group, entry.index, entry.term, &entry.context, &[]);
+        let crc = crc::append_known(before_data, &entry.data, entry.data_crc);
         Self {
             group: entry.group,
             index: entry.index,
@@ -510,7 +514,7 @@ impl EntryItem {
             place,
             context_length: length32(entry.context.len()),
             data_length: length32(entry.data.len()),
-            crc: entry_crc(entry.group, entry.index, entry.term, &entry.context, &entry.data),
+            crc,
         }
     }
 
@@ -552,7 +556,15 @@ impl EntryItem {
 
     fn into_record(self, mut payload: Bytes) -> EntryRecord {
         let context = payload.split_to(self.context_length as usize);
-        EntryRecord { group: self.group, index: self.index, term: self.term, kind: self.kind, context, data: payload }
+        EntryRecord {
+            group: self.group,
+            index: self.index,
+            term: self.term,
+            kind: self.kind,
+            context,
+            data: payload,
+            data_crc: None,
+        }
     }
 }
 

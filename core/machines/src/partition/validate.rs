@@ -9,6 +9,7 @@ use kauri_base::{
     time::Wall,
 };
 use kauri_protocol::{
+    crc,
     error::ErrorCode,
     messages::produce::BatchIndexAndErrorMessage,
     records::{BatchError, BatchView, Compression, RecordSummary, TimestampType},
@@ -212,7 +213,7 @@ impl Invalid {
 
 /// Clients retry on CORRUPT_MESSAGE, so only batches that may have been damaged in transit get that code.
 fn refuse_header(error: &BatchError, records: &[u8]) -> Invalid {
-    let is_whole = || records.len() > 21 && crc32c::crc32c(&records[21..]).to_be_bytes() == records[17..21];
+    let is_whole = || records.len() > 21 && crc::of(&records[21..]).to_be_bytes() == records[17..21];
     let code = match error {
         BatchError::UnsupportedMagic { .. } | BatchError::TrailingBytes { .. } | BatchError::Truncated { .. } => {
             ErrorCode::InvalidRecord

@@ -2,10 +2,9 @@
 
 use bytes::Bytes;
 
-use super::checksum::shift;
 use super::header::CHECKSUM_START;
 use super::{BatchError, BatchHeader, HEADER_BYTES, Producer, RecordIter};
-use crate::wire::Records;
+use crate::{crc, wire::Records};
 
 /// One whole batch: its bytes and its parsed header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +43,7 @@ impl BatchView {
 
     /// Verifies the checksum, which reads the whole batch.
     pub fn validate_crc(&self) -> Result<(), BatchError> {
-        let computed = crc32c::crc32c(&self.bytes[CHECKSUM_START..]);
+        let computed = crc::of(&self.bytes[CHECKSUM_START..]);
         if computed == self.header.checksum {
             Ok(())
         } else {
@@ -98,9 +97,9 @@ impl BatchView {
 
     /// Computes the checksum of `header` followed by this batch's body, without reading the body.
     fn derive_checksum(&self, header: &mut BatchHeader) {
-        let before = crc32c::crc32c(&self.bytes[CHECKSUM_START..HEADER_BYTES]);
-        let after = crc32c::crc32c(&header.encode()[CHECKSUM_START..]);
-        header.checksum = self.header.checksum ^ shift(before ^ after, self.bytes.len() - HEADER_BYTES);
+        let before = crc::of(&self.bytes[CHECKSUM_START..HEADER_BYTES]);
+        let after = crc::of(&header.encode()[CHECKSUM_START..]);
+        header.checksum = self.header.checksum ^ crc::shift(before ^ after, self.bytes.len() - HEADER_BYTES);
     }
 
     /// The batch's records. Compressed ones are decompressed at once, into at most `limit_bytes`.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::header::CHECKSUM_START;
 use super::{Attributes, BatchError, BatchHeader, Compression, HEADER_BYTES, Producer, varint};
+use crate::crc;
 
 /// Whether a batch is plain, transactional or a transaction marker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -129,7 +130,7 @@ impl BatchBuilder {
             record_count: self.count,
         };
         bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
-        let checksum = crc32c::crc32c(&bytes[CHECKSUM_START..]);
+        let checksum = crc::of(&bytes[CHECKSUM_START..]);
         bytes[CHECKSUM_START - 4..CHECKSUM_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(Bytes::from(bytes))
     }

@@ -8,7 +8,6 @@
 
 mod batch;
 mod builder;
-mod checksum;
 mod compression;
 mod failure;
 mod header;
@@ -23,7 +22,6 @@ mod zstd;
 
 pub use batch::{BatchView, Batches};
 pub use builder::{BatchBuilder, BatchKind};
-pub use checksum::combine;
 pub use compression::Compression;
 pub use failure::BatchError;
 pub use header::{Attributes, BatchHeader, HEADER_BYTES, NO_PRODUCER, Producer, TimestampType};

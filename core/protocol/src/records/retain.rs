@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::header::CHECKSUM_START;
 use super::{BatchError, BatchHeader, BatchView, HEADER_BYTES, TimestampType, record::Parts};
+use crate::crc;
 
 /// The fields of a record that compaction decides by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +77,7 @@ impl BatchView {
         };
         let header = BatchHeader { batch_bytes: bytes.len(), record_count: count, max_timestamp, ..*header };
         bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
-        let checksum = crc32c::crc32c(&bytes[CHECKSUM_START..]);
+        let checksum = crc::of(&bytes[CHECKSUM_START..]);
         bytes[CHECKSUM_START - 4..CHECKSUM_START].copy_from_slice(&checksum.to_be_bytes());
         Ok(Retained::Some(Bytes::from(bytes)))
     }

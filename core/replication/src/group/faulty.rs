@@ -147,7 +147,7 @@ impl Group {
         let payload = payload.detached();
         let (context, data) = (payload.context.clone(), payload.data.clone());
         self.faulty.repairs.insert(index, Repair { term, payload, write: None });
-        Some(WalRecord::Fill(EntryRecord { group: self.group, index, term, kind, context, data }))
+        Some(WalRecord::Fill(EntryRecord { group: self.group, index, term, kind, context, data, data_crc: None }))
     }
 
     /// Notes that the repaired entry at `index` went into WAL write `write`, which may not be durable yet.

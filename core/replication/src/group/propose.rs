@@ -5,9 +5,13 @@ use kauri_base::{
     ids::{LogIndex, ReplicaId, Term},
     limits,
 };
+use kauri_protocol::crc;
 use raft::prelude::{Entry, Message, MessageType};
 
 use super::{Group, ReadError, ReadToken};
+
+/// The data of a smaller entry is read again for each checksum, because that is faster than combining checksums.
+const CHECKSUMMED_BYTES_MIN: usize = 4 << 10;
 
 /// Why a proposal is not taken. Nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,8 +43,11 @@ impl Group {
     pub fn propose(&mut self, commands: Vec<(Bytes, Bytes)>) -> Result<(Term, LogIndex), ProposeError> {
         assert!(!commands.is_empty(), "a proposal holds at least one command");
         self.check_proposal(commands.iter().map(|(context, data)| context.len() + data.len()))?;
-        let entries = commands.into_iter().map(|(context, data)| Entry { context, data, ..Entry::default() }).collect();
-        self.append_proposal(entries)
+        let entry = |(context, data): (Bytes, Bytes)| {
+            let data_crc = (data.len() >= CHECKSUMMED_BYTES_MIN).then(|| crc::of(&data));
+            Entry { context, data, data_crc, ..Entry::default() }
+        };
+        self.append_proposal(commands.into_iter().map(entry).collect())
     }
 
     /// Whether [`Group::propose`] takes a small command now.

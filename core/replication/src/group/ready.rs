@@ -98,6 +98,7 @@ impl Group {
                 kind: kind_of(entry.get_entry_type()),
                 context: entry.context,
                 data: entry.data,
+                data_crc: entry.data_crc,
             }));
         }
         // A new commit index alone causes no WAL write. It is persisted along with the next write.

@@ -16,6 +16,7 @@ use kauri_base::{
     limits,
     time::Wall,
 };
+use kauri_protocol::crc;
 
 use crate::peer::{
     detector::{Echo, Ping},
@@ -191,7 +192,7 @@ impl Frame {
             for received in &mut received {
                 *received = Received { link: LinkId(cursor.u64()?), frame: cursor.u64()? };
             }
-            let actual = crc32c::crc32c_append(crc32c::crc32c(&frame[..CHECKSUM_AT]), &frame[CHECKSUM_END..]);
+            let actual = crc::append(crc::of(&frame[..CHECKSUM_AT]), &frame[CHECKSUM_END..]);
             if actual != checksum {
                 return Some(Err(FrameError::Checksum));
             }
@@ -263,8 +264,8 @@ impl Sections {
 /// A frame under construction. Small parts are copied into chunks, and large payloads are shared.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
-    /// Complete parts after the header, in order.
-    parts: Vec<Bytes>,
+    /// Complete parts after the header, in order, each with its CRC-32C if that is known.
+    parts: Vec<(Bytes, Option<u32>)>,
     parts_bytes: usize,
     /// The chunk that small parts are added to, which follows `parts`.
     chunk: BytesMut,
@@ -302,21 +303,22 @@ impl FrameBuilder {
         &mut self.chunk
     }
 
-    /// Adds bytes to the section started last.
-    pub(super) fn payload(&mut self, payload: Bytes) {
-        if payload.len() < limits::BATCH_SHARED_BYTES_MIN {
+    /// Adds bytes to the section started last. A known `crc` of them goes into the frame's checksum in their place, so
+    /// the receiver's check of the frame also proves that `crc`.
+    pub(super) fn payload(&mut self, payload: Bytes, crc: Option<u32>) {
+        if crc.is_none() && payload.len() < limits::BATCH_SHARED_BYTES_MIN {
             self.reserve(payload.len()).put_slice(&payload);
         } else {
             self.seal();
             self.parts_bytes += payload.len();
-            self.parts.push(payload);
+            self.parts.push((payload, crc));
         }
     }
 
     fn seal(&mut self) {
         if !self.chunk.is_empty() {
             self.parts_bytes += self.chunk.len();
-            self.parts.push(self.chunk.split().freeze());
+            self.parts.push((self.chunk.split().freeze(), None));
         }
     }
 
@@ -332,14 +334,13 @@ impl FrameBuilder {
         let (prefix, fields) = head.split_at_mut(PREFIX_BYTES);
         prefix.copy_from_slice(&(length as u32).to_be_bytes());
         header.put(fields);
-        let mut checksum = crc32c::crc32c(&fields[..CHECKSUM_AT]);
-        checksum = crc32c::crc32c_append(checksum, &fields[CHECKSUM_END..]);
-        for part in &self.parts {
-            checksum = crc32c::crc32c_append(checksum, part);
+        let mut checksum = crc::of(&fields[..CHECKSUM_AT]);
+        checksum = crc::append(checksum, &fields[CHECKSUM_END..]);
+        for (part, known) in &self.parts {
+            checksum = crc::append_known(checksum, part, *known);
         }
         fields[CHECKSUM_AT..CHECKSUM_END].copy_from_slice(&checksum.to_be_bytes());
-        self.parts.insert(0, Bytes::copy_from_slice(&head));
-        self.parts
+        [Bytes::copy_from_slice(&head)].into_iter().chain(self.parts.into_iter().map(|(part, _)| part)).collect()
     }
 }
 

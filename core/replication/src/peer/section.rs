@@ -338,8 +338,8 @@ impl RaftSection {
             out.put_u32(payload.len() as u32);
         }
         self.message.encode(out).expect("a chunk has the room that was reserved");
-        for payload in self.payloads {
-            frame.payload(payload);
+        for (payload, entry) in self.payloads.into_iter().zip(&self.message.entries) {
+            frame.payload(payload, entry.data_crc);
         }
     }
 }
@@ -357,7 +357,7 @@ pub(super) fn encode_control(kind: ControlKind, parts: impl IntoIterator<Item = 
     let parts: Vec<Bytes> = parts.into_iter().collect();
     frame.section(SectionKind::Control, 2 + parts.iter().map(Bytes::len).sum::<usize>());
     frame.reserve(2).put_u16(kind.0);
-    parts.into_iter().for_each(|part| frame.payload(part));
+    parts.into_iter().for_each(|part| frame.payload(part, None));
 }
 
 fn decode_raft(cursor: &mut Cursor) -> Result<(Envelope, Message), SectionError> {

@@ -18,6 +18,7 @@ use kauri_base::{
     time::{Monotonic, earliest},
 };
 use kauri_log::record::BatchOrigin;
+use kauri_protocol::crc;
 
 use super::{
     message::{LogEnd, PeerRequest, PeerResponse, Refusal, Reply, RequestKind, SnapshotHead},
@@ -399,7 +400,7 @@ impl Receiver {
 
     fn check_image(&mut self, now: Monotonic) {
         let Stage::Delta(delta) = &self.stage else { unreachable!("the caller just put it there") };
-        if delta.has_image() && crc32c::crc32c(&delta.image) != delta.head.image_crc {
+        if delta.has_image() && crc::of(&delta.image) != delta.head.image_crc {
             self.again(now);
         }
     }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use kauri_protocol::crc;
 use slog::{Logger, error, info, warn};
 
 use crate::{
@@ -233,7 +234,7 @@ impl Repair {
             log_start,
             end,
             image_bytes: image.len() as u64,
-            image_crc: crc32c::crc32c(&image),
+            image_crc: crc::of(&image),
             history: replica.group.log().history(index),
         };
         let sender = self.transfers.senders.get_mut(&id).expect("whoever asks is remembered");

@@ -1,6 +1,7 @@
 //! Checks a compacted file, offline.
 
 use kauri_base::{ids::GroupId, io::FileName, limits::SEGMENT_CHUNK_BYTES};
+use kauri_protocol::crc;
 
 use super::{
     Compaction,
@@ -69,7 +70,7 @@ impl CompactedCheck {
             },
             Stage::Chunks { head, chunks, checked } => {
                 let wanted = (head.data_bytes - (checked * SEGMENT_CHUNK_BYTES) as u64).min(SEGMENT_CHUNK_BYTES as u64);
-                if bytes.len() as u64 != wanted || crc32c::crc32c(bytes) != chunks[checked].crc {
+                if bytes.len() as u64 != wanted || crc::of(bytes) != chunks[checked].crc {
                     self.find((checked * SEGMENT_CHUNK_BYTES) as u64, DamageKind::ChunkChecksum);
                 }
                 Stage::Chunks { head, chunks, checked: checked + 1 }

@@ -8,6 +8,7 @@ use kauri_base::{
     ids::{GroupId, Offset},
     limits::SEGMENT_CHUNK_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::Compaction;
 
@@ -59,7 +60,7 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
         out.put_i64_le(chunk.first.map_or(0, |first| first.max_timestamp));
     }
     let index = out.len();
-    let index_crc = crc32c::crc32c(&out);
+    let index_crc = crc::of(&out);
     out.put_slice(&MAGIC);
     out.put_u16_le(VERSION);
     out.put_u16_le(0);
@@ -72,7 +73,7 @@ pub(super) fn encode(group: GroupId, head: Trailer, chunks: &[Chunk]) -> Bytes {
     out.put_u64_le(head.data_bytes);
     out.put_u64_le(0);
     out.put_u32_le(index_crc);
-    let crc = crc32c::crc32c(&out[index..]);
+    let crc = crc::of(&out[index..]);
     out.put_u32_le(crc);
     out.freeze()
 }
@@ -87,7 +88,7 @@ pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Optio
         && trailer[4..8] == [VERSION as u8, (VERSION >> 8) as u8, 0, 0]
         && u32_at(8) == SEGMENT_CHUNK_BYTES as u32
         && u64_at(16) == group.0
-        && u32_at(checked) == crc32c::crc32c(&trailer[..checked]);
+        && u32_at(checked) == crc::of(&trailer[..checked]);
     let offset_at = |at: usize| Offset(u64_at(at).cast_signed());
     let (until, tombstones, end, data_bytes) = (offset_at(24), offset_at(32), offset_at(40), u64_at(48));
     let is_possible = data_bytes <= file_bytes
@@ -103,7 +104,7 @@ pub(super) fn decode_head(group: GroupId, tail: &[u8], file_bytes: u64) -> Optio
 pub(super) fn decode_index(head: Trailer, tail: &[u8]) -> Option<Vec<Chunk>> {
     let index = tail.get(..tail.len().checked_sub(TRAILER_BYTES)?)?;
     let crc = &tail[tail.len() - 8..tail.len() - 4];
-    if tail.len() as u64 != tail_bytes(head.data_bytes) || crc32c::crc32c(index).to_le_bytes() != crc {
+    if tail.len() as u64 != tail_bytes(head.data_bytes) || crc::of(index).to_le_bytes() != crc {
         return None;
     }
     let chunks: Vec<Chunk> = index

@@ -10,6 +10,7 @@ use kauri_base::{
     io::FileName,
     limits::FETCH_BYTES_MAX,
 };
+use kauri_protocol::crc;
 
 use super::format::{Chunk, First, Trailer, decode_head, decode_index, encode};
 use crate::segment::{
@@ -162,7 +163,7 @@ impl CompactedFile {
             let at = |place: u64| usize::try_from(place - asked.start).expect("it is within a read");
             let Some(bytes) = bytes.get(at(span.start)..at(span.end)) else { return true };
             match self.crcs.get(*chunk) {
-                Some(crc) => crc32c::crc32c(bytes) != *crc,
+                Some(crc) => crc::of(bytes) != *crc,
                 None => {
                     decode_head(self.group, bytes, self.file_bytes()) != Some(self.head)
                         || decode_index(self.head, bytes).is_none()

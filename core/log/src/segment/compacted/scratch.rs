@@ -8,6 +8,7 @@ use kauri_base::{
     ids::OperationId,
     io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
 };
+use kauri_protocol::crc;
 
 use super::{super::store::Operations, spill::Block};
 
@@ -88,7 +89,7 @@ impl Scratch {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.block, result) {
             (Loading::Reading(block), Ok(DiskOutput::Read(bytes)))
-                if bytes.len() == block.length && crc32c::crc32c(&bytes) == block.crc =>
+                if bytes.len() == block.length && crc::of(&bytes) == block.crc =>
             {
                 self.block = Loading::Ready(bytes);
                 Ok(true)

@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
 use kauri_base::ids::Offset;
+use kauri_protocol::crc;
 
 use super::keys::{self, ENTRY_BYTES, Entry, Keys};
 
@@ -69,7 +70,7 @@ impl Bucket {
     fn add(&mut self, bytes: &[u8], block_bytes: usize, blocks: &mut Blocks) {
         if self.rest.len() + bytes.len() > block_bytes {
             let full = std::mem::replace(&mut self.rest, Vec::with_capacity(block_bytes));
-            self.blocks.push_back(Block { offset: blocks.end, length: full.len(), crc: crc32c::crc32c(&full) });
+            self.blocks.push_back(Block { offset: blocks.end, length: full.len(), crc: crc::of(&full) });
             blocks.end += full.len() as u64;
             blocks.unwritten.push(full.into());
         }

@@ -9,6 +9,7 @@ use kauri_base::{
     io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
     limits::SEGMENT_CHUNK_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::{
     super::store::Operations,
@@ -167,7 +168,7 @@ impl Chunks {
         self.data_bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             let (now, later) = bytes.split_at(bytes.len().min(SEGMENT_CHUNK_BYTES - self.open.bytes));
-            self.open.crc = crc32c::crc32c_append(self.open.crc, now);
+            self.open.crc = crc::append(self.open.crc, now);
             self.open.bytes += now.len();
             bytes = later;
             if self.open.bytes == SEGMENT_CHUNK_BYTES {

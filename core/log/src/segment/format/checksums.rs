@@ -14,6 +14,7 @@ use kauri_base::{
     io::{FileName, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
+use kauri_protocol::crc;
 
 use super::{
     content::Closing,
@@ -144,7 +145,7 @@ pub(crate) fn encode_header(group: GroupId, base: Offset, discarded: Discarded) 
             header.put_u32_le(field);
         }
     }
-    header.put_u32_le(crc32c::crc32c(&header));
+    header.put_u32_le(crc::of(&header));
     header.freeze()
 }
 
@@ -260,7 +261,7 @@ impl Entry {
 pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Result<Discarded, DamageKind> {
     let header = bytes.get(..HEADER_BYTES).ok_or(DamageKind::ChecksumHeader)?;
     let (fields, check) = header.split_at(HEADER_BYTES - 4);
-    if fields[..4] != MAGIC || crc32c::crc32c(fields).to_le_bytes() != check {
+    if fields[..4] != MAGIC || crc::of(fields).to_le_bytes() != check {
         return Err(DamageKind::ChecksumHeader);
     }
     let version = u16::from_le_bytes([fields[4], fields[5]]);
@@ -278,10 +279,10 @@ pub(crate) fn decode_header(group: GroupId, base: Offset, bytes: &[u8]) -> Resul
 }
 
 fn entry_check(group: GroupId, base: Offset, number: usize, fields: &[u8]) -> u32 {
-    let check = crc32c::crc32c(&group.0.to_le_bytes());
-    let check = crc32c::crc32c_append(check, &base.0.to_le_bytes());
-    let check = crc32c::crc32c_append(check, &number_u32(number).to_le_bytes());
-    crc32c::crc32c_append(check, fields)
+    let check = crc::of(&group.0.to_le_bytes());
+    let check = crc::append(check, &base.0.to_le_bytes());
+    let check = crc::append(check, &number_u32(number).to_le_bytes());
+    crc::append(check, fields)
 }
 
 fn number_u32(number: usize) -> u32 {

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use kauri_base::ids::Offset;
-use kauri_protocol::records;
+use kauri_protocol::crc;
 
 use super::position::CHUNK;
 
@@ -23,7 +23,7 @@ pub struct Content {
 
 /// The matrix that advances a CRC over one chunk of zeros, one row per input bit.
 static CHUNK_SHIFT: LazyLock<[u32; 32]> =
-    LazyLock::new(|| std::array::from_fn(|bit| records::combine(1 << bit, 0, CHUNK as usize)));
+    LazyLock::new(|| std::array::from_fn(|bit| crc::combine(1 << bit, 0, CHUNK as usize)));
 
 /// The CRC of a log up to a chunk boundary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,12 +41,12 @@ impl ContentCrc {
 
     /// The CRC of the next `bytes` bytes alone, given the CRC `whole` that includes them.
     pub(super) fn rest_of(self, whole: u32, bytes: usize) -> u32 {
-        whole ^ records::combine(self.0, 0, bytes)
+        whole ^ crc::combine(self.0, 0, bytes)
     }
 
     /// Appends a segment's partial chunk.
     pub(crate) fn with_rest(self, rest: Closing) -> Self {
-        Self(records::combine(self.0, rest.crc, rest.bytes as usize))
+        Self(crc::combine(self.0, rest.crc, rest.bytes as usize))
     }
 
     pub(crate) fn value(self) -> u32 {
@@ -70,7 +70,7 @@ pub(super) fn without_end(whole: u32, behind: u32, bytes: usize) -> u32 {
         (value, made_of)
     };
     for bit in 0..32 {
-        let (value, made_of) = reduce(&basis, records::combine(1 << bit, 0, bytes), 1 << bit);
+        let (value, made_of) = reduce(&basis, crc::combine(1 << bit, 0, bytes), 1 << bit);
         let top = value.checked_ilog2().expect("no bytes make two CRCs one");
         basis[top as usize] = (value, made_of);
     }

@@ -8,6 +8,8 @@
 //! Invariant: only bytes before `PartitionLog::needed_from` are discarded, and they are never verified or served
 //! again.
 
+use kauri_protocol::crc;
+
 use super::{
     content::without_end,
     position::{CHUNK, chunks_in},
@@ -42,7 +44,7 @@ impl Discarded {
     /// Computes a chunk's checksum, skipping discarded bytes. `chunk` must be at least [`Discarded::first_chunk`].
     pub(crate) fn checksum(self, chunk: usize, bytes: &[u8]) -> u32 {
         let before = if chunk == self.first_chunk() { self.crc } else { 0 };
-        crc32c::crc32c_append(before, &bytes[self.skipped(chunk, bytes.len())..])
+        crc::append(before, &bytes[self.skipped(chunk, bytes.len())..])
     }
 
     /// Whether the remaining bytes of a chunk are intact.
@@ -54,7 +56,7 @@ impl Discarded {
     /// Derives `crc` from the chunk's `recorded` checksum and its undiscarded bytes, which must be intact.
     pub(crate) fn with_rest_of(self, chunk: usize, bytes: &[u8], recorded: u32) -> Self {
         let rest = &bytes[self.skipped(chunk, bytes.len())..];
-        let crc = if chunk == self.first_chunk() { without_end(recorded, crc32c::crc32c(rest), rest.len()) } else { 0 };
+        let crc = if chunk == self.first_chunk() { without_end(recorded, crc::of(rest), rest.len()) } else { 0 };
         Self { crc, ..self }
     }
 }

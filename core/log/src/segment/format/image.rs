@@ -9,6 +9,7 @@ use kauri_base::{
     ids::Offset,
     limits::{PARTITION_BYTES_MAX, SEGMENT_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
+use kauri_protocol::crc;
 
 use super::{
     batch::{BatchHeader, batches},
@@ -317,8 +318,8 @@ impl LogImage {
         if last.is_none_or(|last| !last.closed) {
             let (rest_bytes, rest_crc) =
                 last.and_then(SegmentImage::rest).map_or((0, 0), |rest| (rest.bytes as usize, rest.crc));
-            let on_disk = crc32c::crc32c_combine(self.content_crc.value(), rest_crc, rest_bytes);
-            if crc32c::crc32c_append(on_disk, &tail[overlap..]) != self.content.crc {
+            let on_disk = crc::combine(self.content_crc.value(), rest_crc, rest_bytes);
+            if crc::append(on_disk, &tail[overlap..]) != self.content.crc {
                 return Err(LogImageError::Content);
             }
         }
@@ -336,7 +337,7 @@ impl LogImage {
     pub(crate) fn rest_crc(&self) -> u32 {
         let tail = self.tail.concat();
         let behind = &tail[self.overlap as usize..];
-        let on_disk = without_end(self.content.crc, crc32c::crc32c(behind), behind.len());
+        let on_disk = without_end(self.content.crc, crc::of(behind), behind.len());
         let rest = self.segments.last().map_or(0, |last| u64::from(last.bytes) % CHUNK);
         self.content_crc.rest_of(on_disk, usize::try_from(rest).expect("less than a chunk"))
     }
@@ -404,7 +405,7 @@ impl LogImage {
             };
             let begin = batches(&tail).find_map(is_behind).unwrap_or(tail.len());
             tail = tail.slice(begin..);
-            self.content_crc = ContentCrc::new(without_end(end.crc, crc32c::crc32c(&tail), tail.len()));
+            self.content_crc = ContentCrc::new(without_end(end.crc, crc::of(&tail), tail.len()));
             self.begin.counted
         };
         self.begin = Begin { offset: before, position, counted };

@@ -11,7 +11,10 @@ use kauri_base::{
     ids::{LeaderEpoch, Offset},
     limits::{BATCH_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
-use kauri_protocol::records::{self, HEADER_BYTES};
+use kauri_protocol::{
+    crc,
+    records::{self, HEADER_BYTES},
+};
 
 use crate::segment::{
     format::{BatchHeader, CHUNK, ChunkEntry, IndexEntry, chunks_in},
@@ -120,7 +123,7 @@ impl Rebuild {
                 }
                 Some(open) => {
                     let taken = usize::try_from((open.end - at).min(rest.len() as u64)).expect("inside the chunk");
-                    open.crc = crc32c::crc32c_append(open.crc, &rest[..taken]);
+                    open.crc = crc::append(open.crc, &rest[..taken]);
                     at += taken as u64;
                 }
             }
@@ -179,8 +182,7 @@ impl Rebuild {
             return None;
         }
         let covered = &self.header[UNCOVERED_BYTES as usize..];
-        let open =
-            Open { end: self.place + header.bytes as u64, crc: crc32c::crc32c(covered), expected: parsed.checksum };
+        let open = Open { end: self.place + header.bytes as u64, crc: crc::of(covered), expected: parsed.checksum };
         Some((header, open))
     }
 }

@@ -8,6 +8,7 @@ use kauri_base::{
     io::{DiskAction, DiskError, DiskOutput, FileName},
     limits::SEGMENT_REPAIR_CHUNKS_MAX,
 };
+use kauri_protocol::crc;
 
 use super::{chunks::ChunkPlan, writes::RepairWriter};
 use crate::segment::{
@@ -224,7 +225,7 @@ impl ScrubCursor {
         }
         let rest = usize::try_from(segment.disk_bytes % CHUNK).expect("less than a chunk");
         let last = if rest > 0 { known[self.chunk - 1] } else { 0 };
-        let crc = kauri_protocol::records::combine(self.crc.value(), last, rest);
+        let crc = crc::combine(self.crc.value(), last, rest);
         segment.digest = Some(crc);
         let digest = SegmentDigest { position: segment.start.0, bytes: segment.disk_bytes, crc };
         Scrubbed { damage: None, digest: Some(digest) }

@@ -10,6 +10,7 @@ use kauri_base::{
     io::{FileName, SegmentFile},
     limits::SEGMENT_CHUNK_BYTES,
 };
+use kauri_protocol::crc;
 
 use super::damage_marks::Marks;
 use crate::segment::format::{
@@ -306,7 +307,7 @@ impl Segment {
         while !slice.is_empty() {
             let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("at most a chunk");
             let (now, later) = slice.split_at(room.min(slice.len()));
-            self.rest_crc = crc32c::crc32c_append(self.rest_crc, now);
+            self.rest_crc = crc::append(self.rest_crc, now);
             self.bytes += now.len() as u64;
             slice = later;
             if self.bytes.is_multiple_of(CHUNK) {

@@ -9,7 +9,10 @@ use kauri_base::{
     io::{FileName, SegmentFile},
     limits::BATCH_BYTES_MAX,
 };
-use kauri_protocol::records::{BatchError, BatchView};
+use kauri_protocol::{
+    crc,
+    records::{BatchError, BatchView},
+};
 
 use super::{
     file::{LogSettings, Segment},
@@ -125,7 +128,7 @@ impl Within {
             while !slice.is_empty() {
                 let room = usize::try_from(CHUNK - self.bytes % CHUNK).expect("at most a chunk");
                 let (now, later) = slice.split_at(room.min(slice.len()));
-                self.rest_crc = self.rest_crc.map(|crc| crc32c::crc32c_append(crc, now));
+                self.rest_crc = self.rest_crc.map(|crc| crc::append(crc, now));
                 self.bytes += now.len() as u64;
                 slice = later;
                 if self.bytes.is_multiple_of(CHUNK) {

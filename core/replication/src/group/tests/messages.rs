@@ -280,7 +280,7 @@ prop_compose! {
         data in prop::collection::vec(any::<u8>(), 0..12),
         context in prop::collection::vec(any::<u8>(), 0..3),
     ) -> Entry {
-        Entry { entry_type, term, index, data: data.into(), context: context.into(), sync_log: false }
+        Entry { entry_type, term, index, data: data.into(), context: context.into(), ..Entry::default() }
     }
 }
 

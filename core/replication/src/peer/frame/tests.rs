@@ -236,7 +236,7 @@ fn another_version_is_refused_by_name() {
 /// A frame around a body that no builder would make, with a good checksum.
 fn forged(body: &[u8]) -> Frame {
     let mut frame = FrameBuilder::new();
-    frame.payload(Bytes::copy_from_slice(body));
+    frame.payload(Bytes::copy_from_slice(body), None);
     Frame::decode(delivered(&frame.finish(&header()))).expect("the header is good")
 }
 

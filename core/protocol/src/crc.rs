@@ -1,7 +1,9 @@
-//! CRC-32C arithmetic, to update or combine checksums without reading the data again.
+//! CRC-32C, the checksum of record batches, and arithmetic to update or combine checksums without reading data again.
 //!
 //! A CRC is the remainder of a polynomial over GF(2). A prefix followed by `n` bytes contributes its own CRC times
 //! `x^(8n)`, which takes one multiplication.
+
+use crc_fast::{CrcAlgorithm, Digest};
 
 /// The Castagnoli polynomial, lowest power in the highest bit.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
@@ -18,9 +20,29 @@ const POWERS: [u32; 64] = {
     powers
 };
 
+/// The CRC-32C of `bytes`.
+#[must_use]
+pub fn of(bytes: &[u8]) -> u32 {
+    crc_fast::crc32_iscsi(bytes)
+}
+
+/// The CRC-32C of a prefix with the checksum `front`, followed by `bytes`.
+#[must_use]
+pub fn append(front: u32, bytes: &[u8]) -> u32 {
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!front));
+    digest.update(bytes);
+    u32::try_from(digest.finalize()).expect("the algorithm has 32 bits")
+}
+
+/// Like [`append`], but does not read `bytes` if their own checksum is `known`.
+#[must_use]
+pub fn append_known(front: u32, bytes: &[u8], known: Option<u32>) -> u32 {
+    known.map_or_else(|| append(front, bytes), |back| combine(front, back, bytes.len()))
+}
+
 /// The contribution of a prefix with this `checksum` when `bytes` more bytes follow. Contributions combine by XOR.
-pub(super) fn shift(checksum: u32, bytes: usize) -> u32 {
-    let set_bits = (0..usize::BITS).filter(|bit| bytes >> bit & 1 == 1);
+pub(crate) fn shift(checksum: u32, bytes: usize) -> u32 {
+    let set_bits = (0..usize::BITS - bytes.leading_zeros()).filter(|bit| bytes >> bit & 1 == 1);
     set_bits.fold(checksum, |checksum, bit| multiply(checksum, POWERS[bit as usize]))
 }
 
@@ -35,10 +57,9 @@ const fn multiply(left: u32, mut right: u32) -> u32 {
     let mut product = 0;
     let mut bit = ONE;
     while bit != 0 {
-        if left & bit != 0 {
-            product ^= right;
-        }
-        right = if right & 1 == 1 { right >> 1 ^ POLYNOMIAL } else { right >> 1 };
+        // Without branches, because the processor cannot predict the bits of a checksum.
+        product ^= right * (left & bit != 0) as u32;
+        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
         bit >>= 1;
     }
     product
@@ -57,7 +78,8 @@ mod tests {
             back in prop::collection::vec(any::<u8>(), 0..5000),
         ) {
             let whole = crc32c::crc32c(&[&front[..], &back].concat());
-            prop_assert_eq!(combine(crc32c::crc32c(&front), crc32c::crc32c(&back), back.len()), whole);
+            prop_assert_eq!(combine(of(&front), of(&back), back.len()), whole);
+            prop_assert_eq!(append(of(&front), &back), whole);
         }
     }
 }
