@@ -84,7 +84,7 @@ def section(results, title):
     lines = ["", f"### {title}", "", *([NOTES[title], ""] if title in NOTES else []), row(*heads), row(*["---"] * len(heads))]
     for name, figure in workload["figures"].items():
         values = medians(results, title, name)
-        ratios = [f"{values[KAURI] / values[system]:.2f}" if values[system] else "" for system in rivals]
+        ratios = [f"{values[KAURI] / values[system]:.2f}" if values.get(system) else "" for system in rivals]
         lines.append(row(f"{name} ({figure['unit']})", *(cell(figure["runs"].get(system)) for system in systems), *ratios))
     commands = dict.fromkeys(command for commands in workload["commands"].values() for command in commands)
     return lines + (["", "```sh", *commands, "```"] if commands else [])

@@ -173,11 +173,15 @@ class Workloads:
         """kcat writes a file of JSON lines. If `reads`, another kcat reads meanwhile, and the run ends with its last record."""
 
         def produce():
-            began = time.monotonic()
             with ThreadPoolExecutor() as pool:
-                reader = reads and pool.submit(run, *kcat, "-C", "-q", "-o", "beginning", "-c", copies * VALUES, "-f", "", *READER.split())
+                if reads:
+                    reader = pool.submit(run, *kcat, "-C", "-q", "-o", "beginning", "-c", copies * VALUES, "-f", "", *READER.split())
+                    # librdkafka's timers delay the first fetch by up to a second.
+                    time.sleep(1.2)
+                began = time.monotonic()
                 run(*kcat, "-P", "-l", file, *WRITER.split())
-                reader and reader.result()
+                if reads:
+                    reader.result()
             written = file.stat().st_size - copies * VALUES
             return written, written / (time.monotonic() - began) / 1e6
 
