@@ -528,13 +528,14 @@ impl Consumer {
         // Limit each partition to an equal share of the buffer.
         let share = (self.config.prefetch_bytes / self.partitions.len().max(1)).max(1);
         let mut plans: BTreeMap<i32, BTreeMap<TopicPartition, FetchParameters>> = BTreeMap::new();
-        let mut refused = Vec::new();
+        let (mut refused, mut recreated) = (Vec::new(), Vec::new());
         self.followers.check_reachable(now.monotonic, &mut self.cluster);
         for (place, partition) in &mut self.partitions {
             if !partition.is_fetchable(now, share) {
                 continue;
             }
-            let Some(leading) = self.cluster.metadata().leading(&place.0, place.1) else {
+            let leading = self.cluster.metadata().leading(&place.0, place.1);
+            let Some(leading) = leading.filter(|leading| partition.deleted_id != Some(leading.topic_id)) else {
                 if let Some(error) = self.cluster.rejection() {
                     refused.push((place.clone(), SendError::from(error.clone()).into()));
                 } else if self.cluster.is_denied(&place.0) {
@@ -550,6 +551,12 @@ impl Consumer {
                 self.cluster.refresh_metadata();
                 continue;
             };
+            let before = std::mem::replace(&mut partition.topic_id, leading.topic_id);
+            if before != leading.topic_id && before != Uuid::ZERO && leading.topic_id != Uuid::ZERO {
+                partition.deleted_id = Some(before);
+                recreated.push(place.clone());
+                continue;
+            }
             let node = self.followers.replica(now.monotonic, place, leading);
             // Each broker has one fetch in flight. This partition joins the next one.
             let is_busy = self.brokers.get(&node).is_some_and(|broker| !broker.is_free(now));
@@ -565,6 +572,14 @@ impl Consumer {
             plans.entry(node).or_default().insert(place.clone(), want);
         }
         refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
+        // The position in the deleted topic would skip the first records of the new one.
+        for (topic, partition) in &recreated {
+            self.assign(topic, *partition, Start::Earliest);
+        }
+        if !recreated.is_empty() {
+            self.search_starts(now);
+            self.offsets.poll(now, &mut self.cluster);
+        }
         // A long poll reserves buffer space while it waits, so each broker gets an equal share.
         let brokers = self.brokers.len().max(plans.len()).max(1);
         let bytes = self.config.fetch_bytes.min((self.config.prefetch_bytes / brokers).max(1));

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use kauri_protocol::{
+    Uuid,
     messages::fetch::{AbortedTransaction, FetchPartitionData},
     records::{BatchError, BatchView, Batches},
 };
@@ -56,6 +57,10 @@ pub(super) struct Partition {
     /// `None` until the start was found.
     pub(super) position: Option<i64>,
     pub(super) fetch_offset: i64,
+    /// The topic that `position` belongs to; zero before the first fetch, and with brokers that have no topic ids.
+    pub(super) topic_id: Uuid,
+    /// The deleted topic that had the same name before. A broker with stale metadata may still name it.
+    pub(super) deleted_id: Option<Uuid>,
     pub(super) not_before: Monotonic,
     pause: Duration,
     /// Whether it was reported that the partition does not exist.
@@ -90,6 +95,8 @@ impl Partition {
             paused: false,
             position: None,
             fetch_offset: 0,
+            topic_id: Uuid::ZERO,
+            deleted_id: None,
             not_before: Monotonic::default(),
             pause: Duration::ZERO,
             missing_reported: false,
@@ -107,6 +114,7 @@ impl Partition {
     }
 
     fn begin(&mut self, start: Start) {
+        self.topic_id = Uuid::ZERO;
         self.failing = None;
         match start {
             Start::Offset(offset) => self.read_from(offset),

@@ -216,7 +216,7 @@ impl Subscription {
     }
 
     /// The id under which a topic is being read, if it is known. It changes when the topic is deleted and created again,
-    /// and the positions then continue in the new topic.
+    /// and the new topic is then read from its start.
     pub fn topic_id(&self, topic: &Str) -> Option<Uuid> {
         let id = self.look(|consumer| Some(consumer.cluster().metadata().topics.get(topic)?.id));
         id.filter(|id| *id != Uuid::ZERO)

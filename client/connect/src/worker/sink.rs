@@ -121,8 +121,7 @@ impl<S: Sink> Running<'_, S> {
         }
     }
 
-    /// Restarts the task if a topic was deleted and created again. The subscription would keep its offsets, and so skip
-    /// the first records of the new topic.
+    /// Restarts the task if a topic was deleted and created again. The task's own positions belong to the old topic.
     fn check_topics(&mut self) -> Result<()> {
         for topic in self.config.settings.list("topics").into_iter().map(|topic| Str::from(topic.to_owned())) {
             let Some(id) = self.subscription.topic_id(&topic).map(|id| id.to_string()) else { continue };
