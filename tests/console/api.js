@@ -66,6 +66,7 @@ describe("the console", () => {
         [400, "DELETE", "/topics/orders", {}],
         [400, "POST", "/topics/orders/partitions", { partitions: 9 }],
         [400, "POST", "/groups/g/reset?to=latest", { confirm: "other" }],
+        [400, "POST", "/groups/g/reset?to=latest&topik=orders", { confirm: "g" }],
         [400, "POST", "/topics", "{"],
         [400, "POST", "/topics", { name: "a b" }],
         [409, "POST", "/topics", { name: "orders" }],

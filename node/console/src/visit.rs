@@ -164,6 +164,10 @@ impl Missing {
         self.0.push(text);
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// The value of a part that the view can do without. `what` is plural.
     pub(crate) fn optional<T>(&mut self, what: &str, result: Result<T, Error>) -> Option<T> {
         result.map_err(|error| self.add(format!("{what} are missing: {error}"))).ok()

@@ -256,7 +256,9 @@ fn list_page(view: &Groups, visit: &Visit, filter: &str) -> Page {
     let body = html! {
         header.title { h1 { "Consumer groups" } (search("Group name", filter, &html! {})) }
         (view.missing.html())
-        @if view.groups.total == 0 {
+        @if view.groups.total == 0 && !view.missing.is_empty() {
+            (empty("The groups cannot be listed", &html! { p { "The " a href="/" { "cluster's page" } " says why." } }))
+        } @else if view.groups.total == 0 {
             (empty(if filter.is_empty() { "No consumer groups yet" } else { "No group has this in its name" }, &html! {
                 p { (with_code("Start a consumer with a `group.id`. Its group appears here, with its lag.")) }
             }))

@@ -20,7 +20,9 @@ use crate::{
 
 const HAS_MEMBERS: &str = "The group has members, so its offsets cannot be reset. Stop its consumers first.";
 
+/// A misspelt `topic` or `partition` must not widen the reset.
 #[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
 struct Wanted {
     /// `None`: all partitions that have a committed offset.
     topic: Option<String>,
@@ -28,6 +30,10 @@ struct Wanted {
     to: Target,
     time: Option<String>,
     offset: Option<i64>,
+    #[serde(rename = "page")]
+    _page: Option<String>,
+    #[serde(rename = "per_page")]
+    _per_page: Option<String>,
 }
 
 #[derive(Clone, Copy, Deserialize)]
