@@ -113,6 +113,12 @@ impl Dev {
 
         let key = self.secure.then(|| cluster_key(directory.path())).transpose()?;
         let log = Log::to_standard_error(self.log_format, self.log_level.0).map_err(Failure::System)?;
+        if !self.secure && directory.path().join(KEY_FILE).exists() {
+            slog::warn!(
+                log.logger,
+                "security is off, although this cluster has run with it; add --secure to keep it on"
+            );
+        }
         let mut running = Running::new(log.logger.clone());
         let removed = running.outlive_removals();
         let mut members =
