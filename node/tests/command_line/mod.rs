@@ -121,7 +121,8 @@ fn flags_precede_variables_and_those_the_current_profile() {
     shell.variables = vec![("KAURI_BOOTSTRAP", "no-port".to_owned())];
     assert!(shell.fails("topic list", 2).starts_with("kauri: KAURI_BOOTSTRAP: "));
     shell.variables = vec![("KAURI_BOOTSTRAP", String::new())];
-    assert_eq!(acts_on(&shell, ""), "red");
+    assert!(shell.fails("topic list", 2).starts_with("kauri: KAURI_BOOTSTRAP: it is empty"));
+    shell.variables.clear();
 
     red.stop();
     assert!(shell.fails("topic list --timeout 200ms", 1).starts_with("kauri: profile red: "));
@@ -193,6 +194,38 @@ fn a_group_commits_exactly_what_was_printed() {
     shell.feeds("produce orders", &numbers(0..2));
     shell.prints("topic delete-records orders --all --yes");
     assert!(shell.fails("consume orders --group g", 1).contains("`kauri group reset-offsets --to-offset`"));
+    cluster.stop();
+}
+
+#[test]
+fn a_group_commits_the_start_of_partitions_that_it_did_not_read() {
+    let cluster = Cluster::start(&["--ephemeral"]);
+    let shell = Shell::of(&cluster);
+    shell.prints("topic create orders --partitions 3");
+    shell.produce("orders", &[(0, 1000, "a"), (1, 1000, "b"), (2, 1000, "c")]);
+    for group in ["g", "h", "i", "j"] {
+        shell.prints(&format!("consume orders --group {group} --since 1000 --count 1"));
+        assert_eq!(shell.prints(&format!("consume orders --group {group} --since 2000 --exit")).lines().count(), 2);
+    }
+    cluster.stop();
+}
+
+#[test]
+fn a_topic_that_is_created_again_is_read_from_its_start() {
+    let cluster = one_node();
+    let shell = Shell::of(&cluster);
+    shell.prints("topic create orders --partitions 1");
+    shell.feeds("produce orders", &numbers(0..2));
+    let mut consumer = Background(shell.command("consume orders").spawn().unwrap());
+    let mut lines = BufReader::new(consumer.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.by_ref().take(2).collect::<Vec<_>>(), ["0", "1"]);
+    // Stopped, so that it next sees a new topic that is longer than its position.
+    kill_process(Pid::from_child(&consumer.0), Signal::STOP).unwrap();
+    shell.prints("topic delete orders");
+    shell.prints("topic create orders --partitions 1");
+    shell.feeds("produce orders", &numbers(10..15));
+    kill_process(Pid::from_child(&consumer.0), Signal::CONT).unwrap();
+    assert_eq!(lines.next().unwrap(), "10");
     cluster.stop();
 }
 

@@ -14,7 +14,7 @@ use kauri_client::{
     admin::GroupOffsets,
     offsets::{OffsetAt, OffsetError},
 };
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::command::{cluster::Cluster, failure::Failure};
 
@@ -158,6 +158,12 @@ impl Reading {
     /// Commits the records that were returned, and leaves the group.
     pub(super) async fn close(mut self) -> Result<(), Failure> {
         self.put_back();
+        // A start that is not found yet cannot be committed, and the next run would choose a later one.
+        let lacks_start = || self.records.assignment().iter().any(|it| self.records.position(&it.0, it.1).is_none());
+        let deadline = Instant::now() + self.timeout;
+        while self.group.is_some() && lacks_start() && Instant::now() < deadline {
+            sleep(END_CHECK).await;
+        }
         let closed = self.records.close().await;
         closed.map_err(|error| Failure::NotCommitted { group: self.group.unwrap_or_default(), error })
     }

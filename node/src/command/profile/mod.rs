@@ -92,10 +92,13 @@ impl Choice {
     }
 }
 
-/// An empty variable counts as unset.
+/// An empty variable is an error: a script that failed to fill it must not act on another cluster.
 fn variable(name: &'static str) -> Result<Option<String>, ProfileError> {
     match env::var(name) {
-        Ok(value) => Ok(Some(value).filter(|value| !value.is_empty())),
+        Ok(value) if value.is_empty() => {
+            Err(ProfileError::Variable(name, "it is empty; fill it or unset it".to_owned()))
+        }
+        Ok(value) => Ok(Some(value)),
         Err(env::VarError::NotPresent) => Ok(None),
         Err(env::VarError::NotUnicode(_)) => Err(ProfileError::Variable(name, "it is not UTF-8".to_owned())),
     }
