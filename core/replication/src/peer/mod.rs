@@ -72,6 +72,7 @@ pub struct Identity {
 
 /// An event that [`Peers`] reports to the shard.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most events are Raft messages, and a box would allocate for each")]
 pub enum PeerEvent {
     /// The peer is reachable in both directions.
     Up(NodeId),
