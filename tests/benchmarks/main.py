@@ -60,6 +60,7 @@ class Race:
             "date": str(datetime.date.today()),
             "machine": f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}), {memory} GiB, Linux {platform.release()}",
             "fsync_ms": statistics.median(disk.sync_latencies(1, 200, 4096)),
+            "disk_megabytes": disk.synced_megabytes(self.scaled(6)),
             "quick": options.quick,
             "commits": {KAURI: options.commit} | ({BASELINE: options.baseline[1]} if options.baseline else {}),
             "versions": self.work.versions(),
@@ -125,15 +126,16 @@ class Race:
         self.measure(page.LZ4, rivals, work.java, seconds, "batch.size=262144 compression.type=lz4")
         self.measure(page.GZIP, rivals, work.java, seconds, "compression.type=gzip")
         self.measure(page.ZSTD, rivals, work.java, seconds, "compression.type=zstd")
-        self.measure(page.PARTITIONS, everybody, work.java, seconds, "", 300)
         self.measure(page.JAVA_READS, everybody, work.java, seconds, "", 6, "tail")
         self.measure(page.LIBRDKAFKA, rivals, work.librdkafka, scaled(120), False)
         self.measure(page.LIBRDKAFKA_READS, rivals, work.librdkafka, scaled(120), True)
         self.measure(page.THROUGHPUT, everybody, work.throughput, 1024, 6, seconds)
         self.measure(page.STEADY, everybody, work.java_latency, scaled(8))
-        self.measure(page.ONE_BY_ONE, everybody, work.one_by_one, scaled(2000))
-        self.measure("200 records/s, linger 0", everybody, work.latency, 200, scaled(3), 0)
+        self.measure(page.ONE_BY_ONE, everybody, work.one_by_one, scaled(2000), 0)
+        self.measure("One record at a time, about 200 a second", everybody, work.one_by_one, scaled(450), 0.004)
         self.measure(page.MEMORY, everybody, work.memory, once=True)
+        self.measure(page.PARTITIONS, everybody, work.java, seconds, "", 300)
+        self.measure("Memory after 300 partitions", everybody, work.memory, once=True)
         self.measure(page.BEHIND, everybody, work.behind, scaled(60), once=True)
         # This comes last, because it leaves Kafka with a cold JVM.
         self.measure(page.KILL, rivals, work.kill, once=True)

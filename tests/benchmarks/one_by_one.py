@@ -1,4 +1,4 @@
-"""one_by_one.py BOOTSTRAP TOPIC COUNT: sends records of 1 KiB with librdkafka, each after the last was acknowledged.
+"""one_by_one.py BOOTSTRAP TOPIC COUNT PAUSE: sends records of 1 KiB with librdkafka, each PAUSE seconds after the last was acknowledged.
 
 Prints their sorted latencies in milliseconds as JSON.
 """
@@ -9,10 +9,11 @@ import time
 
 from confluent_kafka import Producer
 
-bootstrap, topic, count = sys.argv[1:]
+bootstrap, topic, count, pause = sys.argv[1:]
 producer = Producer({"bootstrap.servers": bootstrap, "linger.ms": 0, "socket.nagle.disable": True, "enable.idempotence": True})
 latencies, results = [], []
 for _ in range(1 + int(count)):
+    time.sleep(float(pause))
     began = time.perf_counter()
     producer.produce(topic, bytes(1024), partition=0, on_delivery=lambda error, _: results.append(error))
     while not results:

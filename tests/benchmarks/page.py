@@ -141,6 +141,7 @@ def write(results, directory):
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",
         f"The machine: {results['machine']}. An append of 4 KiB with fsync takes {results['fsync_ms']:.2f} ms.",
+        f"Three threads that append 3 MiB and sync write {results['disk_megabytes']:.0f} MB/s. Three nodes of Kauri write each byte six times to this disk.",
         *(["**That is a cheap fsync.** A slower one adds to Kauri's latency, and not to Kafka's."] if results["fsync_ms"] < 1 else []),
         "",
         "![Throughput, CPU and tail latency](benchmarks/summary.svg)",

@@ -40,10 +40,6 @@ def event(draw):
     return json.dumps(order | {"currency": "EUR", "channel": draw.choice(["web", "app", "store"]), "trace": draw.randbytes(16).hex()})
 
 
-def latencies(result):
-    return {(name, "ms"): result["latency_ms"][name] for name in PERCENTILES}
-
-
 def with_costs(cluster, produce):
     """`produce` returns the bytes of values that it wrote, and its MB/s."""
 
@@ -121,12 +117,6 @@ class Workloads:
                 figures |= from_memory_and_disk(cluster, lambda: self.bench(cluster, topic, "consume")["megabytes_per_second"])
             return figures
 
-    def latency(self, cluster, rate, seconds, linger=5):
-        with self.topic(cluster) as topic:
-            cpu = cluster.cpu_seconds()
-            result = self.bench(cluster, topic, f"produce --rate {rate} --linger-ms {linger} --seconds {seconds}")
-            return latencies(result) | {("server CPU", "µs/record"): (cluster.cpu_seconds() - cpu) / result["records"] * 1e6}
-
     def memory(self, cluster):
         return {("peak of one node", "MB"): cluster.peak_megabytes()}
 
@@ -191,11 +181,11 @@ class Workloads:
             kcat = ["kcat", "-b", cluster.bootstrap, "-t", topic]
             return with_costs(cluster, produce)
 
-    def one_by_one(self, cluster, records):
-        self.commands.append(f"one_by_one.py {records}")
+    def one_by_one(self, cluster, records, pause):
+        self.commands.append(f"one_by_one.py {records} {pause}")
         with self.topic(cluster) as topic:
             cpu, sleeps = cluster.cpu_seconds(), sum(count for _, _, count in cluster.threads())
-            times = json.loads(run(sys.executable, HERE / "one_by_one.py", cluster.bootstrap, topic, records))
+            times = json.loads(run(sys.executable, HERE / "one_by_one.py", cluster.bootstrap, topic, records, pause))
             figures = {(name, "ms"): times[int(share * (records - 1))] for name, share in [("p50", 0.5), ("p99", 0.99), ("max", 1)]}
             figures["server CPU", "µs/record"] = (cluster.cpu_seconds() - cpu) / records * 1e6
             return figures | {("thread wake-ups", "per record"): (sum(count for _, _, count in cluster.threads()) - sleeps) / records}
