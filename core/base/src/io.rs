@@ -93,9 +93,9 @@ pub struct Effects {
     pub wal: Vec<DiskOperation>,
     /// All other disk operations: any order, any concurrency.
     pub disk: Vec<DiskOperation>,
-    /// Partitions whose segments a consumer has read in this turn. A hint: their next writes will probably be read too,
-    /// so they are worth a place in the page cache.
-    pub consumed: Vec<GroupId>,
+    /// Partitions that serve consumers on this node: it leads them, or a fetch has read their segments. A hint that their
+    /// next writes are worth a place in the page cache. Apply it before `disk`.
+    pub served: Vec<GroupId>,
     /// Computations for other threads, in any order and with any concurrency.
     pub jobs: Vec<Job>,
     pub client_sends: Vec<ClientSend>,
@@ -125,7 +125,7 @@ impl Effects {
     pub fn is_empty(&self) -> bool {
         self.wal.is_empty()
             && self.disk.is_empty()
-            && self.consumed.is_empty()
+            && self.served.is_empty()
             && self.jobs.is_empty()
             && self.client_sends.is_empty()
             && self.client_credits.is_empty()

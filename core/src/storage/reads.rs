@@ -67,8 +67,8 @@ pub(crate) struct Reads {
     open: BTreeMap<OperationId, Purpose>,
     /// Issued, not yet handed to the driver.
     start: Vec<DiskOperation>,
-    /// See [`Effects::consumed`].
-    consumed: Vec<GroupId>,
+    /// See [`Effects::served`].
+    served: Vec<GroupId>,
     fetch_bytes: usize,
     side_file_bytes: usize,
     /// Reads of entries that are not complete.
@@ -184,7 +184,7 @@ impl Reads {
 
     pub(super) fn take_operations(&mut self, effects: &mut Effects) {
         effects.disk.append(&mut self.start);
-        effects.consumed.append(&mut self.consumed);
+        effects.served.append(&mut self.served);
     }
 
     /// Memory that reads under way for fetches will take.
@@ -209,7 +209,7 @@ impl Reads {
 
     pub(super) fn start(&mut self, id: OperationId, action: DiskAction, purpose: Purpose) {
         if let Purpose::Fetch { group, plan, .. } = &purpose {
-            self.consumed.push(*group);
+            self.served.push(*group);
             self.fetch_bytes += plan.bytes();
         }
         if let DiskAction::Read { file: FileName::Segment { kind: SegmentFile::Checksums, .. }, length, .. } = action {

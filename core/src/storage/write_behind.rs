@@ -108,11 +108,13 @@ impl Storage {
             else {
                 break;
             };
+            let leads = replicas.get(&id).is_some_and(|replica| replica.group.is_leader());
             let Some(partition) = replicas.partition_mut(id) else { continue };
             if !partition.log.is_writing()
                 && writer.write(now.monotonic, &mut partition.log, SEGMENT_WRITE_BYTES_MAX, effects, ids) > 0
             {
                 writer.scheduler.settle(id, Some(&partition.log));
+                effects.served.extend(leads.then_some(id));
             }
         }
     }

@@ -157,7 +157,7 @@ impl World {
         if !effects.wal.is_empty() && self.disk.wal.send(std::mem::take(&mut effects.wal)).is_err() {
             return Some(NodeEnd::Panicked { thread: "wal".to_owned() });
         }
-        effects.consumed.drain(..).for_each(|group| self.disk.consumed(group));
+        effects.served.drain(..).for_each(|group| self.disk.served(group));
         for operation in effects.disk.drain(..) {
             if self.disk.send(operation).is_err() {
                 return Some(NodeEnd::Panicked { thread: "disk".to_owned() });

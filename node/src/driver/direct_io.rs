@@ -1,8 +1,8 @@
 //! Writes whole pages past the page cache, and decides for which files.
 //!
 //! Filling fresh pages of the cache costs the kernel several times as much as the write itself. The WAL is hardly ever
-//! read, and most segments are not read soon: followers serve no consumers, and a consumer at the end of a log reads
-//! from the node's memory. Only a partition whose consumers do read its segments is written through the cache.
+//! read, and neither are the segments of most followers. Only a partition that serves consumers on this node is written
+//! through the cache, so that a consumer which falls behind does not wait for the device.
 //!
 //! Invariant: a direct write is no more durable than any other before its sync. The kernel keeps the cache consistent
 //! with it, so reads need no care. A file system that refuses direct writes gets ordinary ones.
@@ -32,7 +32,7 @@ use crate::platform;
 const BUFFER_BYTES: usize = 1 << 20;
 /// A segment write below this size goes through the cache. Its partial last page would make it two device writes.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// How long after a consumer's read a partition is written through the cache.
+/// How long a partition is written through the cache after the core last named it as served.
 const CACHED_FOR: Duration = Duration::from_secs(600);
 
 thread_local! {
@@ -42,15 +42,15 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(super) struct DirectIo {
     is_refused: AtomicBool,
-    /// When consumers last read each partition's segments.
-    consumed: Mutex<BTreeMap<GroupId, Instant>>,
+    /// When the core last named each partition as served.
+    served: Mutex<BTreeMap<GroupId, Instant>>,
 }
 
 impl DirectIo {
-    pub(super) fn consumed(&self, now: Instant, group: GroupId) {
-        let mut consumed = self.consumed.lock().unwrap_or_else(PoisonError::into_inner);
-        if consumed.insert(group, now).is_none() && consumed.len().is_power_of_two() {
-            consumed.retain(|_, at| now.duration_since(*at) < CACHED_FOR);
+    pub(super) fn served(&self, now: Instant, group: GroupId) {
+        let mut served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+        if served.insert(group, now).is_none() && served.len().is_power_of_two() {
+            served.retain(|_, at| now.duration_since(*at) < CACHED_FOR);
         }
     }
 
@@ -59,9 +59,8 @@ impl DirectIo {
         let is_wanted = match file {
             FileName::Wal(_) => bytes >= PAGE,
             FileName::Segment { group, kind: SegmentFile::Log, .. } => {
-                let consumed = self.consumed.lock().unwrap_or_else(PoisonError::into_inner);
-                bytes >= SEGMENT_BYTES_MIN
-                    && consumed.get(&group).is_none_or(|at| now.duration_since(*at) >= CACHED_FOR)
+                let served = self.served.lock().unwrap_or_else(PoisonError::into_inner);
+                bytes >= SEGMENT_BYTES_MIN && served.get(&group).is_none_or(|at| now.duration_since(*at) >= CACHED_FOR)
             }
             FileName::Segment { kind: SegmentFile::Checksums, .. }
             | FileName::Identity
@@ -132,13 +131,13 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the cache follows real instants")]
-    fn only_segments_that_consumers_read_go_through_the_cache() {
+    fn only_segments_that_serve_consumers_go_through_the_cache() {
         let (direct, now) = (DirectIo::default(), Instant::now());
         let segment = |group| FileName::Segment { group: GroupId(group), base: Offset(0), kind: SegmentFile::Log };
-        direct.consumed(now, GroupId(1));
+        direct.served(now, GroupId(1));
         assert!(!direct.suits(now, segment(1), 0, 1 << 20));
         assert!(direct.suits(now, segment(2), 0, 1 << 20) && direct.suits(now, WAL, PAGE, PAGE));
-        assert!(direct.suits(now + CACHED_FOR, segment(1), 0, 1 << 20), "its consumers have caught up");
+        assert!(direct.suits(now + CACHED_FOR, segment(1), 0, 1 << 20), "another node leads it");
         assert!(!direct.suits(now, segment(2), 7, 1 << 20), "the write is not aligned");
     }
 

@@ -130,10 +130,10 @@ impl Disk {
         Ok(slice_bytes)
     }
 
-    /// Notes that a consumer has read the partition's segments.
+    /// Notes that the partition serves consumers on this node.
     #[expect(clippy::disallowed_methods, reason = "the core never sees this time")]
-    pub(super) fn consumed(&self, group: GroupId) {
-        self.direct.consumed(Instant::now(), group);
+    pub(super) fn served(&self, group: GroupId) {
+        self.direct.served(Instant::now(), group);
     }
 
     /// Whether the file system has refused direct writes.

@@ -60,9 +60,9 @@ pub(crate) struct DiskQueues {
 }
 
 impl DiskQueues {
-    /// See [`kauri_core::io::Effects::consumed`].
-    pub(crate) fn consumed(&self, group: GroupId) {
-        self.files.consumed(group);
+    /// See [`kauri_core::io::Effects::served`].
+    pub(crate) fn served(&self, group: GroupId) {
+        self.files.served(group);
     }
 
     /// Queues an operation that is not the WAL's. Large writes run one after the other: together they would delay the

@@ -247,7 +247,7 @@ impl<C: Core> World<C> {
         // Simulated sockets have no pre-authentication limits to lift.
         effects.client_logins.clear();
         // A hint for the page cache changes no result.
-        effects.consumed.clear();
+        effects.served.clear();
         for Verification { request, proof } in effects.verifications.drain(..) {
             let node = &mut self.nodes[index];
             node.process.as_mut().expect("runs").verified.insert(request, security::verify(&proof));
