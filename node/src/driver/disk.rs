@@ -182,7 +182,7 @@ impl Disk {
         let open = self.open(file, Missing::IsCreated)?;
         let bytes = slices.iter().map(|slice| slice.len() as u64).sum();
         self.note_write(file, 0);
-        let direct_bytes = match self.open_direct(file, offset, bytes)? {
+        let direct_bytes = match self.open_direct(file, offset, bytes) {
             Some(direct) => self.direct.write(&direct, offset, &slices)? as u64,
             None => 0,
         };
@@ -197,17 +197,19 @@ impl Disk {
 
     /// The descriptor for a direct write; `None` if this write should go through the page cache.
     #[expect(clippy::disallowed_methods, reason = "the core never sees this time")]
-    fn open_direct(&self, file: FileName, offset: u64, bytes: u64) -> io::Result<Option<Arc<File>>> {
+    fn open_direct(&self, file: FileName, offset: u64, bytes: u64) -> Option<Arc<File>> {
         // A temporary directory is never synced, so the cache saves all of its device writes.
         if self.directory.is_temporary() || !self.direct.suits(Instant::now(), file, offset, bytes) {
-            return Ok(None);
+            return None;
         }
         let mut files = self.lock();
-        let Some(open) = files.files.get_mut(&file) else { return Ok(None) };
+        let open = files.files.get_mut(&file)?;
         if open.direct.is_none() {
-            open.direct = self.direct.unless_refused(platform::open_direct(&self.file_path(file)))?.map(Arc::new);
+            // Without a second descriptor, such as when the process has none left, the first one still works.
+            let opened = self.direct.unless_refused(platform::open_direct(&self.file_path(file)));
+            open.direct = opened.ok().flatten().map(Arc::new);
         }
-        Ok(open.direct.clone())
+        open.direct.clone()
     }
 
     fn write_cached(&self, open: &File, offset: u64, slices: &[Bytes]) -> io::Result<()> {
