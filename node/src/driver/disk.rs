@@ -93,7 +93,9 @@ impl Disk {
             DiskAction::Create { file, size } => self.create(file, size).map(|()| DiskOutput::Done),
             DiskAction::Write { file, offset, slices } => {
                 let write_bytes = slices.iter().map(|slice| slice.len() as u64).sum();
-                self.write_in_slices(file, offset, slices.into(), write_bytes).map(|()| DiskOutput::Done)
+                // A failed sync may lose earlier writes, so report EIO: on ENOSPC the core would retry only this write.
+                let on_sync_error = |_| Errno::IO.into();
+                self.write_in_slices(file, offset, slices.into(), write_bytes, on_sync_error).map(|()| DiskOutput::Done)
             }
             DiskAction::Sync { file } => self.sync(file).map(|()| DiskOutput::Done),
             DiskAction::SyncDirectory { .. } if self.directory.is_temporary() => Ok(DiskOutput::Done),
@@ -149,10 +151,10 @@ impl Disk {
         mut offset: u64,
         mut rest: VecDeque<Bytes>,
         backlog_bytes: u64,
+        on_sync_error: fn(io::Error) -> io::Error,
     ) -> io::Result<()> {
         loop {
-            // A failed sync may lose earlier writes, so report EIO: on ENOSPC the core would retry only this write.
-            let slice_bytes = self.pace(file, backlog_bytes).map_err(|_| Errno::IO)?;
+            let slice_bytes = self.pace(file, backlog_bytes).map_err(on_sync_error)?;
             let (end, began) = ((offset + slice_bytes).next_multiple_of(lost_page::PAGE), Instant::now());
             let direct_bytes = self.write(file, offset, take_front(&mut rest, end - offset))?;
             if rest.is_empty() {
@@ -174,7 +176,8 @@ impl Disk {
             return open.set_len(size);
         }
         let zeros = |at: u64| Bytes::from_static(&ZEROS[..(size - at).min(ZEROS.len() as u64) as usize]);
-        self.write_in_slices(file, 0, (0..size).step_by(ZEROS.len()).map(zeros).collect(), 0)
+        // The file holds no data yet, so a full disk is reported as such, and the core tries again later.
+        self.write_in_slices(file, 0, (0..size).step_by(ZEROS.len()).map(zeros).collect(), 0, |error| error)
     }
 
     /// Returns how many of the bytes bypassed the page cache.
