@@ -11,7 +11,7 @@ pub mod command;
 pub mod driver;
 mod identity_file;
 pub mod logging;
-#[cfg_attr(not(feature = "cli"), allow(dead_code))]
+#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the commands use some of its calls"))]
 mod platform;
 pub mod security;
 pub mod settings;

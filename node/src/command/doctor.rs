@@ -150,7 +150,7 @@ impl Examiner {
             nodes.describe_balance(&[]),
             inspect::running_transactions(&nodes, self.node_timeout),
         );
-        // Other findings cover a missing controller, and coordinators that do not respond.
+        // Ignore errors of the controller and the coordinators: other findings already report those.
         let ((seen, mut findings), balance) = (looked?, balance.ok());
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings

@@ -161,7 +161,7 @@ pub(crate) async fn accept(
     logger: Logger,
 ) {
     let is_enforced = crypto.as_ref().is_some_and(|crypto| crypto.security.mode == Mode::On);
-    // Each listener has its own share, so that a flood on one drops no handshake on another.
+    // Divide the limit among the TLS listeners, so that a flood on one cannot abort handshakes on another.
     let handshakes_max = HANDSHAKES_MAX / sockets.iter().filter(|(_, protocol)| protocol.has_tls()).count().max(1);
     let (connections, mut tasks) = (Arc::default(), JoinSet::new());
     for (position, (socket, protocol)) in sockets.into_iter().enumerate() {

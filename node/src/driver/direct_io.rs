@@ -32,7 +32,7 @@ use crate::platform;
 const BUFFER_BYTES: usize = 1 << 20;
 /// A segment write below this size goes through the cache. Its partial last page would make it two device writes.
 const SEGMENT_BYTES_MIN: u64 = 64 << 10;
-/// How long a partition is written through the cache after the core last named it as served.
+/// How long a partition is written through the cache after its last mention in `Effects::served`.
 const CACHED_FOR: Duration = Duration::from_secs(600);
 
 thread_local! {
@@ -42,7 +42,7 @@ thread_local! {
 #[derive(Debug, Default)]
 pub(super) struct DirectIo {
     is_refused: AtomicBool,
-    /// When the core last named each partition as served.
+    /// When each partition was last in `Effects::served`.
     served: Mutex<BTreeMap<GroupId, Instant>>,
 }
 

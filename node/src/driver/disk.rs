@@ -143,7 +143,7 @@ impl Disk {
         self.direct.is_refused()
     }
 
-    /// Slices are larger for a larger `backlog_bytes`.
+    /// Writes in paced slices, which grow with `backlog_bytes`. See [`Pacing`].
     #[expect(clippy::disallowed_methods, reason = "a disk thread may block; its pause follows the time of its write")]
     fn write_in_slices(
         &self,
@@ -160,7 +160,7 @@ impl Disk {
             if rest.is_empty() {
                 return Ok(());
             }
-            // A direct write has reached the device, so it needs no sync to be paced.
+            // Leave the device to the WAL. A direct write has already reached it, so no sync is needed first.
             if direct_bytes > 0 {
                 std::thread::sleep(pacing::pause(slice_bytes, began.elapsed()));
             }

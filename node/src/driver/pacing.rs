@@ -1,10 +1,10 @@
 //! Paces background writes, so that they do not delay the WAL.
 //!
-//! A WAL sync waits for everything that the device is writing. So while the WAL is in use, other files are written and
-//! synced in slices. The slice size follows the size of WAL writes, which grows with load and sync latency. That lets
+//! A WAL sync waits for everything that the device is writing. So while the WAL is in use, other files reach the
+//! device in slices. The slice size follows the size of WAL writes, which grows with load and sync latency. That lets
 //! segments keep up with the WAL on any device, with no rate to configure.
 //!
-//! Invariant: pacing only adds extra syncs, and the core never relies on them for durability.
+//! Invariant: pacing only adds syncs and pauses, and the core never relies on them for durability.
 
 use std::{
     sync::{Mutex, PoisonError},

@@ -255,7 +255,7 @@ impl Found {
         if !self.is_backwards {
             covered.end = covered.end.min(position);
         } else if position < covered.end {
-            // What was read does not reach the origin, so the next page must read it again.
+            // The newest records of the range were not read. Drop the older ones, or this page would leave a gap.
             covered.start = covered.end;
             self.records.retain(|record| record.partition != partition);
             self.bytes = self.records.iter().map(Record::kept_bytes).sum();
