@@ -118,10 +118,28 @@ macro_rules! with_api_table {
                 describe_transactions::{DescribeTransactionsRequest, DescribeTransactionsResponse};
             ListTransactions = 66, supported 0..=2, advertised from 0, flexible from 0,
                 list_transactions::{ListTransactionsRequest, ListTransactionsResponse};
+            ConsumerGroupHeartbeat = 68, supported 0..=1, advertised from 0, flexible from 0,
+                consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
+            ConsumerGroupDescribe = 69, supported 0..=1, advertised from 0, flexible from 0,
+                consumer_group_describe::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
             ListConfigResources = 74, supported 0..=1, advertised from 0, flexible from 0,
                 list_config_resources::{ListConfigResourcesRequest, ListConfigResourcesResponse};
             DescribeTopicPartitions = 75, supported 0..=0, advertised from 0, flexible from 0,
                 describe_topic_partitions::{DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse};
+            ShareGroupHeartbeat = 76, supported 1..=1, advertised from 1, flexible from 0,
+                share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+            ShareGroupDescribe = 77, supported 1..=1, advertised from 1, flexible from 0,
+                share_group_describe::{ShareGroupDescribeRequest, ShareGroupDescribeResponse};
+            ShareFetch = 78, supported 1..=2, advertised from 1, flexible from 0,
+                share_fetch::{ShareFetchRequest, ShareFetchResponse};
+            ShareAcknowledge = 79, supported 1..=2, advertised from 1, flexible from 0,
+                share_acknowledge::{ShareAcknowledgeRequest, ShareAcknowledgeResponse};
+            DescribeShareGroupOffsets = 90, supported 0..=1, advertised from 0, flexible from 0,
+                describe_share_group_offsets::{DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse};
+            AlterShareGroupOffsets = 91, supported 0..=0, advertised from 0, flexible from 0,
+                alter_share_group_offsets::{AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse};
+            DeleteShareGroupOffsets = 92, supported 0..=0, advertised from 0, flexible from 0,
+                delete_share_group_offsets::{DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse};
             // Kauri's own APIs. Clients skip unknown keys; other vendors' keys start at 10000 and 15000.
             AlterNodes = 21000, supported 0..=1, advertised from 0, flexible from 0,
                 alter_nodes::{AlterNodesRequest, AlterNodesResponse};
@@ -198,16 +216,10 @@ static LACKING: &[(i16, &str)] = &[
     (62, "BrokerRegistration"),
     (63, "BrokerHeartbeat"),
     (67, "AllocateProducerIds"),
-    (68, "ConsumerGroupHeartbeat"),
-    (69, "ConsumerGroupDescribe"),
     (70, "ControllerRegistration"),
     (71, "GetTelemetrySubscriptions"),
     (72, "PushTelemetry"),
     (73, "AssignReplicasToDirs"),
-    (76, "ShareGroupHeartbeat"),
-    (77, "ShareGroupDescribe"),
-    (78, "ShareFetch"),
-    (79, "ShareAcknowledge"),
     (80, "AddRaftVoter"),
     (81, "RemoveRaftVoter"),
     (82, "UpdateRaftVoter"),
@@ -218,9 +230,6 @@ static LACKING: &[(i16, &str)] = &[
     (87, "ReadShareGroupStateSummary"),
     (88, "StreamsGroupHeartbeat"),
     (89, "StreamsGroupDescribe"),
-    (90, "DescribeShareGroupOffsets"),
-    (91, "AlterShareGroupOffsets"),
-    (92, "DeleteShareGroupOffsets"),
     (93, "StreamsGroupTopologyDescriptionUpdate"),
     (94, "UnregisterController"),
 ];

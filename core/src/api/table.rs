@@ -13,6 +13,11 @@ use crate::{
     time::Now,
 };
 
+/// Whether the API has a handler. Others are not advertised.
+pub fn is_served(api: ApiKey) -> bool {
+    row(api).versions != Versions::NONE
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub versions: Versions,
@@ -32,16 +37,28 @@ pub enum AfterDisconnect {
     Run,
 }
 
+macro_rules! handler {
+    (unserved::start) => {
+        |_, _, _| Progress::Done(Reply::Close(crate::session::CloseReason::Malformed))
+    };
+    ($module:ident::$handler:ident) => {
+        |broker, now, request| match decode(&mut request.body, request.context.version) {
+            Ok(body) => super::$module::$handler(broker, now, &request.context, body),
+            Err(reason) => Progress::Done(Reply::Close(reason)),
+        }
+    };
+}
+
 macro_rules! table {
     ($($api:ident: $module:ident::$handler:ident, [$($operation:ident $resource:ident),*], $budget:ident, $fate:ident;)*) => {
         pub fn row(api: ApiKey) -> &'static Row {
             match api {
                 $(ApiKey::$api => const { &Row {
-                    versions: ApiKey::$api.api().supported,
-                    handler: |broker, now, request| match decode(&mut request.body, request.context.version) {
-                        Ok(body) => super::$module::$handler(broker, now, &request.context, body),
-                        Err(reason) => Progress::Done(Reply::Close(reason)),
+                    versions: match stringify!($module).as_bytes() {
+                        b"unserved" => Versions::NONE,
+                        _ => ApiKey::$api.api().supported,
                     },
+                    handler: handler!($module::$handler),
                     access: &[$((Operation::$operation, Resource::$resource)),*],
                     budget: Budget::$budget,
                     after_disconnect: AfterDisconnect::$fate,
@@ -102,8 +119,17 @@ table! {
     UnregisterBroker: nodes::unregister, [Alter Cluster], Responses, Drop;
     DescribeTransactions: describe_transactions::start, [Describe TransactionalId, Describe Topic], Responses, Drop;
     ListTransactions: list_transactions::start, [Describe TransactionalId], Responses, Drop;
+    ConsumerGroupHeartbeat: unserved::start, [Read Group, Describe Topic], Responses, Drop;
+    ConsumerGroupDescribe: unserved::start, [Describe Group, Describe Topic], Responses, Drop;
     ListConfigResources: list_config_resources::start, [DescribeConfigs Cluster], Responses, Drop;
     DescribeTopicPartitions: describe_topic_partitions::start, [Describe Topic], Responses, Drop;
+    ShareGroupHeartbeat: unserved::start, [Read Group, Describe Topic], Responses, Drop;
+    ShareGroupDescribe: unserved::start, [Describe Group, Describe Topic], Responses, Drop;
+    ShareFetch: unserved::start, [Read Group, Read Topic], Responses, Drop;
+    ShareAcknowledge: unserved::start, [Read Group, Read Topic], Responses, Drop;
+    DescribeShareGroupOffsets: unserved::start, [Describe Group, Describe Topic], Responses, Drop;
+    AlterShareGroupOffsets: unserved::start, [Read Group, Read Topic], Responses, Drop;
+    DeleteShareGroupOffsets: unserved::start, [Delete Group, Read Topic], Responses, Drop;
     AlterNodes: nodes::alter, [Alter Cluster], Responses, Drop;
     DescribeBalance: describe_balance::start, [Describe Cluster], Responses, Drop;
     UnpinPartitions: reassignments::unpin, [Alter Cluster], Responses, Drop;

@@ -72,15 +72,10 @@ mod tests {
         let logger = Logger::root(Lines(Arc::clone(&lines)), o!());
         let mut requests = UnsupportedRequests::default();
         let mut warn = |key, version| requests.warn(&logger, key, version, Ipv4Addr::LOCALHOST.into());
-        assert!(warn(68, 1) && !warn(68, 1) && warn(0, 2));
+        assert!(warn(88, 1) && !warn(88, 1) && warn(0, 2));
         let lines = std::mem::take(&mut *lines.lock().unwrap());
         let lines: Vec<BTreeSet<&str>> = lines.iter().map(|line| line.split_whitespace().collect()).collect();
-        assert!(lines[0].is_superset(&BTreeSet::from([
-            "WARNING",
-            "api=ConsumerGroupHeartbeat",
-            "key=68",
-            "version=1"
-        ])));
+        assert!(lines[0].is_superset(&BTreeSet::from(["WARNING", "api=StreamsGroupHeartbeat", "key=88", "version=1"])));
         assert!(lines[1].is_superset(&BTreeSet::from([
             "WARNING",
             "api=Produce",

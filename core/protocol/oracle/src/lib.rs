@@ -76,6 +76,9 @@ fn known_versions(api: &kauri_protocol::api::Api) -> std::ops::RangeInclusive<i1
             | ApiKey::WriteTxnMarkers
             | ApiKey::DescribeLogDirs
             | ApiKey::DeleteGroups
+            | ApiKey::ShareFetch
+            | ApiKey::ShareAcknowledge
+            | ApiKey::DescribeShareGroupOffsets
     );
     api.supported.min..=api.supported.max - i16::from(is_newer)
 }
@@ -110,7 +113,11 @@ where
         let is_newer = |name: &str| {
             matches!(
                 (M::API.key, name),
-                (ApiKey::ApiVersions, "node_id") | (ApiKey::WriteTxnMarkers, "transaction_version")
+                (ApiKey::ApiVersions, "node_id")
+                    | (ApiKey::WriteTxnMarkers, "transaction_version")
+                    | (ApiKey::ShareFetch, "share_acquire_mode")
+                    | (ApiKey::ShareAcknowledge, "acquisition_lock_timeout_ms")
+                    | (ApiKey::DescribeShareGroupOffsets, "lag")
             )
         };
         for pair in numbers(&ours).into_iter().filter(|(name, _)| !is_newer(name)) {
@@ -175,6 +182,15 @@ macro_rules! each_request {
             ApiKey::ListTransactions => $check!(ListTransactionsRequest),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsRequest),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerRequest),
+            ApiKey::ConsumerGroupHeartbeat => $check!(ConsumerGroupHeartbeatRequest),
+            ApiKey::ConsumerGroupDescribe => $check!(ConsumerGroupDescribeRequest),
+            ApiKey::ShareGroupHeartbeat => $check!(ShareGroupHeartbeatRequest),
+            ApiKey::ShareGroupDescribe => $check!(ShareGroupDescribeRequest),
+            ApiKey::ShareFetch => $check!(ShareFetchRequest),
+            ApiKey::ShareAcknowledge => $check!(ShareAcknowledgeRequest),
+            ApiKey::DescribeShareGroupOffsets => $check!(DescribeShareGroupOffsetsRequest),
+            ApiKey::AlterShareGroupOffsets => $check!(AlterShareGroupOffsetsRequest),
+            ApiKey::DeleteShareGroupOffsets => $check!(DeleteShareGroupOffsetsRequest),
             ApiKey::AlterNodes
             | ApiKey::DescribeBalance
             | ApiKey::UnpinPartitions
@@ -241,6 +257,15 @@ macro_rules! each_response {
             ApiKey::ListTransactions => $check!(ListTransactionsResponse),
             ApiKey::AlterPartitionReassignments => $check!(AlterPartitionReassignmentsResponse),
             ApiKey::UnregisterBroker => $check!(UnregisterBrokerResponse),
+            ApiKey::ConsumerGroupHeartbeat => $check!(ConsumerGroupHeartbeatResponse),
+            ApiKey::ConsumerGroupDescribe => $check!(ConsumerGroupDescribeResponse),
+            ApiKey::ShareGroupHeartbeat => $check!(ShareGroupHeartbeatResponse),
+            ApiKey::ShareGroupDescribe => $check!(ShareGroupDescribeResponse),
+            ApiKey::ShareFetch => $check!(ShareFetchResponse),
+            ApiKey::ShareAcknowledge => $check!(ShareAcknowledgeResponse),
+            ApiKey::DescribeShareGroupOffsets => $check!(DescribeShareGroupOffsetsResponse),
+            ApiKey::AlterShareGroupOffsets => $check!(AlterShareGroupOffsetsResponse),
+            ApiKey::DeleteShareGroupOffsets => $check!(DeleteShareGroupOffsetsResponse),
             ApiKey::AlterNodes
             | ApiKey::DescribeBalance
             | ApiKey::UnpinPartitions
