@@ -492,11 +492,6 @@ impl Broker {
 
     fn advance_groups(&mut self, now: Now) {
         self.replicas.begin_round();
-        while planted!(OrderOfHashes) && self.replicas.schedule().has_marked() {
-            let groups: std::collections::HashSet<GroupId> =
-                std::iter::from_fn(|| self.replicas.next_marked()).collect();
-            groups.into_iter().for_each(|group| self.advance_group(now, group));
-        }
         while let Some(group) = self.replicas.next_marked() {
             self.advance_group(now, group);
         }
@@ -508,7 +503,7 @@ impl Broker {
             return;
         }
         self.leadership.promote_if_caught_up(host!(self, leadership), now, id);
-        let level = self.process.entry_level(&self.config);
+        let level = self.process.entry_level();
         let mut out = std::mem::take(&mut self.group_output);
         // Loop, because applying entries frees budget for more proposals.
         for pass in 0.. {
@@ -571,7 +566,6 @@ impl Broker {
             }
             match result {
                 Ok(()) => {}
-                Err(poisonous) if planted!(PoisonSkipped) => self.replicas.applied_to(id, poisonous.index),
                 Err(poisonous) => break (poisonous, false),
             }
         };
@@ -668,7 +662,6 @@ impl Broker {
             ),
 
             ProposalOrigin::Call(call) => self.cluster.on_call_result(call, result),
-            ProposalOrigin::Liveness(_) if planted!(LivenessProposedOnce) => {}
             ProposalOrigin::Liveness(node) => self.cluster.liveness_settled(node),
             ProposalOrigin::Coordinator(ticket) => self.coordinators.on_proposal_failed(&mut self.waits, ticket),
             ProposalOrigin::Marker { node, call } => {

@@ -30,7 +30,7 @@ mod waits;
 // The lower layers are crates of their own, so that they compile in parallel and an edit recompiles little.
 pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, security, shares, time};
 #[cfg(feature = "simulation")]
-pub use kauri_base::{marks, mutants, testing};
+pub use kauri_base::{marks, testing};
 pub use kauri_log as log;
 pub use kauri_machines::{coordinator, metadata, participant, partition};
 pub use kauri_replication as replication;

@@ -11,8 +11,6 @@ pub mod limits;
 #[cfg(feature = "simulation")]
 pub mod marks;
 pub mod metrics;
-#[cfg(feature = "simulation")]
-pub mod mutants;
 pub mod resources;
 pub mod rng;
 pub mod security;
@@ -49,23 +47,6 @@ macro_rules! rare {
 #[macro_export]
 macro_rules! rare {
     ($site:ident) => {
-        false
-    };
-}
-
-/// True if a simulation planted this bug: see [`mutants`]. The constant `false` in other builds.
-#[cfg(feature = "simulation")]
-#[macro_export]
-macro_rules! planted {
-    ($bug:ident) => {
-        $crate::mutants::Mutant::$bug.is_planted()
-    };
-}
-
-#[cfg(not(feature = "simulation"))]
-#[macro_export]
-macro_rules! planted {
-    ($bug:ident) => {
         false
     };
 }

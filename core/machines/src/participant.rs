@@ -113,7 +113,7 @@ impl<T> Transactions<T> {
     /// INVALID_TXN_STATE if the transaction has ended, or the producer has another one open. NOT_ENOUGH_REPLICAS
     /// (retriable) if too many transactions are open.
     pub(crate) fn admit(&self, producer: ProducerId, number: u64) -> Result<(), ErrorCode> {
-        if self.has_ended(producer, number) && !planted!(EndedTransactionWrites) {
+        if self.has_ended(producer, number) {
             return Err(ErrorCode::InvalidTxnState);
         }
         match self.open.get(&producer) {
@@ -134,7 +134,7 @@ impl<T> Transactions<T> {
         if !self.has_ended(id, marker.number) {
             self.remember(marker, now);
         }
-        let is_its_marker = self.open.get(&id)?.tag.number == marker.number || planted!(MarkerEndsNextTransaction);
+        let is_its_marker = self.open.get(&id)?.tag.number == marker.number;
         is_its_marker.then(|| self.open.remove(&id)).flatten().map(|open| open.written)
     }
 
@@ -171,9 +171,8 @@ impl<T: Codec> Codec for Transactions<T> {
     const BYTES_MIN: usize = 8;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        let open = self.open.values().filter(|_| !planted!(ImageWithoutOpenTransactions));
-        out.put_count(open.clone().count());
-        for open in open {
+        out.put_count(self.open.len());
+        for open in self.open.values() {
             open.producer.encode(out);
             open.tag.encode(out);
             open.since.encode(out);

@@ -103,7 +103,7 @@ fn check_producer_id(
     let id = ProducerId(header.producer.id);
     let transactional_id = transactional_id.filter(|_| header.attributes.is_transactional());
     let holder = context.client.user_id().map(|user| Holder::new(user, transactional_id));
-    if holder.is_none_or(|holder| holder.may_use(id)) || planted!(ForeignProducerAccepted) {
+    if holder.is_none_or(|holder| holder.may_use(id)) {
         return Ok(());
     }
     let reason = "another user or another transactional id got this producer id";

@@ -372,19 +372,8 @@ impl Pending {
                             sum.has_news = true;
                             ReadStart::Empty
                         }
-                        Route::Behind if planted!(FollowerDeniesOffset) => {
-                            ReadStart::Failed(ErrorCode::OffsetOutOfRange)
-                        }
                         Route::Behind => ReadStart::Empty,
                     };
-                    #[cfg(feature = "simulation")]
-                    if planted!(FollowerServesUncommitted)
-                        && (route, read.from) == (Route::Follower, view.high_watermark)
-                        && let Some((batch, end)) = views::uncommitted_batch(broker, view)
-                    {
-                        sum.bytes += batch.len();
-                        (response.records, response.high_watermark) = (Some([batch].into_iter().collect()), end.0);
-                    }
                     match started {
                         ReadStart::Ready(batches) => {
                             self.aborted.records_read(waiter.part, &batches);
@@ -405,11 +394,8 @@ impl Pending {
                         }
                         // A deposed leader may have a stale high watermark. Clients reset their position on
                         // OFFSET_OUT_OF_RANGE, so confirm leadership before rejecting an offset past the end.
-                        ReadStart::OutOfRange if planted!(StaleLeaderDenies) => {
-                            response.error_code = ErrorCode::OffsetOutOfRange;
-                        }
                         ReadStart::OutOfRange if target.offset > view.high_watermark.0 => {
-                            match broker.replicas.confirm(&mut broker.waits, view.group, waiter) {
+                            match broker.replicas.confirm(view.group, waiter) {
                                 Ok(()) => sum.reads += 1,
                                 Err(error) => response.error_code = error,
                             }

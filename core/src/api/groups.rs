@@ -31,7 +31,7 @@ use crate::{
 pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Result<(GroupName, GroupId), ErrorCode> {
     let group = GroupName::new(group);
     let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
-    broker.replicas.confirm(&mut broker.waits, partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
+    broker.replicas.confirm(partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
     Ok((group, partition))
 }
 

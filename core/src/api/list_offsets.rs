@@ -155,7 +155,7 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
                 if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
                 }
-                broker.replicas.confirm(&mut broker.waits, view.group, Waiter { request: context.id, part })?;
+                broker.replicas.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             match started {

@@ -166,7 +166,6 @@ fn confirm(broker: &mut Broker, now: Now, context: &RequestContext, request: Met
         None => asked.topic_id != Uuid::ZERO && image.topic(TopicId(asked.topic_id)).is_none(),
     };
     let is_confirmed = !visible(broker, context, &request).any(is_unknown);
-    let is_confirmed = is_confirmed || planted!(TopicsDeniedTooEarly);
     if is_confirmed {
         return done(context, &answer(broker, context, request, true));
     }
@@ -240,7 +239,6 @@ fn describe_asked(
     let may_create =
         || access.may_on_cluster(Operation::Create) || access.may(Operation::Create, Resource::Topic, &name);
     let error_code = match (access.topic(Operation::Describe, &name), image.topic_by_name(&name)) {
-        (_, None) if planted!(ExistenceBeforeAuthorization) => unknown(ErrorCode::UnknownTopicOrPartition),
         (Err(refused), _) => refused,
         (Ok(()), Some(topic)) => return describe(broker, context, topic),
         (Ok(()), None) if TopicName::new(&name).is_err() => ErrorCode::InvalidTopicException,

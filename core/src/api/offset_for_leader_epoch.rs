@@ -66,7 +66,7 @@ pub(super) fn start(
                 views::fetch_view(broker, &topic.topic, partition.partition, current).map_err(|refusal| refusal.error)
             });
             let started = started.and_then(|view| {
-                broker.replicas.confirm(&mut broker.waits, view.group, Waiter { request: context.id, part })?;
+                broker.replicas.confirm(view.group, Waiter { request: context.id, part })?;
                 Ok(view.group)
             });
             let error_code = match started {

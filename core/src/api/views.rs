@@ -182,18 +182,6 @@ fn is_intact(broker: &Broker, group: GroupId) -> bool {
         || broker.process.is_stopping())
 }
 
-/// The first unapplied batch, stamped with the offset it would get, and its end offset. For a planted bug.
-#[cfg(feature = "simulation")]
-pub(super) fn uncommitted_batch(broker: &Broker, view: View) -> Option<(bytes::Bytes, Offset)> {
-    let payload = broker.replicas.get(&view.group)?.group.uncommitted_payload()?;
-    let header = crate::command::CommandHeader::decode(&payload.context).ok()?;
-    let mut batch = crate::partition::PartitionCommand::is_batch(header.kind).then(|| payload.data.to_vec())?;
-    batch[..8].copy_from_slice(&view.high_watermark.0.to_be_bytes());
-    let batch = bytes::Bytes::from(batch);
-    let end = kauri_protocol::records::Batches::new(batch.clone()).next()?.ok()?.header().next_offset();
-    Some((batch, Offset(end)))
-}
-
 /// The partition that holds a key, if this node coordinates it.
 ///
 /// # Errors

@@ -75,9 +75,6 @@ impl Cluster {
         self.liveness.lately_down =
             self.liveness.went_down.iter().filter(|(_, since)| lately(since)).map(|(node, _)| *node).collect();
         let Some(replica) = host.replicas.get(&GroupId::METADATA) else { return };
-        if planted!(AbsenceForgotten) && !replica.is_serving() {
-            self.liveness.missed.clear();
-        }
         if is_alone || !replica.is_serving() {
             return;
         }

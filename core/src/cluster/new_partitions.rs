@@ -54,7 +54,7 @@ impl NewPartitions {
     }
 
     pub(super) fn is_shown(&self, group: GroupId) -> bool {
-        !self.hidden.contains_key(&group) || planted!(LeaderAnnouncedEarly)
+        !self.hidden.contains_key(&group)
     }
 
     /// How many partitions of a topic clients see; 0 hides the topic. Partitions that were added together appear

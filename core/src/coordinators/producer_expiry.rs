@@ -60,7 +60,6 @@ impl Coordinators {
             return;
         }
         let agreed = host.network.agreed_wall(now);
-        let agreed = if planted!(OwnClockExpires) { Some(now.wall) } else { agreed };
         let expiration = i64::try_from(host.config.producer_id_expiration.as_millis()).unwrap_or(i64::MAX);
         // Without a time that nodes agree on, no producer expires.
         let is_over = agreed.is_none_or(|wall| self.expire_in_some(host, now, Wall(wall.0.saturating_sub(expiration))));

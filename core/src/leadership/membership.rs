@@ -98,8 +98,7 @@ impl Target {
     /// The next step towards the target. `None` if the target is reached or the leader must wait.
     fn next(&self, group: GroupView<'_>) -> Option<Next> {
         let GroupView { membership, removed, .. } = group;
-        let is_outdated = self.number < membership.assignment
-            || planted!(CancelTakenForOutdated) && self.members().max() < membership.members().last().copied();
+        let is_outdated = self.number < membership.assignment;
         if membership.is_joint() || is_outdated {
             return None;
         }
@@ -133,12 +132,12 @@ impl Target {
         let mut extra: Vec<ReplicaId> =
             membership.voters.iter().copied().filter(|voter| *voter != own && !self.voters.contains(voter)).collect();
         extra.sort_by_key(|voter| (!is_lost(*voter), is_in_sync(*voter)));
-        let least = if planted!(VoterLeavesFirst) { 1 } else { self.voters.len().min(membership.voters.len()) };
+        let least = self.voters.len().min(membership.voters.len());
         // Surplus voters stay while learners are catching up.
         let is_filled = self.voters.iter().all(|voter| membership.voters.contains(voter) || promoted.contains(voter));
         let surplus = membership.voters.len() + promoted.len() - least;
-        let dropped = if is_filled || planted!(VoterLeavesFirst) { surplus } else { promoted.len() };
-        if !self.voters.contains(&own) && dropped > extra.len() && !planted!(LeaderNeverLeaves) {
+        let dropped = if is_filled { surplus } else { promoted.len() };
+        if !self.voters.contains(&own) && dropped > extra.len() {
             let can_lead =
                 |voter: &&ReplicaId| membership.voters.contains(voter) && is_in_sync(**voter) && is_heard(**voter);
             if let Some(successor) = self.voters.iter().find(can_lead) {

@@ -116,9 +116,6 @@ impl Network {
 
     /// The timestamp for new entries: the time that nodes agree on, or else the best estimate.
     pub(crate) fn wall(&self, now: Now) -> Wall {
-        if planted!(OwnClockStamps) {
-            return self.peers.agreed_wall(now).unwrap_or(now.wall);
-        }
         self.peers.agreed_wall(now).unwrap_or_else(|| self.peers.likely_wall(now))
     }
 

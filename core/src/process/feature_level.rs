@@ -27,12 +27,12 @@ impl Process {
         true
     }
 
-    pub(crate) fn entry_level(&self, config: &NodeConfig) -> FeatureLevel {
-        if planted!(NewFormatTooEarly) { config.newest_level } else { self.identity.level }
+    pub(crate) fn entry_level(&self) -> FeatureLevel {
+        self.identity.level
     }
 
     /// Whether the identity file has the current level. WAL and checkpoint writes wait until it does.
     pub(crate) fn is_level_durable(&self) -> bool {
-        self.keeper.has_level(self.identity.level) || planted!(LevelSavedLate)
+        self.keeper.has_level(self.identity.level)
     }
 }

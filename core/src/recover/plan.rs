@@ -277,14 +277,6 @@ fn decide_group(group: GroupId, copies: &[Copy<'_>], is_restore: bool) -> GroupP
         let candidates = membership.members().into_iter().filter_map(copy_of);
         let candidates = candidates.filter(|copy| copy.belongs && !copy.unfinished);
         let candidates = candidates.map(|copy| (copy, usable(copy, copies)));
-        let candidates = {
-            let mut candidates: Vec<_> = candidates.collect();
-            if planted!(RecoverTakesShorterCopy) {
-                candidates.sort_by_key(|(_, usable)| (usable.term, usable.end));
-                candidates.truncate(1);
-            }
-            candidates.into_iter()
-        };
         let best = candidates.max_by_key(|(copy, usable)| {
             let votes = membership.is_voter(copy.start.replica);
             let fewest_fills = std::cmp::Reverse(usable.fills.len());

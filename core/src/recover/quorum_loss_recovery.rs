@@ -345,7 +345,6 @@ impl QuorumLossRecovery {
         let end = order.end.0;
         let assignment = replica.group.membership().assignment;
         let membership = Membership { assignment, ..Membership::new([order.replica], []) };
-        let membership = if planted!(RecoveredKeepsMembers) { replica.group.membership().clone() } else { membership };
         let (term, removed) = (order.term, order.removed.clone());
         let history = replica.group.log().history(end).followed_by_snapshot(end.next(), term);
         self.switch(order.group, NewState { position: (end.next(), term), history, term, membership, removed });

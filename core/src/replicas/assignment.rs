@@ -24,8 +24,7 @@ impl ReplicaAssignment {
     }
 
     pub(crate) fn of_partition(partition: &Partition) -> Self {
-        let count = if planted!(PlacesFollowTarget) { partition.replicas.len() } else { usize::MAX };
-        Self(partition.all_replicas().take(count).map(|replica| (replica.id, replica.node)).collect())
+        Self(partition.all_replicas().map(|replica| (replica.id, replica.node)).collect())
     }
 
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {

@@ -112,7 +112,7 @@ impl Replicas {
         let refused = &mut self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches;
         let full = full.inspect(|_| refused.insert(records));
         let behind = "an earlier batch of this producer was refused because a disk was full";
-        full.or_else(|| (refused.holds_back(records) && !planted!(RefusalForgotten)).then_some(behind))
+        full.or_else(|| refused.holds_back(records).then_some(behind))
     }
 
     pub(crate) fn check_coordinator_room(&self, network: &Network, partition: GroupId) -> Result<(), ErrorCode> {

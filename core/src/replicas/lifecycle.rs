@@ -139,7 +139,7 @@ impl Replicas {
         let here = metadata::Replica { id: own, node: self.node, directory: process.identity().directory };
         // After `kauri recover` this may be the last copy, whatever the metadata says.
         let is_alone = !membership.is_joint() && membership.voters.iter().eq([&own]);
-        let is_kept = is_alone || replica.has_diverged || planted!(RemovalUnheard) && membership.contains(own);
+        let is_kept = is_alone || replica.has_diverged;
         partition.has_retired(here) && !is_kept
     }
 
@@ -182,9 +182,6 @@ pub(crate) fn segment_bytes(configs: &TopicConfigs, config: &NodeConfig) -> u64 
 /// The Raft state of a new replica. An initial member starts with the initial membership. A later one starts without a
 /// membership, and accepts messages from the initial members.
 pub(crate) fn first_start(creation: &GroupCreation, replica: ReplicaId) -> GroupStart {
-    if planted!(LaterReplicaStartsAsMember) {
-        return GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term);
-    }
     if creation.member(replica).is_some() {
         GroupStart::created(creation.group, replica, membership(creation)).from_term(creation.first_term)
     } else {

@@ -216,17 +216,7 @@ impl From<PoisonEntry> for ApplyFailure {
 }
 
 pub(crate) fn encode_image(machine: &Machine) -> Bytes {
-    let mut image = Vec::new();
-    match machine {
-        Machine::Partition(partition) if planted!(CheckpointWithoutProducers) => {
-            partition.state.without_producers().encode_image(&mut image);
-        }
-        Machine::Partition(partition) if planted!(LogStartForgotten) => {
-            partition.state.without_log_start().encode_image(&mut image);
-        }
-        _ => image = machine.image(),
-    }
-    image.into()
+    machine.image().into()
 }
 
 #[cfg(test)]

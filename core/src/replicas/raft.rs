@@ -102,7 +102,6 @@ impl Replicas {
             }
             self.backpressure.append_accepted(entry_bytes(entry));
         }
-        let taken = taken.map(|taken| if planted!(LargeAppendRefused) { known.unwrap_or(taken) } else { taken });
         if let Some(taken) = taken {
             debug!(self.logger, "an append was cut: there is no room"; "group" => envelope.group.0,
                 "memory" => is_crowded, "taken" => taken, "of" => message.entries.len());

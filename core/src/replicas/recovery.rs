@@ -163,10 +163,7 @@ impl Replicas {
         replica.machine.replace_state(state);
         self.image_moved |= id == GroupId::METADATA;
         if let Some(partition) = replica.machine.partition_mut() {
-            assert!(
-                partition.state.next_offset() == partition.log.applied_offset() || planted!(TransferLosesLastChunk),
-                "checked before the switch"
-            );
+            assert!(partition.state.next_offset() == partition.log.applied_offset(), "checked before the switch");
             partition.log.advance_log_start(partition.state.log_start());
         }
         self.schedule.mark(id);

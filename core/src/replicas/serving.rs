@@ -35,7 +35,7 @@ impl Replicas {
         id: GroupId,
     ) -> bool {
         let Some(replica) = self.replicas.get(&id) else { return false };
-        let has_applied = replica.group.applied_is_current_term() || planted!(ServesBeforeFirstEntry);
+        let has_applied = replica.group.applied_is_current_term();
         if !replica.group.is_leader()
             || replica.is_serving()
             || !has_applied
@@ -194,18 +194,9 @@ impl Replicas {
     }
 
     /// Confirms leadership with a read index request. The waiter then gets a high watermark at least that recent.
-    pub(crate) fn confirm(&mut self, waits: &mut Waits, group: GroupId, waiter: Waiter) -> Result<(), ErrorCode> {
-        let replica = self.replicas.get(&group).ok_or(ErrorCode::NotLeaderOrFollower)?;
-        if planted!(StaleLeaderAnswers)
-            && let Some(partition) = replica.partition()
-        {
-            let result = Ok(partition.state.next_offset());
-            waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result });
-            return Ok(());
-        }
-        if planted!(StaleCoordinatorAnswers) && replica.machine.coordinator().is_some() {
-            waits.notify(waiter.request, Event::Confirmed { part: waiter.part, result: Ok(Offset(0)) });
-            return Ok(());
+    pub(crate) fn confirm(&mut self, group: GroupId, waiter: Waiter) -> Result<(), ErrorCode> {
+        if !self.replicas.contains_key(&group) {
+            return Err(ErrorCode::NotLeaderOrFollower);
         }
         let token = self.read_index(group).map_err(|error| match error {
             ReadError::NotLeader { .. } => ErrorCode::NotLeaderOrFollower,

@@ -87,7 +87,6 @@ impl Replicas {
         let trim = WalRecord::Trim { group, replica, before, position };
         // Skip the commit index of a suspended replica: the incoming snapshot has its own, and its log may end earlier.
         let commit = if known.suspended { None } else { known.group.commit_record() };
-        let commit = commit.filter(|_| !planted!(TrimWithoutCommit));
         Some((replica, self.wal.append(commit.into_iter().chain([trim]))))
     }
 
@@ -111,7 +110,6 @@ impl Replicas {
             transferred.captured = Some(checkpoint);
         }
         let log = replica.machine.log_image();
-        let log = log.filter(|_| !planted!(CheckpointWithoutNextOffset));
         let quarantine = replica.hold.as_ref().map(Hold::quarantine);
         let parts = SectionParts {
             level: replica.machine.level(),
@@ -120,11 +118,7 @@ impl Replicas {
             log,
             quarantine,
         };
-        let mut section = replica.group.section(self.wal.last_sealed(), parts);
-        if planted!(CheckpointWithoutMembership) {
-            section.membership = crate::replication::group::Membership::default().encode().into();
-        }
-        section
+        replica.group.section(self.wal.last_sealed(), parts)
     }
 
     pub(crate) fn append_checkpoint(&mut self, done: &CheckpointDone) -> WriteNumber {

@@ -315,10 +315,9 @@ impl FollowerFetch {
     ) -> Option<(View, Route)> {
         let Position { group, epoch, offset, user } = position;
         let replica = replicas.get(&group)?;
-        let any_node = || network.others().find(|_| planted!(RemovedReplicaServes));
         let (partition, leader) =
-            (replica.partition()?, self.current_leader(config, network, cluster, group, replica).or_else(any_node)?);
-        let mut view = View::of(group, partition, LeaderEpoch::from_term(replica.group.term()));
+            (replica.partition()?, self.current_leader(config, network, cluster, group, replica)?);
+        let view = View::of(group, partition, LeaderEpoch::from_term(replica.group.term()));
         let knows_leader = epoch == LeaderEpoch::UNKNOWN || epoch == view.leader_epoch;
         if !knows_leader || lacks_compaction(partition, offset) {
             return None;
@@ -331,9 +330,6 @@ impl FollowerFetch {
             return None;
         }
         self.report(now, group, (leader, view.leader_epoch), Report::Serving);
-        if planted!(StableOffsetIsWatermark) {
-            view.last_stable_offset = view.high_watermark;
-        }
         Some((view, if is_behind { Route::Behind } else { Route::Follower }))
     }
 

@@ -100,7 +100,7 @@ struct Stored {
 
 impl Session {
     pub(crate) fn is_over(&self, now: Now) -> bool {
-        self.until.is_some_and(|until| until <= now.monotonic) && !planted!(SessionNeverEnds)
+        self.until.is_some_and(|until| until <= now.monotonic)
     }
 
     pub(super) fn without_sasl(user: &str) -> Self {
@@ -110,7 +110,7 @@ impl Session {
     /// Whether the session's credential was removed, even if the user has a new one by now.
     pub(crate) fn is_revoked(&self, state: &SecurityState) -> bool {
         let is_gone = |(hash, since)| state.credential(&self.user, hash).is_none_or(|known| known.since != since);
-        self.credential.is_some_and(is_gone) && !planted!(SessionOutlivesUser)
+        self.credential.is_some_and(is_gone)
     }
 }
 

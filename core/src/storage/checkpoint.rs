@@ -185,7 +185,6 @@ impl Checkpoints {
     /// Files with entries that the checkpoint in progress refers to.
     fn needs_under_way(&self) -> impl Iterator<Item = &EntryFile> {
         let capture = match &self.stage {
-            _ if planted!(CheckpointLosesOlderOne) => None,
             Stage::Capturing(capture) | Stage::Writing(capture) | Stage::Recording { capture, .. } => Some(capture),
             Stage::Idle | Stage::Flushing { .. } => None,
         };
@@ -532,9 +531,6 @@ impl Storage {
         let unwanted =
             if is_full { host.replicas.wal().current_file() } else { self.oldest_wal_file_for_members(host) };
         let mut wal = unwanted.min(kept[first].from.file).max(host.replicas.wal().oldest_file());
-        if planted!(WalReleasedUnderTail) {
-            wal = host.replicas.wal().current_file();
-        }
         let mut checkpoint = kept[first].number;
         let is_due = now.monotonic >= self.checkpoints.release_at;
         let nothing_goes = first == 0 && wal <= host.replicas.wal().oldest_file() && self.checkpoints.held.is_empty();
@@ -610,9 +606,6 @@ impl Storage {
                 pinned.extend(missing.filter(is_released));
             }
         }
-        if planted!(WalReleasedUnderTail) {
-            pinned.clear();
-        }
         pinned
     }
 
@@ -644,7 +637,7 @@ impl Storage {
         let numbers = kept.iter().map(|kept| kept.number).chain([*next]);
         assert!(numbers.is_sorted_by(|older, newer| older < newer), "checkpoints are out of order");
         let has_wal = kept.last().is_none_or(|newest| replicas.wal().oldest_file() <= newest.from.file);
-        assert!(has_wal || planted!(WalReleasedUnderTail), "the WAL after the newest checkpoint is released");
+        assert!(has_wal, "the WAL after the newest checkpoint is released");
         assert!(!self.segments_full || replicas.has_full_disk(), "leaders do not know that the disk is full");
     }
 }

@@ -359,8 +359,5 @@ fn next_compaction(configs: &TopicConfigs, partition: &Partition, now: Wall) -> 
     };
     let until = partition.log.compaction_due(dirt)?;
     let next = partition.state.compactions().next(until, Wall(ago(configs.delete_retention_ms())));
-    if planted!(TombstonesForgottenEarly) {
-        return Some(Compaction { tombstones: partition.state.compactions().newest().until, ..next });
-    }
     (until > partition.state.compactions().newest().until).then_some(next)
 }

@@ -60,7 +60,6 @@ impl Storage {
         }
         self.retention.at = now.monotonic + host.config.retention_check;
         let agreed = host.network.agreed_wall(now);
-        let agreed = if planted!(OwnClockDeletes) { Some(now.wall) } else { agreed };
         let mut due = Vec::new();
         for (id, replica) in host.replicas.iter() {
             let Machine::Partition(partition) = &replica.machine else { continue };

@@ -421,7 +421,6 @@ impl Storage {
         let might_differ =
             |member: &&ReplicaId| !fetching.lacking.contains(member) && replica.node_of(**member).is_some();
         let is_only_copy = fetching.sent == 1 && fetching.tried.iter().filter(might_differ).count() == 1;
-        let is_only_copy = is_only_copy && !planted!(OnlyCopyRefused);
         if is_only_copy && let Some(copy) = fetching.want.witnesses.last().cloned() {
             let partition = host.replicas.partition_mut(group);
             let partition = partition.expect("only segments are repaired");
@@ -650,7 +649,6 @@ impl Storage {
         // This read may have discovered local damage, even if unverified bytes were requested.
         let partition = host.replicas.get(&request.group).and_then(|replica| replica.partition());
         let is_damaged = partition.is_some_and(|partition| partition.log.is_damaged());
-        let is_damaged = is_damaged && !planted!(HelperHidesDamage);
         if is_damaged {
             self.damage_met(request.group);
         }

@@ -7,12 +7,9 @@ use std::{
 };
 
 use kauri_sim::{
-    fault::mutant,
     plan::{Plan, Swarm, UnknownKind},
     time::Instant,
 };
-
-use super::Failed;
 
 /// More threads than this would only compete for cores, and might fail to start.
 const JOBS_MAX: usize = 1_024;
@@ -59,25 +56,6 @@ impl Media {
     }
 }
 
-#[derive(clap::Args)]
-pub(super) struct Mutant {
-    /// Plant this bug into every node
-    #[arg(long = "mutant")]
-    pub(super) name: Option<String>,
-}
-
-impl Mutant {
-    /// Plants a bug, if one is named.
-    pub(super) fn plant(&self) -> Result<(), Failed> {
-        self.name.as_deref().map_or(Ok(()), mutant::plant).map_err(|error| Failed::Usage(error.to_string()))
-    }
-
-    /// The option for a replay command, with a leading space. Empty if it was not given.
-    pub(super) fn words(&self) -> String {
-        self.name.as_ref().map(|name| format!(" --mutant {name}")).unwrap_or_default()
-    }
-}
-
 /// Parses a time in seconds, with optional decimals, as traces print it.
 pub(super) fn instant(text: &str) -> Result<Instant, &'static str> {
     let seconds = text.parse::<f64>().ok().filter(|seconds| (0.0..1e9).contains(seconds));
@@ -96,6 +74,11 @@ pub(crate) fn seeds(text: &str) -> Result<Range<u64>, &'static str> {
         None => text.parse::<u64>().ok().map(|seed| seed..seed.saturating_add(1)),
     };
     range().filter(|range| !range.is_empty()).ok_or("expected one seed, or A..B with A below B")
+}
+
+/// Like [`seeds`], for commands that keep a result for each seed.
+pub(super) fn few_seeds(text: &str) -> Result<Range<u64>, &'static str> {
+    Some(seeds(text)?).filter(|range| range.end - range.start <= 100_000).ok_or("expected at most 100,000 seeds")
 }
 
 #[cfg(test)]

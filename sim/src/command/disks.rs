@@ -13,11 +13,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-use super::{
-    Failed,
-    arguments::{self, Mutant},
-    source::Source,
-};
+use super::{Failed, arguments, source::Source};
 
 /// Writes what a power failure would leave on the nodes' disks
 ///
@@ -28,8 +24,6 @@ use super::{
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    #[command(flatten)]
-    mutant: Mutant,
     /// A new or empty directory
     #[arg(long, value_name = "DIRECTORY")]
     out: String,
@@ -38,8 +32,7 @@ pub(super) struct Options {
     at: Option<Instant>,
 }
 
-pub(super) fn run(Options { source, mutant, out, at }: Options) -> Result<(), Failed> {
-    mutant.plant()?;
+pub(super) fn run(Options { source, out, at }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     if fs::read_dir(&out).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failed::Usage(format!("{out} is not empty: name another directory")));

@@ -7,11 +7,7 @@ use kauri_sim::{
     time::Instant,
 };
 
-use super::{
-    Failed,
-    arguments::{self, Mutant},
-    source::Source,
-};
+use super::{Failed, arguments, source::Source};
 
 /// Writes a run as a page for a browser, with lanes for nodes, faults, leaders and messages
 #[derive(clap::Args)]
@@ -19,8 +15,6 @@ use super::{
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    #[command(flatten)]
-    mutant: Mutant,
     /// The page [default: seed-SEED.html]
     #[arg(long, value_name = "FILE")]
     out: Option<String>,
@@ -35,8 +29,7 @@ pub(super) struct Options {
     group: Option<u64>,
 }
 
-pub(super) fn run(Options { source, mutant, out, from, to, group }: Options) -> Result<(), Failed> {
-    mutant.plant()?;
+pub(super) fn run(Options { source, out, from, to, group }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let (outcome, events) = cluster::record(&plan, page::KINDS);
     let usual = Window::of(&outcome);

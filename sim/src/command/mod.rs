@@ -7,6 +7,8 @@ mod bench;
 mod disks;
 mod html;
 mod mutants;
+mod mutate;
+mod mutation;
 mod new;
 mod plan;
 mod print;
@@ -40,6 +42,7 @@ Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wr
 enum Cli {
     Run(run::Options),
     Mutants(mutants::Options),
+    Mutate(mutate::Options),
     Bench(bench::Options),
     Real(real::Options),
     Plan(plan::Options),
@@ -66,8 +69,13 @@ enum Failed {
 
 pub(crate) fn run() -> ExitCode {
     let result = match Cli::parse() {
+        _ if std::env::var_os(mutation::VARIABLE).is_some() && !mutation::is_a_copy() => Err(Failed::Usage(format!(
+            "{} is set, but this build has no mutants: `kauri-sim mutants` makes one that has",
+            mutation::VARIABLE
+        ))),
         Cli::Run(options) => run::run(options),
         Cli::Mutants(options) => mutants::run(options),
+        Cli::Mutate(options) => mutate::run(options),
         Cli::Bench(options) => bench::run(options),
         Cli::Real(options) => real::run(options),
         Cli::Plan(options) => plan::run(options),

@@ -10,12 +10,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-use super::{
-    Failed,
-    arguments::{Media, Mutant},
-    print::say,
-    source,
-};
+use super::{Failed, arguments::Media, print::say, source};
 
 /// The kinds of events that `--trace` prints. `kauri-sim trace` supports all kinds.
 const TRACED: &[Kind] = &[Kind::Process, Kind::Fault, Kind::Client];
@@ -44,8 +39,6 @@ pub(super) struct Scenario {
 
 #[derive(clap::Args)]
 struct Options {
-    #[command(flatten)]
-    mutant: Mutant,
     /// Print what happens
     #[arg(long)]
     trace: bool,
@@ -66,7 +59,6 @@ pub(super) fn scenario(Scenario { file, options }: Scenario) -> Result<(), Faile
 }
 
 fn replay(plan: &Plan, words: &str, options: &Options) -> Result<(), Failed> {
-    options.mutant.plant()?;
     let trace = if options.trace { Trace::to(TRACED, |at, event| say!("{at} {event}")) } else { Trace::default() };
     let logger = if options.log { trace::printing_logger() } else { Logger::root(slog::Discard, o!()) };
     let outcome = cluster::run(plan, logger, trace);
@@ -81,8 +73,7 @@ fn replay(plan: &Plan, words: &str, options: &Options) -> Result<(), Failed> {
         }
         say!("hash {:016x}", outcome.digest);
         if let Some(failure) = &outcome.failure {
-            let mutant = options.mutant.words();
-            say!("seed {}: {failure}\nreplay: kauri-sim {words}{mutant}", outcome.seed);
+            say!("seed {}: {failure}\nreplay: kauri-sim {words}", outcome.seed);
         }
     }
     if outcome.failure.is_some() { Err(Failed::Verdict) } else { Ok(()) }

@@ -26,7 +26,7 @@ use kauri_sim::{
 
 use super::{
     Failed,
-    arguments::{self, Jobs, Media, Mutant},
+    arguments::{self, Jobs, Media},
     now,
     print::say,
 };
@@ -78,15 +78,12 @@ pub(super) struct Options {
     jobs: Jobs,
     #[command(flatten)]
     media: Media,
-    #[command(flatten)]
-    mutant: Mutant,
     /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
 }
 
 pub(super) fn run(options: Options) -> Result<(), Failed> {
-    options.mutant.plant()?;
     if let Some(program) = &options.against {
         check_other_build(program, &options)?;
     }
@@ -164,14 +161,11 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
 /// Checks up front that `program` is a build of `kauri-sim` that can run these seeds.
 fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     let refused = |why: String| Failed::Usage(format!("--against {}: {why}", program.display()));
-    let spawn = |command: &mut Command| {
-        let quiet = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
-        quiet.spawn().map_err(|error| refused(format!("it cannot be run: {error}")))
-    };
     let seed = options.seeds.start;
     let mut command = Command::new(program);
     command.args(["plan", &seed.to_string()]).args(options.media.words().split_whitespace());
-    let mut child = spawn(&mut command)?;
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    let mut child = command.spawn().map_err(|error| refused(format!("it cannot be run: {error}")))?;
     let expected = format!("seed {seed}\n");
     let mut said = Vec::new();
     // Limit the read: an unrelated program might print forever.
@@ -182,27 +176,20 @@ fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     if read.is_err() || said != expected.as_bytes() {
         return Err(refused(format!("it is no kauri-sim, or knows less: it does not print the plan of seed {seed}")));
     }
-    let Some(mutant) = &options.mutant.name else { return Ok(()) };
-    // With a budget of 0, the command only validates the bug's name.
-    let mut command = Command::new(program);
-    let mut child = spawn(command.args(["mutants", "--seeds", "0..1", "--budget", "0", "--only", mutant]))?;
-    match child.wait() {
-        Ok(status) if status.code() != Some(2) => Ok(()),
-        Ok(_) | Err(_) => Err(refused(format!("it cannot plant {mutant}"))),
-    }
+    Ok(())
 }
 
 /// The command that reproduces a seed's failure.
 fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
-    let (mutant, media) = (options.mutant.words(), options.media.words());
+    let media = options.media.words();
     if failure.checker != DETERMINISM {
-        return format!("kauri-sim replay {seed}{mutant}{media}");
+        return format!("kauri-sim replay {seed}{media}");
     }
     // A single run cannot show nondeterminism, so repeat the comparison.
     let twice = if options.twice || seed.is_multiple_of(REPEATED) { " --twice" } else { "" };
     let against = options.against.as_ref().map(|program| format!(" --against {}", program.display()));
     let against = against.unwrap_or_default();
-    format!("kauri-sim run --seeds {seed}..{}{twice}{against}{mutant}{media}", seed + 1)
+    format!("kauri-sim run --seeds {seed}..{}{twice}{against}{media}", seed + 1)
 }
 
 fn run_seed(seed: u64, options: &Options) -> Verdict {
@@ -233,7 +220,7 @@ fn run_seed(seed: u64, options: &Options) -> Verdict {
 }
 
 /// Runs a plan again, which must end with the same hash.
-pub(super) fn repeat(plan: &Plan, outcome: &Outcome) -> Result<(), Failure> {
+fn repeat(plan: &Plan, outcome: &Outcome) -> Result<(), Failure> {
     let again = cluster::run_quietly(plan);
     if again.digest == outcome.digest {
         return Ok(());
@@ -256,7 +243,7 @@ fn run_in_another_process(outcome: &Outcome, options: &Options) -> Result<(), St
 fn run_in(program: &Path, outcome: &Outcome, options: &Options) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(["replay", &outcome.seed.to_string(), "--json"]);
-    command.args(options.mutant.words().split_whitespace()).args(options.media.words().split_whitespace());
+    command.args(options.media.words().split_whitespace());
     let output = command.output().map_err(|error| format!("{} did not run: {error}", program.display()))?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let expected = format!("\"hash\":\"{:016x}\"", outcome.digest);

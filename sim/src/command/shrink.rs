@@ -10,13 +10,7 @@ use kauri_sim::{
     },
 };
 
-use super::{
-    Failed,
-    arguments::{Jobs, Mutant},
-    now,
-    print::say,
-    source::Source,
-};
+use super::{Failed, arguments::Jobs, now, print::say, source::Source};
 
 /// Looks for the smallest plan that fails the same check
 #[derive(clap::Args)]
@@ -24,8 +18,6 @@ use super::{
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    #[command(flatten)]
-    mutant: Mutant,
     /// Write the plan here instead of printing it
     #[arg(long, value_name = "FILE")]
     out: Option<String>,
@@ -36,8 +28,7 @@ pub(super) struct Options {
     jobs: Jobs,
 }
 
-pub(super) fn run(Options { source, mutant, out, seconds, jobs }: Options) -> Result<(), Failed> {
-    mutant.plant()?;
+pub(super) fn run(Options { source, out, seconds, jobs }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let run = |plan: &Plan| cluster::run_quietly(plan).failure;
     let Some(failure) = run(&plan) else {
@@ -59,8 +50,7 @@ pub(super) fn run(Options { source, mutant, out, seconds, jobs }: Options) -> Re
                 say!("{plan}");
                 return Err(Failed::Usage(format!("{file} cannot be written: {error}")));
             }
-            let mutant = mutant.words();
-            eprintln!("run it with: kauri-sim scenario {file}{mutant}");
+            eprintln!("run it with: kauri-sim scenario {file}");
         }
     }
     Ok(())

@@ -8,12 +8,7 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-use super::{
-    Failed,
-    arguments::{self, Mutant},
-    print::say,
-    source::Source,
-};
+use super::{Failed, arguments, print::say, source::Source};
 
 /// Prints one line for each event of a run
 #[derive(clap::Args)]
@@ -21,8 +16,6 @@ use super::{
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    #[command(flatten)]
-    mutant: Mutant,
     /// The kinds of events; those of kind client are the history that the checks judge
     #[arg(long, value_delimiter = ',', default_value = "process,fault,replica")]
     #[arg(value_parser = [&Kind::ALL.map(Kind::name)[..], &["all"]].concat())]
@@ -44,8 +37,7 @@ pub(super) struct Options {
     json: bool,
 }
 
-pub(super) fn run(Options { source, mutant, kind, node, group, from, to, json }: Options) -> Result<(), Failed> {
-    mutant.plant()?;
+pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let is_named = |known: &Kind| kind.iter().any(|name| name == "all" || name == known.name());
     let kinds: Vec<Kind> = Kind::ALL.into_iter().filter(is_named).collect();

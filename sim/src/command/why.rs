@@ -9,7 +9,7 @@ use kauri_sim::{
     workload,
 };
 
-use super::{Failed, arguments::Mutant, print::say, source::Source};
+use super::{Failed, print::say, source::Source};
 
 /// Shows who sent a record, which disks hold it since when, who committed it and who read it
 #[derive(clap::Args)]
@@ -17,15 +17,12 @@ use super::{Failed, arguments::Mutant, print::say, source::Source};
 pub(super) struct Options {
     #[command(flatten)]
     source: Source,
-    #[command(flatten)]
-    mutant: Mutant,
     /// The record; or, as in traces, partition number and offset (2/5), or its value (p0-17)
     #[arg(long, value_name = "TOPIC/PARTITION/OFFSET")]
     record: String,
 }
 
-pub(super) fn run(Options { source, mutant, record }: Options) -> Result<(), Failed> {
-    mutant.plant()?;
+pub(super) fn run(Options { source, record }: Options) -> Result<(), Failed> {
     let plan = source.plan()?;
     let refused = || {
         Failed::Usage(format!(

@@ -7,5 +7,4 @@ pub(crate) mod disaster;
 pub(crate) mod disk;
 pub mod effect;
 pub(crate) mod inject;
-pub mod mutant;
 pub(crate) mod restore;

@@ -103,12 +103,12 @@ pub(super) fn planted(extent: Extent) {
 
 fn count_losses(bug: Option<&str>, cuts: usize, enough: impl Fn(&LossCounts) -> bool) -> LossCounts {
     let binary = std::env::var_os("KAURI_MUTANTS").map(PathBuf::from);
-    let binary = binary.expect("KAURI_MUTANTS names a kauri built with --features mutants");
+    let binary = binary.expect("KAURI_MUTANTS names a kauri built with the planted bugs, as `need planted` does");
     let setup = Setup {
         configuration: CONFIGURATION.to_owned(),
         has_power_disks: true,
         binary: Some(binary),
-        environment: bug.iter().map(|bug| ("PLANTED_BUG".to_owned(), (*bug).to_owned())).collect(),
+        environment: bug.iter().map(|bug| ("KAURI_MUTANT".to_owned(), (*bug).to_owned())).collect(),
         ..Setup::default()
     };
     let mut all = LossCounts::default();

@@ -21,7 +21,7 @@ const LAYERS: &[&[&str]] = &[
     &["command"],
     &["codec"],
     &["log"],
-    &["config", "io", "limits", "marks", "metrics", "mutants", "resources", "rng", "security", "shares", "time", "ids"],
+    &["config", "io", "limits", "marks", "metrics", "resources", "rng", "security", "shares", "time", "ids"],
 ];
 
 /// `path: uses module`, for each use of a module of a higher layer.

@@ -202,15 +202,3 @@ fn generated_pages_are_up_to_date() {
         assert_eq!(page, Some(&*make()), "cargo run -p kauri-tests -- docs writes {path} anew");
     }
 }
-
-#[test]
-fn planted_bugs_are_documented() {
-    let files = repository();
-    let text = |path: &str| &files.iter().find(|file| file.is_below(path)).expect("it is in the repository").text;
-    let table = text("docs/simulator/planted-bugs.md");
-    let name = |line: &str| Some(line.trim().strip_suffix("\",")?.split_once(" = \"")?.1.to_owned());
-    let names: Vec<String> = text("core/base/src/mutants.rs").lines().filter_map(name).collect();
-    assert!(names.len() > 30, "their list was found");
-    let missing: Vec<String> = names.into_iter().filter(|name| !table.contains(&format!("`{name}`"))).collect();
-    assert_none("docs/simulator/planted-bugs.md lacks planted bugs", &missing);
-}

@@ -24,19 +24,18 @@ use kauri_base::{
     limits::WAL_READ_BYTES,
 };
 
-use self::{
-    decision::{Checksum, Decision, Header, Proof, decide},
-    reader::{Next, Reader, WriteRange},
-    repair::Tail,
-    survey::{Findings, Survey},
-};
 pub use self::{
     opening::{Opening, Recovered},
     replay::{Replay, ReplayPlan},
 };
+use self::{
+    reader::{Next, Reader, WriteRange},
+    repair::Tail,
+    survey::{Findings, Survey},
+};
 use super::{
     record::{PayloadState, RecoveredRecord, WalRecord},
-    wal::{WalConfig, WalKey, format::Header as LogHeader},
+    wal::{WalConfig, WalKey},
 };
 
 /// The result of polling a [`Recovery`], an [`Opening`] or a [`Replay`].
@@ -63,10 +62,6 @@ struct Rules {
     key: WalKey,
     must_exist: bool,
     base: Option<Base>,
-    /// [`decide`], except in the test that plants a wrong table.
-    decide: fn(Proof, Header, Checksum, Checksum) -> Decision,
-    /// [`LogHeader::belongs`], unless a bug is planted.
-    belongs: fn(&LogHeader, FileSequence, u64) -> bool,
 }
 
 /// The read-only half of recovery. It can be dropped at any time and restarted from another base.
@@ -135,26 +130,8 @@ impl Recovery {
     /// If `must_exist` is set, this data directory is known to have had a WAL, so a missing WAL is damage. Without a
     /// `base`, the log is read from its beginning.
     pub fn new(config: WalConfig, must_exist: bool, base: Option<Base>) -> Self {
-        let rules = Rules { key: config.key, must_exist, base, decide, belongs: LogHeader::belongs };
-        let rules = if planted!(StaleRecordAccepted) { Rules { belongs: at_its_offset, ..rules } } else { rules };
-        let rules = if planted!(DamageTakenForTorn) { Rules { decide: damage_is_torn, ..rules } } else { rules };
+        let rules = Rules { key: config.key, must_exist, base };
         Self { config, rules, files: BTreeMap::new(), phase: Phase::List { operation: None } }
-    }
-
-    /// Plants a bug: stale writes in a recycled file are accepted.
-    #[cfg(test)]
-    pub(crate) fn with_stale_records(config: WalConfig, base: Option<Base>) -> Self {
-        let mut recovery = Self::new(config, true, base);
-        recovery.rules.belongs = at_its_offset;
-        recovery
-    }
-
-    /// Plants a bug: damage ends the log as if the write had been torn.
-    #[cfg(test)]
-    pub(crate) fn with_damage_taken_for_torn(config: WalConfig) -> Self {
-        let mut recovery = Self::new(config, true, None);
-        recovery.rules.decide = damage_is_torn;
-        recovery
     }
 
     /// Issues the next operations and appends about [`WAL_READ_BYTES`] of records, in order. Records share their read
@@ -352,20 +329,6 @@ impl Reading {
         let mut unreadable = std::mem::take(&mut self.findings.unreadable);
         unreadable.extend(self.reader.unreadable());
         End { stretches, tail, number, kept_back, last, never_opened, free, held, unreadable }
-    }
-}
-
-/// A planted bug: ignores the file sequence, and so accepts stale headers.
-fn at_its_offset(header: &LogHeader, _file: FileSequence, offset: u64) -> bool {
-    header.offset == offset
-}
-
-/// A planted bug: treats all damage as a torn write.
-fn damage_is_torn(proof: Proof, header: Header, directory: Checksum, payload: Checksum) -> Decision {
-    match decide(proof, header, directory, payload) {
-        Decision::Damage(decision::Part::Header) => Decision::Seal,
-        Decision::Damage(decision::Part::Directory | decision::Part::Payload) => Decision::DiscardTorn,
-        decision => decision,
     }
 }
 

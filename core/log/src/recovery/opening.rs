@@ -174,7 +174,6 @@ impl Opening {
         };
         let start = WalStart {
             file: creation.file(),
-            offset: 0,
             file_bytes: creation.size(),
             number: end.number,
             previous: end.tail.previous,
@@ -183,7 +182,6 @@ impl Opening {
             older: files.needed,
             pool: files.pool,
         };
-        let start = if planted!(ContinueCutFile) { continue_cut_file(start) } else { start };
         self.phase = Phase::Open { wal: Wal::new(self.config, start), end, events: Vec::new() };
     }
 
@@ -251,12 +249,4 @@ impl Opening {
         let Phase::Opened { wal, last, replay, .. } = self.phase else { panic!("the log is not open") };
         Recovered { wal, last, replay }
     }
-}
-
-/// A planted bug: appends to the previous run's file.
-fn continue_cut_file(mut start: WalStart) -> WalStart {
-    if let Some(file_bytes) = start.older.remove(&start.previous.file) {
-        (start.file, start.offset, start.file_bytes) = (start.previous.file, start.previous.end, file_bytes);
-    }
-    start
 }

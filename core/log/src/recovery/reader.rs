@@ -16,7 +16,7 @@ use kauri_protocol::crc;
 
 use super::{
     damaged,
-    decision::{Checksum, Decision, Header as HeaderState, Proof},
+    decision::{Checksum, Decision, Header as HeaderState, Proof, decide},
     not_readable_by_this_build,
     repair::{Tail, rebuild},
     window::Window,
@@ -176,7 +176,7 @@ impl Reader {
         let Some(bytes) = self.window.bytes(file, start, HEADER_BYTES) else { return Ok(Flow::Wait) };
         let number = self.tail.as_ref().map_or("which comes first".to_owned(), |tail| (tail.number.0 + 1).to_string());
         let (header, crc) = match Header::decode(&bytes, self.rules.key) {
-            Ok((header, crc)) if (self.rules.belongs)(&header, file, start) => (Header { file, ..header }, crc),
+            Ok((header, crc)) if header.belongs(file, start) => (header, crc),
             Err(HeaderError::Version(version)) => {
                 return Err(not_readable_by_this_build(file, start, &format!("format version {version}")));
             }
@@ -235,7 +235,7 @@ impl Reader {
             };
             let Some(bytes) = self.window.bytes(file, at, HEADER_BYTES) else { return Ok(Flow::Wait) };
             match Header::decode(&bytes, self.rules.key) {
-                Ok((next, _)) if (self.rules.belongs)(&next, file, at) => {
+                Ok((next, _)) if next.belongs(file, at) => {
                     self.step = Step::Rebuild { next, damage: damage.clone() };
                     return Ok(Flow::Continue);
                 }
@@ -291,7 +291,7 @@ impl Reader {
         let Some((file, offset)) = place else { return self.reject_directory(stretch, &header) };
         let Some(bytes) = self.window.bytes(file, offset, HEADER_BYTES) else { return Ok(Flow::Wait) };
         let next = Header::decode(&bytes, self.rules.key).ok().map(|(next, _)| next).filter(|next| {
-            (self.rules.belongs)(next, file, offset)
+            next.belongs(file, offset)
                 && next.previous == header.as_previous(crc)
                 && next.previous_directory == header.directory
         });
@@ -369,7 +369,7 @@ impl Reader {
         }
     }
 
-    /// Reports damage, since all writes read here were synced. Only a planted bug ends the log instead.
+    /// Reports damage, since all writes read here were synced.
     fn reject(
         &mut self,
         header: HeaderState,
@@ -378,7 +378,7 @@ impl Reader {
         offset: u64,
         what: String,
     ) -> Result<Flow, Exit> {
-        match (self.rules.decide)(Proof::Proven, header, directory, Checksum::Fails) {
+        match decide(Proof::Proven, header, directory, Checksum::Fails) {
             Decision::Damage(_) => Err(damaged(stretch.file, offset, what)),
             Decision::Seal | Decision::DiscardTorn => {
                 self.stretches.clear();

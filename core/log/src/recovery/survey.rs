@@ -19,7 +19,7 @@ use kauri_protocol::crc;
 
 use super::{
     Rules, damaged,
-    decision::{Checksum, Decision, Header as HeaderState, Part, Proof},
+    decision::{Checksum, Decision, Header as HeaderState, Part, Proof, decide},
     not_readable_by_this_build,
     reader::{WriteRange, unusable},
     window::Window,
@@ -281,7 +281,7 @@ impl Survey {
             }
         }
         let proof = if behind.is_some() { Proof::Proven } else { Proof::Last };
-        match (self.rules.decide)(proof, HeaderState::Absent, Checksum::Fails, Checksum::Fails) {
+        match decide(proof, HeaderState::Absent, Checksum::Fails, Checksum::Fails) {
             Decision::Damage(_) => {
                 let behind = behind.expect("only what is proven can be damaged");
                 let what = format!("there is no readable header here, but the log goes on to byte {behind} at least");
@@ -324,7 +324,7 @@ impl Survey {
         // Where the log ends without the last write: in the previous file if that write is the first of its file.
         let end_before =
             if walked.has_before { (last.file, last.offset) } else { (last.previous.file, last.previous.end) };
-        let decision = (self.rules.decide)(proof, HeaderState::Valid, directory, payload);
+        let decision = decide(proof, HeaderState::Valid, directory, payload);
         self.newest = Some((last.file, walked));
         self.step = match decision {
             Decision::Keep => Step::Chain { next: (last.file, last.end()) },
@@ -487,7 +487,7 @@ impl Survey {
             return Ok(Found::Unreadable);
         }
         match Header::decode(&bytes, self.rules.key) {
-            Ok((header, crc)) if (self.rules.belongs)(&header, file, offset) => {
+            Ok((header, crc)) if header.belongs(file, offset) => {
                 let size = self.files[&file];
                 if size < header.file_bytes {
                     let what =

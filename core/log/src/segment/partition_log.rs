@@ -804,7 +804,7 @@ impl PartitionLog {
 
     /// Whether this log has all records from `log_start` on.
     pub fn reaches_back_to(&self, log_start: Offset) -> bool {
-        self.segments.begin().offset <= log_start.max(self.compacted.until()) || planted!(CompactedNotCopied)
+        self.segments.begin().offset <= log_start.max(self.compacted.until())
     }
 
     /// Records that a complete replica has no records below this offset.

@@ -175,24 +175,6 @@ fn a_bad_sector_loses_only_payloads_or_fails_startup() {
 }
 
 #[test]
-fn mistaking_damage_for_a_torn_write_is_caught() {
-    let machine = settled(1);
-    let mut silent = 0;
-    let is_sample = stride(2) > 1;
-    for_some_bits(&machine, 1, |file, byte, bit| {
-        // Few flips expose the bug, so the sample is the first header of each file.
-        if is_sample && byte >= HEADER_BYTES {
-            return;
-        }
-        let recovery = Recovery::with_damage_taken_for_torn(CONFIG);
-        if matches!(flip(&machine, file, byte, bit, recovery), Outcome::Silent) {
-            silent += 1;
-        }
-    });
-    assert!(silent > 10, "only {silent} flips cost records silently");
-}
-
-#[test]
 fn truncation_is_damage_unless_the_bytes_were_unused() {
     let machine = settled(2);
     let (mut reported, mut harmless) = (0, 0);

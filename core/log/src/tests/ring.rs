@@ -346,23 +346,16 @@ fn a_recycled_wal_starts_and_runs_on_a_full_disk() {
 }
 
 #[test]
-fn only_a_planted_bug_accepts_stale_writes() {
-    let mut caught = 0;
+fn stale_writes_in_recycled_files_are_not_replayed() {
     for seed in 0..20 {
         let (mut machine, mut process) = ring(100 + seed);
         machine.operations_left = Some(3 * seed);
         ended(machine.work_with_checkpoints(&mut process, 1000));
         machine.operations_left = None;
         let base = machine.kept.last().copied();
-        let mut intact = machine.clone();
-        let (_, records) = intact.start_from(base).unwrap();
-        intact.check_from(base, &records);
-        caught += match machine.clone().start_with(Recovery::with_stale_records(CONFIG, base)) {
-            Ok((_, with_stale)) => i32::from(with_stale != records),
-            Err(_) => 1,
-        };
+        let (_, records) = machine.start_from(base).unwrap();
+        machine.check_from(base, &records);
     }
-    assert!(caught >= 15, "{caught} of 20 rings are read wrongly with it");
 }
 
 #[test]

@@ -190,7 +190,6 @@ impl Header {
 /// The next multiple of the block size.
 pub(crate) fn block_end(offset: u64) -> u64 {
     let block = WAL_BLOCK_BYTES as u64;
-    let block = if planted!(SharedBlock) { 64 } else { block };
     offset.checked_next_multiple_of(block).unwrap_or(u64::MAX)
 }
 

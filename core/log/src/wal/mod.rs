@@ -55,9 +55,8 @@ pub struct WalConfig {
 /// The initial state of a [`Wal`], from recovery.
 #[derive(Debug)]
 pub(crate) struct WalStart {
-    /// A prepared file. `offset` is 0 unless a bug is planted.
+    /// A prepared file.
     pub(crate) file: FileSequence,
-    pub(crate) offset: u64,
     pub(crate) file_bytes: u64,
     /// The number of the first write.
     pub(crate) number: WriteNumber,
@@ -158,7 +157,7 @@ impl Wal {
         }
         Self {
             config,
-            current: OpenFile { sequence: start.file, offset: start.offset, size: start.file_bytes },
+            current: OpenFile { sequence: start.file, offset: 0, size: start.file_bytes },
             older: start.older,
             pool: start.pool,
             spare: Spare::Wanted { file: FileSequence(start.file.0 + 1) },
@@ -327,11 +326,6 @@ impl Wal {
         let Some(in_flight) = &mut self.in_flight else { return Ok(false) };
         if !in_flight.handle(operation, result)? {
             return Ok(false);
-        }
-        if let WriteState::Issued { write: None, sync: Some(_), .. } = in_flight.state
-            && planted!(AcknowledgeBeforeSync)
-        {
-            events.push(WalEvent::Durable(in_flight.number));
         }
         let WriteState::Issued { write: None, sync: None, no_room } = in_flight.state else { return Ok(true) };
         if no_room {
@@ -507,9 +501,6 @@ impl InFlight {
         } else if *sync == Some(operation) {
             *sync = None;
             if let Err(error) = result {
-                if planted!(SyncErrorIgnored) {
-                    return Ok(true);
-                }
                 return Err(failed("sync", *error));
             }
         } else {

@@ -221,7 +221,6 @@ impl Formation {
     /// Handles a peer's hello.
     pub fn hello(&mut self, from: NodeId, configuration: u64, empty: bool) {
         match &self.state {
-            State::Formed(_) if empty && planted!(FormedCallsItselfEmpty) => {}
             State::Formed(record) if empty => {
                 let bytes = self.formed(record);
                 self.steps.push(Step::Send { to: from, bytes });
@@ -252,10 +251,6 @@ impl Formation {
         let minter = self.minter;
         let own = self.directory;
         match (message, &mut self.state) {
-            (Message::Ask { configuration, directory }, State::Formed(_)) if planted!(FormedCallsItselfEmpty) => {
-                let response = Message::Empty { configuration, directory: own, to: directory };
-                self.steps.push(Step::Send { to: from, bytes: response.encode() });
-            }
             (Message::Ask { .. }, State::Formed(record)) => {
                 let bytes = Message::Formed { by: own, record: record.clone() }.encode();
                 self.steps.push(Step::Send { to: from, bytes });

@@ -156,9 +156,6 @@ impl Partition {
 
     /// Whether the group will never need this replica again. False if the metadata image is older than the replica.
     pub fn has_retired(&self, replica: Replica) -> bool {
-        if planted!(DeletedBeforeSettled) && self.leaving().contains(&replica) {
-            return true;
-        }
         match self.replica_in(replica.node, replica.directory) {
             Some(assigned) => assigned > replica.id,
             None => replica.id.0 < self.settled.0,

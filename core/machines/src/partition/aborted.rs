@@ -75,10 +75,8 @@ impl AbortedIndex {
             return None;
         }
         let pages = self.pages.range(self.pages.partition_point(|page| page.marker < offsets.start)..);
-        let pages =
-            pages.filter(|page| if planted!(AbortedOnlyWithinFetch) { page.marker } else { page.first } < offsets.end);
+        let pages = pages.filter(|page| page.first < offsets.end);
         let rows = self.newest.iter().filter(|row| row.overlaps(offsets));
-        let rows = rows.filter(|row| !planted!(AbortedOnlyWithinFetch) || row.marker < offsets.end);
         Some((rows.copied().collect(), pages.map(|page| page.marker).collect()))
     }
 

@@ -110,9 +110,6 @@ impl Producers {
             };
         };
         let epoch = ProducerEpoch(producer.epoch);
-        if planted!(EpochIgnored) && epoch < known.epoch {
-            return Verdict::Accept;
-        }
         if epoch < known.epoch {
             sometimes!(ProducerFenced);
             return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
@@ -127,17 +124,11 @@ impl Producers {
         let same =
             |batch: &&Batch| batch.first_sequence == producer.base_sequence && batch.last_sequence == last_sequence;
         if let Some(batch) = known.batches.iter().find(same) {
-            let batch = known.batches.back().filter(|_| planted!(DuplicateAtWrongOffset)).unwrap_or(batch);
             sometimes!(DuplicateRecognised);
             return Verdict::Duplicate { base_offset: batch.base_offset, log_append_time: batch.log_append_time };
         }
         let last = known.batches.back().expect("a producer is known by its batches");
         let expected = if last.last_sequence == i32::MAX { 0 } else { last.last_sequence + 1 };
-        let expected = match expected {
-            _ if planted!(SequenceWrapLost) => last.last_sequence.wrapping_add(1),
-            _ if planted!(SequenceOrderIgnored) => producer.base_sequence,
-            expected => expected,
-        };
         if producer.base_sequence == expected {
             if expected <= last.first_sequence {
                 sometimes!(SequenceWrapped);
@@ -152,9 +143,6 @@ impl Producers {
 
     /// Checks a batch after a sequence gap. Returns `final_verdict` once enough retries show that the gap is final.
     fn judge_gap(&mut self, producer: Producer, stamp: Wall, final_verdict: Verdict) -> Verdict {
-        if planted!(RefusalForgotten) {
-            return final_verdict;
-        }
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
         let new = Gap { epoch, sequence, refusals: 0, behind: 0, last: stamp };
         let gap = self.gaps.entry(ProducerId(producer.id)).or_insert(new);

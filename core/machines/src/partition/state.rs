@@ -150,7 +150,7 @@ impl PartitionState {
 
     /// Compaction must not pass a record whose transaction may still abort.
     pub fn compactable_end(&self) -> Offset {
-        if planted!(CompactionPassesOpenTransaction) { self.next_offset } else { self.last_stable_offset() }
+        self.last_stable_offset()
     }
 
     /// The open transactions with their first offsets, and the last markers.
@@ -193,16 +193,6 @@ impl PartitionState {
     pub fn configure(&self, version: ImageVersion, configs: &TopicConfigs) -> Option<PartitionCommand> {
         let outdated = self.configured_version().is_none_or(|known| known < version);
         outdated.then(|| PartitionCommand::Configure { version, config: ApplyConfig::of(configs) })
-    }
-
-    /// For a planted bug: a copy without the producer state.
-    pub fn without_producers(&self) -> Self {
-        Self { producers: Producers::default(), ..self.clone() }
-    }
-
-    /// For a planted bug: a copy without the log start offset.
-    pub fn without_log_start(&self) -> Self {
-        Self { log_start: Offset(0), ..self.clone() }
     }
 
     fn append(
@@ -254,7 +244,7 @@ impl PartitionState {
                 let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
                 let open = OpenTransaction { producer, tag, since: entry.header.stamp, written: base_offset };
                 let first = *self.transactions.write(open);
-                if self.first_unstable.is_none() || planted!(NewestTransactionHoldsOffset) {
+                if self.first_unstable.is_none() {
                     self.first_unstable = Some(first);
                 }
             }
@@ -353,7 +343,7 @@ impl PartitionState {
 
 /// A producer does not expire while its transaction is open.
 fn is_spared(transactions: &Transactions<Offset>, producer: ProducerId) -> bool {
-    transactions.get(producer).is_some() && !planted!(OpenProducerExpires)
+    transactions.get(producer).is_some()
 }
 
 /// The expiry cutoff for markers: that of idle producers, but old enough that no earlier batch is still in flight.

@@ -32,7 +32,6 @@ impl Group {
     /// returned, so an applied entry is never lost.
     pub fn next_committed(&mut self, bytes: usize) -> Result<Committed, ApplyError> {
         let end = self.commit_index().min(self.persisted_index());
-        let end = if planted!(AppliedBeforeCommit) { self.persisted_index() } else { end };
         // Stop at the last hashed entry: a truncated and re-appended entry can count as durable before it is rehashed.
         let end = end.min(self.log().hashes().last());
         let mut entries = Vec::new();

@@ -157,9 +157,6 @@ impl Group {
 
     /// Whether a member may become a voter: it is active, has every applied entry, and is replicating or up to date.
     pub fn has_caught_up(&self, replica: ReplicaId) -> bool {
-        if planted!(SwapBeforeCatchUp) {
-            return true;
-        }
         self.progress_of(replica).is_some_and(|progress| {
             let takes_entries = match progress.state {
                 ReplicationState::Replicate => true,
@@ -200,7 +197,6 @@ impl Group {
             || !self.is_leader()
             || self.node.raft.has_pending_conf()
             || self.node.raft.lead_transferee.is_some()
-            || planted!(JointNeverLeft)
         {
             return;
         }

@@ -140,7 +140,7 @@ impl Group {
         let is_it = log.log_term(index) == term
             && crc == location.crc
             && lengths == (location.context_length as usize, location.data_length as usize);
-        if !is_it && !planted!(FillOfAnotherTerm) {
+        if !is_it {
             return None;
         }
         let kind = log.kind(index);
@@ -191,7 +191,7 @@ impl Group {
         if index <= log.truncated_index() {
             return Copy::Compacted;
         }
-        if index > log.last_log_index() || (log.log_term(index) != term && !planted!(FillOfAnotherTerm)) {
+        if index > log.last_log_index() || log.log_term(index) != term {
             return Copy::Absent;
         }
         if log.is_faulty(index) {
@@ -199,7 +199,7 @@ impl Group {
         }
         if let Some(payload) = log.payload(index) {
             let is_it = entry_crc(self.group, index, term, &payload.context, &payload.data) == crc;
-            return if is_it || planted!(FillOfAnotherTerm) { Copy::Payload(payload) } else { Copy::Absent };
+            return if is_it { Copy::Payload(payload) } else { Copy::Absent };
         }
         let location = log.location(index).expect("an entry whose payload is not in memory has a place on disk");
         if location.crc != crc {
@@ -231,7 +231,7 @@ impl Group {
         self.faulty.held.take_if(|held| held.response.term != term);
         for message in &mut self.outbox {
             let acknowledges = message.msg_type == MessageType::MsgAppendResponse as i32 && !message.reject;
-            if !acknowledges || message.index <= limit || planted!(FaultyAcknowledged) {
+            if !acknowledges || message.index <= limit {
                 continue;
             }
             let sent = self.faulty.held.as_ref().map_or(0, |held| held.sent).max(limit);

@@ -23,10 +23,4 @@ impl Group {
     pub fn send_commits_at_once(&mut self, at_once: bool) {
         self.raft(|node| node.skip_bcast_commit(!at_once));
     }
-
-    /// The next entry to apply, if it is not committed. For a planted bug.
-    pub fn uncommitted_payload(&self) -> Option<super::Payload> {
-        let next = self.applied.next();
-        (self.commit_index() < next && next <= self.log().last_log_index()).then(|| self.log().payload(next))?
-    }
 }

@@ -107,10 +107,6 @@ impl Group {
             records.push(self.hard_state_record());
         }
 
-        if planted!(VoteBeforeSync) && changes_vote || planted!(AnswerOvertakesWrites) && records.is_empty() {
-            self.outbox.append(&mut after_write);
-        }
-
         // A leader may send unsynced entries, but nothing before its term is durable. A single voter is elected in the
         // same `Ready` as its first messages, so after a crash it could otherwise lead the same term twice.
         if changes_vote || self.queue.holds_vote() {

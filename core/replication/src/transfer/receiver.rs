@@ -537,9 +537,6 @@ impl Delta {
     }
 
     fn has_batches(&self, log: Option<LogEnd>) -> bool {
-        if planted!(TransferLosesLastChunk) {
-            return log.is_none_or(|log| log.bytes + TRANSFER_RESPONSE_BYTES_MAX as u64 >= self.head.end.bytes);
-        }
         log.is_none_or(|log| log.next_offset >= self.head.end.next_offset)
     }
 }

@@ -197,7 +197,7 @@ impl ControllerClient {
     }
 
     pub(crate) fn may_serve_metadata(&self) -> bool {
-        !matches!(self.readiness, MetadataReadiness::Loading { .. }) || planted!(TopicsDeniedTooEarly)
+        !matches!(self.readiness, MetadataReadiness::Loading { .. })
     }
 
     fn warn_unregistered(&mut self, now: Monotonic, error: &ControllerError) {

@@ -72,7 +72,7 @@ impl Coordinators {
         let (key, term) = ((partition, command.id.clone()), host.replicas.led_term(partition));
         let Endings { by_id, deadlines, .. } = &mut self.transactions.endings;
         let waits = match command.action {
-            Action::Init { .. } | Action::Join { adds: true, .. } => !planted!(JoinWhileEnding),
+            Action::Init { .. } | Action::Join { adds: true, .. } => true,
             // An EndTxn with the marker's epoch is not a retry: it aborts the next transaction, so it must wait.
             Action::End { producer, spare, .. } => {
                 spare.is_some() && by_id.get(&key).is_some_and(|ending| ending.marker.producer == producer)
@@ -168,9 +168,6 @@ impl Coordinators {
             return self.drop_ending(host.waits, &key);
         }
         ending.missing.remove(&participant);
-        if planted!(CompleteAfterOneMarker) {
-            ending.missing.clear();
-        }
         self.complete_if_done(host, key);
     }
 
@@ -205,9 +202,6 @@ impl Coordinators {
         caller: Caller,
     ) -> Result<(), ErrorCode> {
         if host.replicas[&group].partition().is_some() {
-            if planted!(MarkersWaitForRoom) {
-                host.replicas.check_coordinator_room(host.network, group)?;
-            }
             let page_rows = if rare!(ShortAbortedPage) { 1 } else { ABORTED_PAGE_ROWS };
             let owner = match caller {
                 Caller::Node(node, call) => ProposalOrigin::Marker { node, call },

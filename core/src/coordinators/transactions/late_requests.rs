@@ -132,7 +132,7 @@ impl ProducerConnections {
             known.refused.pop_front();
         }
         known.refused.push_back((connection, attempt.fingerprint));
-        planted!(LateRequestAccepted)
+        false
     }
 }
 

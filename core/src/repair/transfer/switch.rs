@@ -66,7 +66,6 @@ impl Repair {
         if let (State::Partition(state), Some(partition)) = (&state, host.replicas.partition_mut(id))
             && (!partition.log.reaches_back_to(state.log_start())
                 || !partition.log.applied_to(state.next_offset(), head.end.bytes))
-            && !planted!(TransferLosesLastChunk)
         {
             warn!(host.logger, "a snapshot does not match its record batches"; "group" => id.0);
             receiver.discard(now.monotonic);
@@ -120,7 +119,6 @@ impl Repair {
 
     /// Recreates the groups whose switch record is durable.
     pub(crate) fn finish_switches(&mut self, host: &mut Host<'_>, now: Now, durable: WriteNumber) {
-        let durable = if planted!(SwitchBeforeSync) { WriteNumber(u64::MAX) } else { durable };
         let ready: Vec<GroupId> = self
             .transfers
             .switching

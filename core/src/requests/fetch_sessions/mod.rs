@@ -161,7 +161,6 @@ struct CachedPartition {
 impl FetchSessions {
     pub(crate) fn new(resources: &Resources, random: &mut Stream) -> Self {
         let last_id = i32::try_from(random.below(1 << 31)).expect("31 bits");
-        let last_id = if planted!(FetchSessionsFromOne) { 0 } else { last_id };
         let partitions = resources.fetch_session_partitions;
         Self {
             sessions: BTreeMap::new(),

@@ -62,10 +62,6 @@ impl Barrier {
         self.waiting.retain(|request, version| {
             let behind =
                 others.clone().filter(|(node, _)| self.reached.get(node).is_none_or(|reached| reached < version));
-            if planted!(RevocationAcknowledgedEarly) {
-                passed.push((*request, Vec::new()));
-                return false;
-            }
             let waits = behind.clone().any(|(_, is_up)| is_up);
             passed.extend((!waits).then(|| (*request, behind.map(|(node, _)| node).collect())));
             waits

@@ -262,9 +262,6 @@ impl Compacted {
     }
 
     pub(crate) fn lacks_before(&self, segments: &Segments, log_start: Offset) -> Option<Offset> {
-        if planted!(CompactedNotCopied) {
-            return None;
-        }
         let begin = segments.begin().offset;
         let part = self.part.as_ref();
         let is_whole = part.is_some_and(|part| part.head.compaction.until >= begin && !part.is_damaged());

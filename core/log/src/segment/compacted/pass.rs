@@ -284,7 +284,7 @@ impl Pass {
         let retained = batch.retain(COMPACTION_RECORDS_BYTES_MAX, |record| {
             output.record_bytes += record.bytes;
             let Some(key) = record.key else { return true };
-            let offset = record.offset - i64::from(planted!(NewestOfKeyDropped) && !record.is_tombstone);
+            let offset = record.offset;
             let is_replaced = match &mut self.spill {
                 Some(spill) => spill.is_replaced(offset),
                 None => self.keys.has_newer((keys::digest(&self.settings.secret, key), offset)),

@@ -40,7 +40,7 @@ impl Transactions {
     /// Whether the records of the batch replace earlier ones.
     pub(super) fn is_committed(&self, header: &BatchHeader) -> bool {
         let is_open = self.open.get(&header.producer.id).is_some_and(|first| *first <= header.base_offset);
-        !is_open && (!self.is_aborted(header) || planted!(AbortedKeyCounts))
+        !is_open && !self.is_aborted(header)
     }
 
     pub(super) fn is_aborted(&self, header: &BatchHeader) -> bool {

@@ -329,7 +329,7 @@ impl ChunkRead {
         let segment = &segments[segments.segment_of(self.base)];
         let start = segment.start + self.chunks.start as u64 * CHUNK;
         let skip = usize::try_from(Position(position) - start).expect("inside the first chunk");
-        let is_refused = self.damage.is_some() && care == ServeMode::Verified && !planted!(RepairUnverified);
+        let is_refused = self.damage.is_some() && care == ServeMode::Verified;
         let is_discarded = Position(position) - segment.start < u64::from(segment.discarded.verified_from);
         if is_refused || is_discarded || self.bytes.len() <= skip {
             return Serving::Unavailable;

@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kauri_base::{ids::Offset, limits::SEGMENT_CHUNK_BYTES};
-use kauri_protocol::{crc, records::HEADER_BYTES};
+use kauri_protocol::records::HEADER_BYTES;
 
 use super::{
     chunks::{ChunkPlan, ChunkRead},
@@ -123,9 +123,6 @@ impl DamagedRange {
         let mut rest = bytes.clone();
         for (chunk, size) in self.chunks.clone().zip(sizes) {
             let found = rest.split_to(usize::try_from(size).expect("at most a chunk"));
-            if planted!(RepairUnverified) {
-                segment.believe(chunk, crc::of(&found));
-            }
             // Without the discarded bytes, the recorded checksum cannot verify the rest.
             match segment.checksum_of(chunk).filter(|_| !self.discards()) {
                 Some(crc) if !segment.discarded.verifies(chunk, &found, crc) => return RepairOutcome::Mismatch,

@@ -340,13 +340,6 @@ impl Segment {
         self.crcs[chunk]
     }
 
-    /// Accepts an unverified checksum, for a planted bug.
-    pub(crate) fn believe(&mut self, chunk: usize, crc: u32) {
-        if let Some(known) = self.crcs.get_mut(chunk) {
-            *known = crc;
-        }
-    }
-
     pub(super) fn disk_rest_crc(&self) -> u32 {
         self.disk_rest_crc
     }
@@ -475,11 +468,7 @@ impl Segment {
 
     /// The number of chunks that cannot grow.
     pub(crate) fn finished_chunks(&self) -> usize {
-        let on_disk = if self.proven_closing.is_some() { self.disk_chunks() } else { chunks_in(self.disk_bytes) };
-        if planted!(ScrubSkipsLastChunk) {
-            return on_disk.saturating_sub(1);
-        }
-        on_disk
+        if self.proven_closing.is_some() { self.disk_chunks() } else { chunks_in(self.disk_bytes) }
     }
 
     /// Marks the entries of the checksum file that differ from memory. Returns the first.

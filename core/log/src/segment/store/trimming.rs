@@ -29,9 +29,6 @@ impl Trimming {
         let before = self.named.len();
         self.named.extend(files);
         self.is_reported &= self.named.len() == before;
-        if planted!(SegmentsRemovedEarly) {
-            self.useless.append(&mut self.named);
-        }
     }
 
     /// Adds files that no checkpoint lists, and whose names may be reused.

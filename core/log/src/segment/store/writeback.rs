@@ -46,9 +46,6 @@ pub(crate) struct Writeback {
 }
 
 fn sync_of(segment: &Segment) -> DiskAction {
-    if planted!(CheckpointAheadOfSync) {
-        return DiskAction::List { directory: Directory::Root };
-    }
     DiskAction::Sync { file: segment.log_file() }
 }
 
@@ -132,9 +129,6 @@ impl Writeback {
     pub(crate) fn rewrites(&self, segments: &[Segment]) -> Option<usize> {
         let next = segments.partition_point(|segment| segment.end() <= self.synced);
         let grows = segments.get(next)?.start < self.synced;
-        if !grows && planted!(EndLeftInDoubt) {
-            return None;
-        }
         if self.edge.is_empty() {
             None
         } else if grows {

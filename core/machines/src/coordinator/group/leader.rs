@@ -57,7 +57,6 @@ impl Leader<GroupsState> for GroupsLeader {
         if self.expire_offsets_at <= now.monotonic {
             self.expire_offsets_at = now.monotonic + config.offsets_retention_check.min(config.offsets_retention);
             let retention = i64::try_from(config.offsets_retention.as_millis()).unwrap_or(i64::MAX);
-            let agreed_wall = if planted!(OwnClockTrusted) { Some(now.wall) } else { agreed_wall };
             due.extend(state.expiry_commands(|log| image.is_deleted(log), agreed_wall, retention));
         }
         due

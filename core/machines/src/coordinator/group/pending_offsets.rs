@@ -103,7 +103,7 @@ impl PendingOffsets {
         let Some(sent) = self.transactions.end(marker, now) else { return TransactionOffsets::default() };
         self.bytes -= sent.bytes();
         self.weights.resize(sent.owner, sent.weight(), 0);
-        if marker.is_commit || planted!(AbortCommitsOffsets) { sent } else { TransactionOffsets::default() }
+        if marker.is_commit { sent } else { TransactionOffsets::default() }
     }
 
     pub(super) fn forget_group(&mut self, group: &GroupName) {

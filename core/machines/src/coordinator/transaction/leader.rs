@@ -82,9 +82,6 @@ impl Leader<TransactionsState> for TransactionsLeader {
 
     fn handle(&mut self, now: Monotonic, intent: Intent) {
         match intent {
-            Intent::RunTimeout { id, .. }
-                if planted!(TimeoutEndsNextTransaction) && self.timeouts.contains_key(&id) => {}
-            Intent::SendMarkers(id) if planted!(TimeoutEndsNextTransaction) => self.ending.push(id),
             Intent::RunTimeout { id, number, timeout, age } => {
                 self.stop_timeout(&id);
                 self.run_timeout(

@@ -157,8 +157,7 @@ impl StateMachine for TransactionsState {
     type Intent = Intent;
 
     fn on_leader(&self) -> Vec<Intent> {
-        let intents = self.iter().filter_map(|(id, known)| intent(id, known));
-        intents.filter(|intent| !(planted!(MarkersNotResumed) && matches!(intent, Intent::SendMarkers(_)))).collect()
+        self.iter().filter_map(|(id, known)| intent(id, known)).collect()
     }
 
     fn apply(&mut self, entry: &Entry, out: &mut ApplyOutput<Self::Response, Intent>) {

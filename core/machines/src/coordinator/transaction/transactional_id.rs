@@ -161,9 +161,9 @@ impl Transaction {
             return self.number_with(producer, participants).map(Reply::Joined).ok_or(Refusal::InvalidState);
         }
         match self.phase {
-            Phase::Ending(_) if !planted!(JoinWhileEnding) => return Err(Refusal::Ending),
+            Phase::Ending(_) => return Err(Refusal::Ending),
             Phase::Open => {}
-            Phase::Empty | Phase::Ending(_) | Phase::Complete { .. } => {
+            Phase::Empty | Phase::Complete { .. } => {
                 if self.term != term {
                     self.skip_numbers(now, term);
                 }
@@ -215,7 +215,7 @@ impl Transaction {
     }
 
     pub(super) fn expire(&mut self, number: u64, term: i32) {
-        if self.phase == Phase::Open && (self.number == number || planted!(TimeoutEndsNextTransaction)) {
+        if self.phase == Phase::Open && self.number == number {
             sometimes!(TransactionTimedOut);
             self.decide(false, true, term);
         }
@@ -299,9 +299,6 @@ impl Transaction {
     fn hand_out(&mut self, spare: ProducerId) -> Reply {
         if self.producer.epoch > LAST_EPOCH {
             self.producer = ProducerIdentity { id: spare, epoch: ProducerEpoch(0) };
-            if let (Phase::Ending(marker), true) = (&mut self.phase, planted!(MarkerNamesNewProducer)) {
-                marker.producer = self.producer;
-            }
         }
         Reply::Producer(self.producer)
     }

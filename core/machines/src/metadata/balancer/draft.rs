@@ -74,7 +74,7 @@ impl<'a> Draft<'a> {
     pub(super) fn new(image: &'a MetadataImage, facts: &'a Facts<'a>) -> Self {
         let mut racks = BTreeMap::new();
         let nodes = image.nodes().enumerate().map(|(slot, node)| {
-            let takes_replicas = node.intent == NodeIntent::Active || planted!(TwoLeavingNodesSwap);
+            let takes_replicas = node.intent == NodeIntent::Active;
             let capacity = node.registration.as_ref().and_then(|registration| registration.capacity);
             DraftNode {
                 node,
@@ -107,7 +107,7 @@ impl<'a> Draft<'a> {
 
     fn add(&mut self, topic: &'a Topic, topic_number: usize, partition: &'a Partition) {
         let bytes = self.facts.bytes_of(partition);
-        for node in partition.adding().filter(|_| !planted!(DiskBookedTwice)) {
+        for node in partition.adding() {
             let slot = self.slot(node);
             self.nodes[slot].incoming += self.facts.bytes_left(partition, node);
         }
@@ -115,10 +115,7 @@ impl<'a> Draft<'a> {
             let slot = self.slot(replica.node);
             self.nodes[slot].outgoing += self.facts.node(replica.node).bytes_of(partition.group);
         }
-        let slots = match &partition.moving {
-            Some(moving) if planted!(BalanceForgetsMovesUnderWay) => self.slots(&moving.from),
-            Some(_) | None => partition.replicas.iter().map(|replica| self.slot(replica.node)).collect(),
-        };
+        let slots = partition.replicas.iter().map(|replica| self.slot(replica.node)).collect();
         let rates = self.facts.traffic.partitions.get(&partition.group);
         self.partitions.push(DraftPartition { topic, topic_number, partition, slots, bytes, rates, cause: None });
         self.tally(self.partitions.len() - 1, Tally::Add);
@@ -152,7 +149,7 @@ impl<'a> Draft<'a> {
         let partition = &mut self.partitions[number];
         for (slot, node) in self.nodes.iter_mut().enumerate() {
             match (partition.slots.contains(&slot), slots.contains(&slot)) {
-                (false, true) if !planted!(DiskBookedTwice) => node.incoming += partition.bytes,
+                (false, true) => node.incoming += partition.bytes,
                 (true, false) => node.outgoing += partition.bytes,
                 _ => {}
             }

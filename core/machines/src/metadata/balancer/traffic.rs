@@ -142,7 +142,7 @@ pub(super) fn relieve_nodes(draft: &mut Draft<'_>, movable: &[usize], limits: &m
 /// The partitions that may relieve a node, the busiest first.
 fn candidates(draft: &Draft<'_>, movable: &[usize], from: Slot) -> Vec<usize> {
     let traffic = |number: usize| draft.traffic_on(from, number, &draft.partitions[number].slots);
-    let has_rested = |(at, _)| age_ms(draft, at) >= MOVE_PAUSE_MS || planted!(TrafficNeverPauses);
+    let has_rested = |(at, _)| age_ms(draft, at) >= MOVE_PAUSE_MS;
     let is_candidate = |number: &usize| {
         let partition = &draft.partitions[*number];
         partition.cause.is_none()

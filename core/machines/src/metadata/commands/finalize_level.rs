@@ -3,7 +3,7 @@
 use kauri_base::ids::{FeatureLevel, ImageVersion};
 
 use super::MetadataOutcome;
-use crate::metadata::{MetadataImage, Node, refusal::Refusal, state::MetadataState};
+use crate::metadata::{MetadataImage, refusal::Refusal, state::MetadataState};
 
 record! {
     /// The entry is written at the old level. Apply checks the nodes again, because one may have registered with an
@@ -19,8 +19,7 @@ impl FinalizeLevel {
         if level < image.level {
             return Err(Refusal::LevelCannotFall(image.level));
         }
-        let counts = |node: &&Node| node.up || !planted!(LevelRaisedWithoutAbsentNode);
-        match image.nodes().filter(counts).find(|node| node.newest_level() < level) {
+        match image.nodes().find(|node| node.newest_level() < level) {
             Some(node) if level > image.level => Err(Refusal::NodeLacksLevel { node: node.id, level }),
             Some(_) | None => Ok(()),
         }

@@ -67,7 +67,7 @@ impl Reassignment {
         for id in &nodes {
             let node = image.node(*id).ok_or(Refusal::InvalidReplicaAssignment)?;
             let has_replica = partition.is_on(*id) || settled.is_some_and(|settled| settled.contains(id));
-            if node.intent != NodeIntent::Active && !has_replica && !planted!(TwoLeavingNodesSwap) {
+            if node.intent != NodeIntent::Active && !has_replica {
                 return Err(Refusal::NodeNotActive(*id));
             }
         }

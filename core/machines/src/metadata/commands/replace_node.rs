@@ -6,7 +6,7 @@ use kauri_base::{
 };
 
 use super::{JoinNode, MetadataOutcome, RegisterNode};
-use crate::metadata::{Partition, Replica, refusal::Refusal, state::MetadataState};
+use crate::metadata::{Partition, refusal::Refusal, state::MetadataState};
 
 record! {
     /// Sent instead of [`RegisterNode`] by a node whose directory is not in the formation record. If the node is down,
@@ -37,8 +37,7 @@ impl ReplaceNode {
             return Err(Refusal::TooManyReplacements(node));
         }
         state.check_registration(&command.registration)?;
-        let metadata_replica =
-            if planted!(WipedKeepsReplicaIds) { known.metadata_replica } else { state.take_replica_id() };
+        let metadata_replica = state.take_replica_id();
         state.change_node(node, version, |node| {
             node.replaced.push(std::mem::replace(&mut node.directory, directory));
             node.metadata_replica = metadata_replica;
@@ -55,20 +54,19 @@ impl ReplaceNode {
 /// Gives each of the node's target replicas a new id, ordered by topic id and partition. Drops its leaving replicas.
 fn replace_replicas(state: &mut MetadataState, node: NodeId, version: ImageVersion) {
     let partitions = state.image.topics.by_id.values().flat_map(|topic| &topic.partitions);
-    let on_node = |partition: &Partition| {
-        Some((partition.group, partition.all_replicas().find(|replica| replica.node == node)?.id))
-    };
+    let on_node =
+        |partition: &Partition| partition.all_replicas().any(|replica| replica.node == node).then_some(partition.group);
     let lost: Vec<_> = partitions.filter_map(on_node).collect();
-    let replaced: Vec<_> = lost.into_iter().map(|(group, old)| (group, old, state.new_replica(node))).collect();
+    let replaced: Vec<_> = lost.into_iter().map(|group| (group, state.new_replica(node))).collect();
     // The caller allocates this assignment number after this function returns.
     let assignment = AssignmentNumber(state.next_replica);
-    for (group, old, new) in replaced {
+    for (group, new) in replaced {
         state.change_topic(group, version, |topic, index| {
             let partition = &mut topic.partitions[index];
             if let Some(moving) = &mut partition.moving {
                 moving.leaving.retain(|replica| replica.node != node);
             }
-            partition.replace(if planted!(WipedKeepsReplicaIds) { Replica { id: old, ..new } } else { new });
+            partition.replace(new);
             partition.assignment = assignment;
         });
     }

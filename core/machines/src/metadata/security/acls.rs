@@ -159,7 +159,7 @@ impl Acls {
             let entries = [subject.user, WILDCARD].into_iter().filter_map(|user| by_user.get(user)).flatten();
             for (_, _, permission) in entries.filter(|entry| covers(entry, subject.address, operation)) {
                 decision = Decision::Rule(*permission, pattern, name);
-                if (*permission == Permission::Deny) != planted!(AllowBeatsDeny) {
+                if *permission == Permission::Deny {
                     return decision;
                 }
             }
@@ -201,7 +201,6 @@ impl Acls {
             }
             None
         });
-        let prefixes = prefixes.take(if planted!(LongestPrefixOnly) { 1 } else { usize::MAX });
         let all =
             literals.map(|found| (Pattern::Literal, found)).chain(prefixes.map(|found| (Pattern::Prefixed, found)));
         all.map(|(pattern, (name, by_user))| (pattern, &**name, &**by_user))

@@ -51,9 +51,6 @@ impl CommitOffsets {
         if self.generation < 0 && group.phase == Phase::Empty {
             return Ok(());
         }
-        if planted!(OldGenerationCommits) {
-            return Ok(());
-        }
         let member = self.member.as_ref().ok_or(Refusal::UnknownMember)?;
         group.check_generation(self.generation, member, self.instance.as_ref()).inspect_err(|_| {
             sometimes!(StaleCommitRefused);

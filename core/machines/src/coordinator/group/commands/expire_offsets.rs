@@ -37,7 +37,7 @@ record! {
 impl ExpireOffsets {
     pub(super) fn apply(mut self, state: &mut GroupsState, group: &GroupName) -> Verdict {
         // Keep offsets that an open transaction would overwrite: if it aborts, the consumer resumes from them.
-        let pending = if planted!(OffsetExpiresWhilePending) { Vec::new() } else { state.pending.of(group) };
+        let pending = state.pending.of(group);
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
         let as_seen = |group: &&mut ClassicGroup| {
             let now = ExpectedState { phase: group.phase, generation: group.generation };

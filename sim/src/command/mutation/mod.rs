@@ -1,0 +1,120 @@
+//! Mutation testing: wrong edits of the product's source, compiled into a copy of it behind switches.
+//!
+//! Invariant: the source itself is never changed, and a copy without a selected mutant behaves like the source.
+
+mod copy;
+mod places;
+mod trial;
+
+use std::{fmt, fs, io, path::Path};
+
+pub(super) use self::{
+    copy::{Directories, SourceCopy, VARIABLE, is_a_copy},
+    places::draw,
+    trial::{Input, Limits, Runner},
+};
+use super::Failed;
+
+/// Stands in a replacement for a condition that is true if the mutant is selected.
+const SWITCH: &str = "planted!()";
+const EXTENSION: &str = "mutant";
+
+/// One deliberate defect. Its file has the description, and then each edit as `@@ PATH`, the text, `=>` and the
+/// replacement.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Mutant {
+    pub(super) name: String,
+    pub(super) says: String,
+    edits: Vec<Edit>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Edit {
+    /// Relative to the root of the source.
+    path: String,
+    /// Occurs exactly once in the file.
+    text: String,
+    replacement: String,
+}
+
+impl Mutant {
+    fn parse(name: &str, file: &str) -> Result<Self, String> {
+        let mut parts = file.split("\n@@ ");
+        let says = parts.next().unwrap_or_default().trim().to_owned();
+        let edit = |part: &str| {
+            let (path, rest) = part.split_once('\n')?;
+            let (text, replacement) = rest.split_once("\n=>\n")?;
+            Some(Edit { path: path.trim().into(), text: text.into(), replacement: replacement.trim_end().into() })
+        };
+        let edits: Option<Vec<Edit>> = parts.map(edit).collect();
+        let edits = edits.ok_or("an edit is a line `@@ PATH`, the text, a line `=>` and the replacement")?;
+        if !edits.iter().any(|edit| edit.replacement.contains(SWITCH)) {
+            return Err(format!("no replacement contains {SWITCH}, so the mutant could not be switched off"));
+        }
+        Ok(Self { name: name.to_owned(), says, edits })
+    }
+
+    /// Reads the files `NAME.mutant` of a directory, in the order of their names.
+    pub(super) fn read_all(directory: &Path) -> Result<Vec<Self>, Failed> {
+        let read = |file: std::path::PathBuf| {
+            let text = fs::read_to_string(&file).map_err(failed_on(&file))?;
+            let name = file.file_stem().unwrap_or_default().to_string_lossy();
+            Self::parse(&name, &text).map_err(|error| Failed::Usage(format!("{}: {error}", file.display())))
+        };
+        files_of(directory, EXTENSION)?.into_iter().map(read).collect()
+    }
+
+    /// Replaces the mutants of a directory.
+    pub(super) fn write_all(mutants: &[Self], directory: &Path) -> Result<(), Failed> {
+        fs::create_dir_all(directory).map_err(failed_on(directory))?;
+        for old in files_of(directory, EXTENSION)? {
+            fs::remove_file(&old).map_err(failed_on(&old))?;
+        }
+        mutants.iter().try_for_each(|mutant| {
+            let file = directory.join(format!("{}.{EXTENSION}", mutant.name));
+            fs::write(&file, mutant.to_string()).map_err(failed_on(&file))
+        })
+    }
+}
+
+impl fmt::Display for Mutant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "{}", self.says)?;
+        self.edits
+            .iter()
+            .try_for_each(|edit| writeln!(f, "\n@@ {}\n{}\n=>\n{}", edit.path, edit.text, edit.replacement))
+    }
+}
+
+/// The files of a directory that have this extension, sorted.
+pub(super) fn files_of(directory: &Path, extension: &str) -> Result<Vec<std::path::PathBuf>, Failed> {
+    let entries = fs::read_dir(directory).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut files: Vec<std::path::PathBuf> = entries.map_err(failed_on(directory))?;
+    files.retain(|file| file.extension().is_some_and(|found| found == extension));
+    files.sort();
+    Ok(files)
+}
+
+fn failed_on(path: &Path) -> impl Fn(io::Error) -> Failed {
+    move |error| Failed::Usage(format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_mutant_is_read_as_it_was_written() {
+        let file = "It is wrong.\n\n@@ a/src/b.rs\n  if x {\n=>\n  if x && !planted!() {\n\n@@ c.rs\n1\n\n2\n=>\n3\n";
+        let mutant = Mutant::parse("wrong", file).unwrap();
+        assert_eq!((mutant.edits.len(), mutant.edits[1].text.as_str()), (2, "1\n\n2"));
+        assert_eq!(mutant.to_string(), file);
+    }
+
+    #[test]
+    fn a_mutant_without_a_switch_or_a_replacement_is_refused() {
+        for file in ["It is wrong.\n", "It is wrong.\n@@ a.rs\n1\n=>\n2\n", "It is wrong.\n@@ a.rs\nplanted!()\n"] {
+            assert!(Mutant::parse("wrong", file).is_err(), "{file}");
+        }
+    }
+}
