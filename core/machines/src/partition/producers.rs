@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Encode},
-    ids::{Offset, ProducerEpoch, ProducerId},
+    ids::{Offset, ProducerEpoch, ProducerId, Term},
     limits::{PRODUCER_BATCHES, PRODUCERS_MAX},
     time::Wall,
 };
@@ -44,6 +44,8 @@ record! {
         refusals: u8,
         /// How many later batches have arrived since the client last sent the batch that starts at `sequence`.
         behind: u8,
+        /// The term in which `behind` was counted.
+        term: Term,
         last: Wall,
     }
 }
@@ -101,12 +103,12 @@ impl Producers {
     }
 
     /// Checks the epoch and sequence numbers of an idempotent batch, and records a sequence gap.
-    pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall) -> Verdict {
+    pub fn judge(&mut self, producer: Producer, last_sequence: i32, stamp: Wall, term: Term) -> Verdict {
         let Some(known) = self.by_id.get(&ProducerId(producer.id)) else {
             return if producer.base_sequence == 0 {
                 Verdict::Accept
             } else {
-                self.judge_gap(producer, stamp, Verdict::Accept)
+                self.judge_gap(producer, stamp, term, Verdict::Accept)
             };
         };
         let epoch = ProducerEpoch(producer.epoch);
@@ -118,7 +120,7 @@ impl Producers {
             return if producer.base_sequence == 0 {
                 Verdict::Accept
             } else {
-                self.judge_gap(producer, stamp, OUT_OF_ORDER)
+                self.judge_gap(producer, stamp, term, OUT_OF_ORDER)
             };
         }
         let same =
@@ -135,21 +137,25 @@ impl Producers {
             }
             Verdict::Accept
         } else if is_ahead(producer.base_sequence, expected) {
-            self.judge_gap(producer, stamp, OUT_OF_ORDER)
+            self.judge_gap(producer, stamp, term, OUT_OF_ORDER)
         } else {
             OUT_OF_ORDER
         }
     }
 
     /// Checks a batch after a sequence gap. Returns `final_verdict` once enough retries show that the gap is final.
-    fn judge_gap(&mut self, producer: Producer, stamp: Wall, final_verdict: Verdict) -> Verdict {
+    fn judge_gap(&mut self, producer: Producer, stamp: Wall, term: Term, final_verdict: Verdict) -> Verdict {
         let (epoch, sequence) = (ProducerEpoch(producer.epoch), producer.base_sequence);
-        let new = Gap { epoch, sequence, refusals: 0, behind: 0, last: stamp };
+        let new = Gap { epoch, sequence, refusals: 0, behind: 0, term, last: stamp };
         let gap = self.gaps.entry(ProducerId(producer.id)).or_insert(new);
         if gap.epoch != epoch || is_ahead(gap.sequence, sequence) {
             *gap = new;
         }
         gap.last = stamp;
+        // Each new leader may refuse the first batch before it serves, and take the retries of the same later batches.
+        if gap.term != term {
+            (gap.term, gap.behind) = (term, 0);
+        }
         if gap.sequence != sequence {
             // More later batches arrived than can be in flight, so the client has abandoned the first batch after the
             // gap. The later ones may also expire before enough retries, so make the client begin a new epoch.
@@ -327,7 +333,7 @@ mod tests {
     impl Producers {
         /// Judges a batch of one record that is sent at 1000.
         fn judge_one(&mut self, epoch: i16, sequence: i32) -> Verdict {
-            self.judge(producer(epoch, sequence), sequence, Wall(1000))
+            self.judge(producer(epoch, sequence), sequence, Wall(1000), Term(1))
         }
 
         /// Retries a batch while the error is retriable. Returns the number of retries and the final verdict.
@@ -379,6 +385,16 @@ mod tests {
     }
 
     #[test]
+    fn leader_changes_that_stop_only_the_first_batch_do_not_make_the_gap_final() {
+        let mut producers = Producers::default();
+        assert_eq!(producers.judge_one(3, 17), TOO_EARLY);
+        for (term, later) in (2..6).flat_map(|term| (18..22).map(move |later| (Term(term), later))) {
+            assert_eq!(producers.judge(producer(3, later), later, Wall(1000), term), TOO_EARLY);
+        }
+        assert_eq!(producers.judge_at_last(3, 17), (2, Verdict::Accept));
+    }
+
+    #[test]
     fn an_older_epoch_is_fenced() {
         assert_eq!(after(&[0]).judge_one(2, 1), Verdict::Reject(ErrorCode::InvalidProducerEpoch));
     }
@@ -391,7 +407,7 @@ mod tests {
 
     #[test]
     fn the_next_sequence_is_accepted() {
-        assert_eq!(after(&[0, 1]).judge(producer(3, 2), 9, Wall(0)), Verdict::Accept);
+        assert_eq!(after(&[0, 1]).judge(producer(3, 2), 9, Wall(0), Term(1)), Verdict::Accept);
     }
 
     #[test]
@@ -401,7 +417,11 @@ mod tests {
             assert_eq!(producers.judge_one(3, sequence), duplicate_at(100 + i64::from(sequence)));
         }
         assert_eq!(producers.judge_one(3, 0), OUT_OF_ORDER);
-        assert_eq!(producers.judge(producer(3, 4), 5, Wall(0)), OUT_OF_ORDER, "other bounds are another batch");
+        assert_eq!(
+            producers.judge(producer(3, 4), 5, Wall(0), Term(1)),
+            OUT_OF_ORDER,
+            "other bounds are another batch"
+        );
     }
 
     #[test]
@@ -424,19 +444,19 @@ mod tests {
 
     #[test]
     fn sequences_wrap_from_the_largest_to_zero() {
-        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge(producer(3, 0), 4, Wall(0)), Verdict::Accept);
+        assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge(producer(3, 0), 4, Wall(0), Term(1)), Verdict::Accept);
         assert_eq!(after(&[i32::MAX - 1, i32::MAX]).judge_one(3, 1), TOO_EARLY);
         let mut producers = Producers::default();
         // A batch that wraps inside: its last sequence is small.
         producers.wrote(producer(0, i32::MAX), 1, Offset(0), Wall(0), None, Offset(0));
         assert_eq!(producers.judge_one(0, 2), Verdict::Accept);
-        assert_eq!(producers.judge(producer(0, i32::MAX), 1, Wall(0)), duplicate_at(0));
+        assert_eq!(producers.judge(producer(0, i32::MAX), 1, Wall(0), Term(1)), duplicate_at(0));
     }
 
     #[test]
     fn silent_producers_expire() {
         let mut producers = after(&[0, 1]);
-        producers.judge(producer(3, 9), 9, Wall(101));
+        producers.judge(producer(3, 9), 9, Wall(101), Term(1));
         producers.expire(Wall(101), |_| false);
         assert_eq!(producers.len(), 1, "its last batch was stamped 101");
         producers.expire(Wall(102), |_| true);
@@ -480,7 +500,7 @@ mod tests {
                 let first = ((next + back).rem_euclid(1 << 31)) as i32;
                 let first = if epoch > model.0.last().map_or(0, |b| b.0) && back == 0 { 0 } else { first };
                 let last = ((i64::from(first) + records) % (1 << 31)) as i32;
-                let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0)));
+                let attempts = std::iter::repeat_with(|| producers.judge(producer(epoch, first), last, Wall(0), Term(1)));
                 // A batch after an abandoned one needs a few more attempts.
                 let verdict = attempts.take(4 + PRODUCER_BATCHES).find(|verdict| *verdict != TOO_EARLY);
                 let verdict = verdict.expect("nobody is refused for ever");

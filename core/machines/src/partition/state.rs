@@ -273,7 +273,7 @@ impl PartitionState {
             return Verdict::Reject(ErrorCode::InvalidProducerEpoch);
         }
         let open = self.transactions.get(producer.id);
-        let verdict = self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp);
+        let verdict = self.producers.judge(header.producer, header.last_sequence(), entry.header.stamp, entry.term);
         let Some(tag) = entry.header.transaction else {
             let interrupts = open.is_some() && verdict == Verdict::Accept;
             return if interrupts { Verdict::Reject(ErrorCode::InvalidTxnState) } else { verdict };
