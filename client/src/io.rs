@@ -48,7 +48,7 @@ pub enum Input {
     Unreachable(ConnectionId, String),
     /// TLS failed. This is the connection's last input.
     Rejected(ConnectionId, AccessError),
-    /// 32 unpredictable bytes, from which SCRAM derives its nonces. Given once, before the first `poll`.
+    /// 32 unpredictable bytes, from which SCRAM nonces and member ids are derived. Given once, before the first `poll`.
     Random(Secret),
 }
 

@@ -1,5 +1,5 @@
-//! An async client for Kauri, Apache Kafka and other brokers that speak Kafka's protocol. It has consumer groups and
-//! transactions, and by default it needs no C compiler.
+//! An async client for Kauri, Apache Kafka and other brokers that speak Kafka's protocol. It has consumer groups, queues
+//! and transactions, and by default it needs no C compiler.
 //!
 //! ```no_run
 //! # async fn work(_: kauri_client::Record) -> kauri_client::Result<()> { Ok(()) }
@@ -20,6 +20,7 @@
 //! | read with or without a consumer group | [`Client::subscribe`], [`Subscribe`] |
 //! | know what is committed; commit manually, seek or pause | [`Subscription`] |
 //! | choose which partition to read next | [`Subscription::take_from`] |
+//! | share single jobs among any number of workers | [`Client::queue`], [`Queue`], [`Job`] |
 //! | write atomically, or copy exactly once | [`Transactions`] |
 //! | administer topics, consumer groups, ACLs or nodes | [`Admin`] |
 //! | decide what to do after a failure | [`Error`] |
@@ -31,6 +32,7 @@
 //!   the record [may be there](Error::may_have_succeeded) nevertheless.
 //! - A consumer group processes every record at least once. A record is committed only after the application has asked
 //!   for the next one or has said that it is done; leaving the loop by `?` does not commit the record that failed.
+//! - A queue delivers a job until it is accepted, rejected or out of attempts, and never after a confirmed accept.
 //! - Every future may be dropped, as by `select!` and `timeout`. See *Cancel safety* on each method.
 //! - A missing topic is created if the broker allows that, and is an error otherwise. A refused connection, login or
 //!   certificate fails `connect` without waiting for a timeout.
@@ -73,6 +75,7 @@ pub mod metadata;
 pub mod offsets;
 pub mod producer;
 pub mod security;
+pub mod share;
 #[cfg(feature = "tokio")]
 mod tokio;
 
@@ -91,13 +94,14 @@ pub use self::tokio::simulated::simulate_thread;
 pub use self::{
     admin::{Admin, NewTopic},
     consumer::{ConsumedRecord as Record, Head, OffsetReset, Start},
-    group::Rebalance,
+    group::{GroupProtocol, Rebalance},
     handle::{
         builder::Builder,
         client::Client,
         error::{Error, ErrorKind, Result},
         metrics::Metrics,
         producer::{Delivery, Sending},
+        queue::{Acknowledgement, Job, JoinQueue, Queue},
         record::{NewRecord, Payload},
         subscribe::Subscribe,
         subscription::{Event, Subscription},

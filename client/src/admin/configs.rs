@@ -1,4 +1,4 @@
-//! Describes and changes the configurations of topics and brokers.
+//! Describes and changes the configurations of topics, brokers and groups.
 
 use std::collections::BTreeMap;
 
@@ -25,13 +25,15 @@ const DELETE: i8 = 1;
 /// Kafka's `config_source` of a default value.
 const SOURCE_DEFAULT: i8 = 5;
 
-/// The topic or broker that a configuration belongs to.
+/// The topic, broker or group that a configuration belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConfigResource {
     Topic(String),
     Broker(i32),
     /// The cluster-wide defaults for all brokers.
     AllBrokers,
+    /// A consumer or share group. Its configuration may precede the group and outlives it.
+    Group(String),
 }
 
 impl ConfigResource {
@@ -39,12 +41,13 @@ impl ConfigResource {
         match self {
             Self::Topic(_) => 2,
             Self::Broker(_) | Self::AllBrokers => 4,
+            Self::Group(_) => 32,
         }
     }
 
     fn name(&self) -> Str {
         match self {
-            Self::Topic(name) => name.into(),
+            Self::Topic(name) | Self::Group(name) => name.into(),
             Self::Broker(id) => id.to_string().into(),
             Self::AllBrokers => Str::default(),
         }
@@ -72,7 +75,12 @@ impl Admin {
         altered.map_err(|error| topic_error(topic, error))
     }
 
-    /// The configuration of a topic or broker, by key.
+    /// Sets one key of a group's configuration, such as `share.auto.offset.reset`. `None` restores the default.
+    pub async fn set_group_config(&self, group: &str, key: &str, value: Option<&str>) -> Result<()> {
+        self.alter_configs(ConfigResource::Group(group.into()), [(key, value)]).await
+    }
+
+    /// The configuration of a topic, broker or group, by key.
     pub async fn describe_configs(&self, resource: ConfigResource) -> Result<BTreeMap<Str, ConfigEntry>> {
         let route = if let ConfigResource::Broker(node) = resource { Route::Node(node) } else { Route::Any };
         let (resource_type, resource_name) = (resource.code(), resource.name());

@@ -144,7 +144,9 @@ impl Dispatcher {
             Ok(()) => return,
             Err(GroupError::Refused(error)) => AdminError::Refused { error, message: None },
             Err(GroupError::Unsendable(error)) => error.into(),
-            Err(GroupError::Fenced | GroupError::Confused(_)) => unreachable!("only members get these errors"),
+            Err(GroupError::Fenced | GroupError::Explained { .. } | GroupError::Confused(_)) => {
+                unreachable!("only members get these errors")
+            }
         };
         drop(self.unsent.remove(index).reply.send(Err(error)));
     }

@@ -1,12 +1,20 @@
-//! Lists, describes and deletes consumer groups, and reads and sets their committed offsets.
+//! Lists, describes and deletes groups of all types, and reads and sets the committed offsets of consumer groups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        DeleteGroupsRequest, DescribeGroupsRequest, ListGroupsRequest, OffsetCommitRequest, OffsetFetchRequest,
+        ConsumerGroupDescribeRequest, DeleteGroupsRequest, DescribeGroupsRequest, ListGroupsRequest,
+        OffsetCommitRequest, OffsetFetchRequest, ShareGroupDescribeRequest,
+        consumer_group_describe::{
+            ConsumerGroupMember, DescribedAssignment, DescribedConsumerGroup, MEMBER_TYPE_CLASSIC,
+        },
         describe_groups::{DescribedGroup, DescribedGroupMember},
+        share_group_describe::{DescribedShareGroup, ShareGroupMember},
     },
     wire::Str,
 };
@@ -17,14 +25,53 @@ use super::{
     dispatcher::Route,
 };
 use crate::{
-    Result,
-    group::{commit_topics, decode_assignment, fetch_request, fetched_offsets},
+    ErrorKind, Result,
+    group::{commit_topics, decode_assignment, decode_topics, fetch_request, fetched_offsets},
 };
 
-/// A consumer group, as listed by its coordinator.
+/// The protocol by which a group's coordinator manages it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum GroupType {
+    /// A member assigns. Consumers, Kafka Connect and others use such groups.
+    #[default]
+    Classic,
+    /// A consumer group whose coordinator assigns (KIP-848).
+    Consumer,
+    /// A queue (KIP-932).
+    Share,
+    /// A type that this client cannot describe, such as Apache Kafka's streams groups.
+    Other,
+}
+
+impl GroupType {
+    /// Kafka's name, in lower case.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Classic => "classic",
+            Self::Consumer => "consumer",
+            Self::Share => "share",
+            Self::Other => "other",
+        }
+    }
+
+    /// Brokers that know only classic groups send no name.
+    fn named(name: &str) -> Self {
+        let mut known = [Self::Classic, Self::Consumer, Self::Share].into_iter();
+        known.find(|it| name.is_empty() || name.eq_ignore_ascii_case(it.name())).unwrap_or(Self::Other)
+    }
+}
+
+impl fmt::Display for GroupType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+/// A group, as listed by its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GroupListing {
     pub group: Str,
+    pub group_type: GroupType,
     /// `consumer` for consumer groups; empty if the group only stores offsets.
     pub protocol_type: Str,
     /// Empty if the broker does not report group states.
@@ -34,15 +81,21 @@ pub struct GroupListing {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupDescription {
     pub group: Str,
-    /// `Stable`, `Empty`, `PreparingRebalance` or `CompletingRebalance`.
+    pub group_type: GroupType,
+    /// `Stable` or `Empty`. During a rebalance `PreparingRebalance` or `CompletingRebalance` in a classic group, and
+    /// `Assigning` or `Reconciling` in others.
     pub state: Str,
     pub protocol_type: Str,
     /// The name of the partition assignor, if the group is stable.
     pub assignor: Str,
+    /// Grows with each change of members or topics. `None` for a classic group.
+    pub epoch: Option<i32>,
+    /// The epoch for which the target assignment was computed. `None` for a classic group.
+    pub assignment_epoch: Option<i32>,
     pub members: Vec<GroupMember>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMember {
     pub id: Str,
     /// Set for a static member.
@@ -51,13 +104,23 @@ pub struct GroupMember {
     pub host: Str,
     /// The assigned partitions; empty unless the member is a consumer.
     pub assignment: BTreeSet<(Str, i32)>,
+    /// The partitions that it has when the rebalance ends. Only in groups of the type [`GroupType::Consumer`].
+    pub target_assignment: Option<BTreeSet<(Str, i32)>>,
+    /// The topics that it subscribes to by name.
+    pub topics: BTreeSet<Str>,
+    /// The regular expression that it subscribes to.
+    pub regex: Option<Str>,
+    /// `None` in a classic group.
+    pub epoch: Option<i32>,
+    /// Whether it uses the classic protocol. During a migration, a consumer group has members of both kinds.
+    pub is_classic: bool,
 }
 
 /// Topic and partition with the offset of the next record to be processed.
 pub type GroupOffsets = BTreeMap<(Str, i32), i64>;
 
 impl Admin {
-    /// All consumer groups, sorted. Every broker must respond.
+    /// All groups, sorted. Every broker must respond.
     pub async fn list_groups(&self) -> Result<Vec<GroupListing>> {
         let mut groups = Vec::new();
         for node in self.describe_cluster().await?.nodes.into_keys() {
@@ -68,12 +131,13 @@ impl Admin {
         Ok(groups)
     }
 
-    /// The consumer groups that one broker coordinates.
+    /// The groups that one broker coordinates.
     pub async fn list_groups_on(&self, node: i32) -> Result<Vec<GroupListing>> {
         self.call(Route::Node(node), ListGroupsRequest::default(), |response| {
             check(response.error_code, None)?;
             let listings = response.groups.iter().map(|group| GroupListing {
                 group: group.group_id.detached(),
+                group_type: GroupType::named(&group.group_type),
                 protocol_type: group.protocol_type.detached(),
                 state: group.group_state.detached(),
             });
@@ -82,20 +146,57 @@ impl Admin {
         .await
     }
 
-    /// A consumer group's state and members.
+    /// The state and members of a classic, consumer or share group.
     pub async fn describe_group(&self, group: &str) -> Result<GroupDescription> {
+        // Each type has its own API, to which groups of other types do not exist.
+        let is_other = |result: &Result<_>| {
+            result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unsupported))
+        };
+        let mut result = self.describe_classic_group(group).await;
+        if is_other(&result) {
+            result = self.describe_consumer_group(group).await;
+        }
+        if is_other(&result) {
+            result = self.describe_share_group(group).await;
+        }
+        if is_other(&result) {
+            // The group may have become classic meanwhile.
+            result = self.describe_classic_group(group).await;
+        }
+        result
+    }
+
+    async fn describe_consumer_group(&self, group: &str) -> Result<GroupDescription> {
+        let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        self.call(Route::group(group), request, |response| {
+            let group = only(response.groups)?;
+            check(group.error_code, group.error_message.as_ref()).map(|()| consumer_description(&group))
+        })
+        .await
+    }
+
+    async fn describe_share_group(&self, group: &str) -> Result<GroupDescription> {
+        let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
+        self.call(Route::group(group), request, |response| {
+            let group = only(response.groups)?;
+            check(group.error_code, group.error_message.as_ref()).map(|()| share_description(&group))
+        })
+        .await
+    }
+
+    async fn describe_classic_group(&self, group: &str) -> Result<GroupDescription> {
         let request = DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() };
         self.call(Route::group(group), request, |response| {
             let group = only(response.groups)?;
             // Older versions of DescribeGroups report a missing group as "Dead", without an error.
             let is_missing = group.error_code.is_ok() && group.group_state == "Dead";
             let error = if is_missing { ErrorCode::GroupIdNotFound } else { group.error_code };
-            check(error, group.error_message.as_ref()).map(|()| description(group))
+            check(error, group.error_message.as_ref()).map(|()| classic_description(group))
         })
         .await
     }
 
-    /// Deletes a consumer group that has no members, with its offsets.
+    /// Deletes a group that has no members, with its offsets.
     pub async fn delete_group(&self, group: &str) -> Result<()> {
         let request = DeleteGroupsRequest { groups_names: vec![group.into()] };
         self.call_with(Route::group(group), request, |response, _, call| {
@@ -149,19 +250,21 @@ impl Admin {
     }
 }
 
-fn description(group: DescribedGroup) -> GroupDescription {
+fn classic_description(group: DescribedGroup) -> GroupDescription {
     let is_consumer = group.protocol_type == "consumer";
     let member = |member: DescribedGroupMember| GroupMember {
         id: member.member_id.detached(),
         instance_id: member.group_instance_id.as_ref().map(Str::detached),
         client_id: member.client_id.detached(),
         host: member.client_host.detached(),
-        // Other protocol types have their own assignment formats.
-        assignment: if is_consumer {
-            decode_assignment(member.member_assignment).unwrap_or_default()
-        } else {
-            BTreeSet::new()
-        },
+        // Other protocol types have their own formats.
+        assignment: is_consumer
+            .then_some(member.member_assignment)
+            .and_then(|it| decode_assignment(it).ok())
+            .unwrap_or_default(),
+        topics: is_consumer.then_some(member.member_metadata).and_then(|it| decode_topics(it).ok()).unwrap_or_default(),
+        is_classic: true,
+        ..GroupMember::default()
     };
     GroupDescription {
         members: group.members.into_iter().map(member).collect(),
@@ -169,5 +272,64 @@ fn description(group: DescribedGroup) -> GroupDescription {
         state: group.group_state.detached(),
         protocol_type: group.protocol_type.detached(),
         assignor: group.protocol_data.detached(),
+        group_type: GroupType::Classic,
+        epoch: None,
+        assignment_epoch: None,
     }
+}
+
+fn consumer_description(group: &DescribedConsumerGroup) -> GroupDescription {
+    let member = |member: &ConsumerGroupMember| GroupMember {
+        id: member.member_id.detached(),
+        instance_id: member.instance_id.as_ref().map(Str::detached),
+        client_id: member.client_id.detached(),
+        host: member.client_host.detached(),
+        assignment: partitions(&member.assignment),
+        target_assignment: Some(partitions(&member.target_assignment)),
+        topics: member.subscribed_topic_names.iter().map(Str::detached).collect(),
+        regex: member.subscribed_topic_regex.as_ref().filter(|regex| !regex.is_empty()).map(Str::detached),
+        epoch: Some(member.member_epoch),
+        is_classic: member.member_type == MEMBER_TYPE_CLASSIC,
+    };
+    GroupDescription {
+        group: group.group_id.detached(),
+        group_type: GroupType::Consumer,
+        state: group.group_state.detached(),
+        protocol_type: GroupType::Consumer.name().into(),
+        assignor: group.assignor_name.detached(),
+        epoch: Some(group.group_epoch),
+        assignment_epoch: Some(group.assignment_epoch),
+        members: group.members.iter().map(member).collect(),
+    }
+}
+
+fn share_description(group: &DescribedShareGroup) -> GroupDescription {
+    let member = |member: &ShareGroupMember| GroupMember {
+        id: member.member_id.detached(),
+        client_id: member.client_id.detached(),
+        host: member.client_host.detached(),
+        assignment: partitions(&member.assignment),
+        topics: member.subscribed_topic_names.iter().map(Str::detached).collect(),
+        epoch: Some(member.member_epoch),
+        ..GroupMember::default()
+    };
+    GroupDescription {
+        group: group.group_id.detached(),
+        group_type: GroupType::Share,
+        state: group.group_state.detached(),
+        protocol_type: GroupType::Share.name().into(),
+        assignor: group.assignor_name.detached(),
+        epoch: Some(group.group_epoch),
+        assignment_epoch: Some(group.assignment_epoch),
+        members: group.members.iter().map(member).collect(),
+    }
+}
+
+fn partitions(assignment: &DescribedAssignment) -> BTreeSet<(Str, i32)> {
+    let mut partitions = BTreeSet::new();
+    for topic in &assignment.topic_partitions {
+        let name = topic.topic_name.detached();
+        partitions.extend(topic.partitions.iter().map(|partition| (name.clone(), *partition)));
+    }
+    partitions
 }

@@ -1,4 +1,4 @@
-//! Administration of topics, configurations, nodes, consumer groups, transactions, ACLs, users and quotas.
+//! Administration of topics, configurations, nodes, groups, transactions, ACLs, users and quotas.
 //!
 //! Each operation is one async function of [`Admin`]. It builds a request, names the broker that gets it, and decides
 //! which responses are retried. Invariant: every request is safe to repeat.
@@ -11,6 +11,7 @@ mod dispatcher;
 mod groups;
 mod records;
 mod security;
+mod share_groups;
 mod topics;
 mod transactions;
 
@@ -24,8 +25,9 @@ pub use self::{
     balance::{Balance, Move, NodeChange, NodeIntent, NodeStatus, Outage, Reassigned, Reassignment, Reassignments},
     cluster::{ClusterDescription, LogDirectory},
     configs::{ConfigEntry, ConfigResource},
-    groups::{GroupDescription, GroupListing, GroupMember, GroupOffsets},
+    groups::{GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType},
     security::{Acl, AclFilter, Changed, QuotaName, QuotaTarget, Quotas, ScramCredential, Users},
+    share_groups::ShareOffset,
     topics::{CreatedTopic, NewTopic, PartitionDescription, TopicDescription, TopicResults},
     transactions::{TransactionDescription, TransactionListing},
 };

@@ -68,7 +68,7 @@ impl Cluster {
     /// Records a throttle, and extends the deadlines of the calls in flight on the connection, which the broker delays.
     pub(super) fn note_throttle(&mut self, now: Now, id: ConnectionId, response: &Response) {
         let pause = throttle(response);
-        if pause.is_zero() || !matches!(response, Response::Produce(_) | Response::Fetch(_)) {
+        if pause.is_zero() || !matches!(response, Response::Produce(_) | Response::Fetch(_) | Response::ShareFetch(_)) {
             return;
         }
         self.throttles.extend(self.links[&id].endpoint.node().map(|node| (node, now.monotonic + pause)));
@@ -179,6 +179,7 @@ pub(crate) fn throttle(response: &Response) -> Duration {
     let milliseconds = match response {
         Response::Produce(response) => response.throttle_time_ms,
         Response::Fetch(response) => response.throttle_time_ms,
+        Response::ShareFetch(response) => response.throttle_time_ms,
         Response::CreateTopics(response) => response.throttle_time_ms,
         Response::DeleteTopics(response) => response.throttle_time_ms,
         Response::CreatePartitions(response) => response.throttle_time_ms,

@@ -20,7 +20,7 @@ use kauri_protocol::{
         leader::{LeaderIdAndEpoch, NodeEndpoint},
         metadata::MetadataRequestTopic,
     },
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use self::silence::{Roles, Silence};
@@ -34,7 +34,7 @@ use crate::{
     io::{ConnectionId, Dial, Effects, Input, Monotonic, Now, Send},
     login::{Authenticator, Exchange},
     metadata::Metadata,
-    security::{AccessError, Login, Tls},
+    security::{AccessError, Login, Secret, Tls},
 };
 
 /// A call in progress.
@@ -228,6 +228,8 @@ pub struct Cluster {
     control_frames: Vec<(ConnectionId, Vec<bytes::Bytes>)>,
     last_failure: String,
     authenticator: Option<Authenticator>,
+    /// See [`Input::Random`].
+    seed: Option<Secret>,
     /// Whether any call ever had a response.
     was_answered: bool,
     first_hang_up: Option<Monotonic>,
@@ -255,6 +257,7 @@ impl Cluster {
     pub fn new(config: ClusterConfig) -> Self {
         Self {
             authenticator: config.login.clone().map(Authenticator::new),
+            seed: None,
             was_answered: false,
             first_hang_up: None,
             throttles: BTreeMap::new(),
@@ -364,6 +367,18 @@ impl Cluster {
         ready
     }
 
+    /// The current connection for calls to [`Target::Node`], which may not be ready yet.
+    pub(crate) fn connection_to(&self, node: i32) -> Option<ConnectionId> {
+        self.by_endpoint.get(&Endpoint::Node(node)).copied()
+    }
+
+    /// An id for the next call that no other client chooses. Without a seed, it relies on the client id and the clocks.
+    pub(crate) fn unique_id(&self, now: Now) -> Uuid {
+        let seed = self.seed.clone().unwrap_or_else(|| Secret::new(self.config.client_id.as_bytes().to_vec()));
+        let moment = [self.next_call.to_be_bytes(), now.monotonic.0.to_be_bytes(), now.wall_ms.to_be_bytes()];
+        Uuid(*seed.derive("id", moment.as_flattened()).expose().first_chunk().expect("a digest is longer"))
+    }
+
     /// The API version negotiated with a connected broker.
     pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
         let Route::To(endpoint) = target.into() else { return None };
@@ -458,8 +473,9 @@ impl Cluster {
             Input::Rejected(id, error) => self.reject(now, id, error),
             Input::Random(seed) => {
                 if let Some(authenticator) = &mut self.authenticator {
-                    authenticator.seed(seed);
+                    authenticator.seed(seed.clone());
                 }
+                self.seed = Some(seed);
             }
             Input::Unreachable(id, reason) => self.lose(now, id, &reason),
         }

@@ -258,7 +258,11 @@ impl Commits {
                         self.committed.push((place, offset));
                     }
                 }
-                ErrorCode::UnknownMemberId | ErrorCode::IllegalGeneration | ErrorCode::FencedInstanceId => {
+                ErrorCode::UnknownMemberId
+                | ErrorCode::IllegalGeneration
+                | ErrorCode::FencedMemberEpoch
+                | ErrorCode::GroupIdNotFound
+                | ErrorCode::FencedInstanceId => {
                     // If a new generation began while the commit was in flight, the commit is retried in it.
                     if generation == Some(asked.generation) || error == ErrorCode::FencedInstanceId {
                         self.waiting.push_front(commit);
@@ -274,7 +278,9 @@ impl Commits {
                 ErrorCode::UnknownTopicOrPartition if !commit.is_awaited => {
                     commit.offsets.remove(&place);
                 }
-                error if error.is_retriable() || error == ErrorCode::RebalanceInProgress => again = Some(error),
+                // The next join or heartbeat brings the current generation or epoch.
+                ErrorCode::RebalanceInProgress | ErrorCode::StaleMemberEpoch => again = Some(error),
+                error if error.is_retriable() => again = Some(error),
                 error => {
                     commit.offsets.remove(&place);
                     let (topic, partition) = place;

@@ -18,19 +18,36 @@ pub enum CommitMode {
     Manual,
 }
 
+/// How the members of a consumer group get their partitions. A group may have members of both protocols.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum GroupProtocol {
+    /// All members join each rebalance, and one of them assigns. Every broker supports this.
+    #[default]
+    Classic,
+    /// The coordinator assigns, and a rebalance involves only the members whose partitions move (KIP-848). It needs Kauri
+    /// or Apache Kafka 4. The group's configuration replaces `session_timeout` and `heartbeat_interval`, and
+    /// `server_assignor` replaces `assignors`.
+    Consumer,
+}
+
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
     /// The group's name.
     pub group: Str,
     /// The subscribed topics. Members may subscribe to different topics.
     pub topics: BTreeSet<Str>,
+    /// Also subscribes to all topics whose whole name matches, in RE2's syntax. Needs [`GroupProtocol::Consumer`].
+    pub regex: Option<Str>,
+    pub protocol: GroupProtocol,
+    /// `uniform` or `range`; `None` leaves the choice to the others. Needs [`GroupProtocol::Consumer`].
+    pub server_assignor: Option<Str>,
     /// The unique id of a static member (KIP-345), which keeps its partitions if it restarts within `session_timeout`.
     /// If it leads the group, partitions added during its absence are assigned only by the next rebalance.
     pub instance_id: Option<Str>,
     /// The supported assignors, in order of preference. The group picks one that all members support. Rebalances are
     /// cooperative only if all listed assignors are cooperative.
     pub assignors: Vec<Assignor>,
-    /// If set, it replaces `assignors`.
+    /// If set, it replaces `assignors`. Needs [`GroupProtocol::Classic`].
     pub custom_assignor: Option<Arc<dyn CustomAssignor>>,
     pub commits: CommitMode,
     /// The start of partitions without a committed offset. The default is the earliest offset, unlike in Kafka's
@@ -49,6 +66,9 @@ impl GroupConfig {
         Self {
             group: Str::from(group),
             topics: topics.into_iter().map(Str::from).collect(),
+            regex: None,
+            protocol: GroupProtocol::Classic,
+            server_assignor: None,
             instance_id: None,
             assignors: vec![Assignor::CooperativeSticky],
             custom_assignor: None,
@@ -57,6 +77,22 @@ impl GroupConfig {
             session_timeout: Duration::from_secs(45),
             heartbeat_interval: Duration::from_secs(3),
             processing_time_max: Duration::from_secs(300),
+        }
+    }
+
+    /// Describes a setting that the protocol does not support.
+    pub(crate) fn protocol_conflict(&self) -> Option<&'static str> {
+        match self.protocol {
+            GroupProtocol::Classic if self.regex.is_some() => {
+                Some("a regular expression needs GroupProtocol::Consumer")
+            }
+            GroupProtocol::Classic if self.server_assignor.is_some() => {
+                Some("`server_assignor` needs GroupProtocol::Consumer")
+            }
+            GroupProtocol::Consumer if self.custom_assignor.is_some() => {
+                Some("a custom `assignor` needs GroupProtocol::Classic")
+            }
+            GroupProtocol::Classic | GroupProtocol::Consumer => None,
         }
     }
 

@@ -6,9 +6,11 @@
 //! `processing_time_max`.
 
 mod assignor;
+mod classic;
 mod commits;
 mod config;
 mod coordinator;
+mod heartbeats;
 mod membership;
 mod protocol;
 mod starts;
@@ -23,13 +25,14 @@ use kauri_protocol::{error::ErrorCode, wire::Str};
 pub use self::{
     assignor::{Assignor, CustomAssignor, Member},
     commits::{CommitError, CommitId},
-    config::{CommitMode, GroupConfig},
+    config::{CommitMode, GroupConfig, GroupProtocol},
     starts::CommittedOffset,
 };
 pub(crate) use self::{
     commits::commit_topics,
     coordinator::Coordinator,
-    protocol::decode_assignment,
+    heartbeats::Heartbeats,
+    protocol::{decode_assignment, decode_topics},
     starts::{fetch_request, fetched_offsets},
 };
 use self::{
@@ -57,10 +60,20 @@ pub enum GroupError {
     Fenced,
     #[error("the group rejected this member: {0}")]
     Refused(ErrorCode),
+    /// As `Refused`, with the broker's explanation.
+    #[error("the group rejected this member: {} ({}): {message}", .error.name(), .error.code())]
+    Explained { error: ErrorCode, message: Str },
     #[error(transparent)]
     Unsendable(#[from] SendError),
     #[error("the group's members use incompatible protocols: {0}")]
     Confused(String),
+}
+
+impl GroupError {
+    pub(crate) fn refused(error: ErrorCode, message: Option<&Str>) -> Self {
+        let message = message.filter(|message| !message.is_empty());
+        message.map_or(Self::Refused(error), |message| Self::Explained { error, message: message.detached() })
+    }
 }
 
 /// A change of this member's partitions, each given as topic and index.
@@ -81,6 +94,7 @@ pub struct GroupMetadata {
     pub group: Str,
     pub member_id: Str,
     pub instance_id: Option<Str>,
+    /// The group's generation, or the member's epoch with [`GroupProtocol::Consumer`].
     pub generation: i32,
 }
 
@@ -180,13 +194,15 @@ pub struct GroupConsumer {
 impl GroupConsumer {
     pub fn new(cluster: ClusterConfig, consumer: ConsumerConfig, config: GroupConfig) -> Self {
         assert!(!config.assignors.is_empty(), "the group must know how to share partitions out");
+        assert!(config.protocol_conflict().is_none(), "the protocol must support the settings");
+        let membership = Membership::new(&config, consumer.rack.as_deref());
         let starts = OffsetFetcher::new(consumer.read_committed);
         let mut consumer = Consumer::new(cluster, consumer);
         consumer.subscribe(&config.topics);
         Self {
             consumer,
             coordinator: Coordinator::new(config.group.clone()),
-            membership: Membership::new(&config),
+            membership,
             commits: Commits::default(),
             starts,
             handed_out_to: GroupMetadata::without_member(&config.group),
@@ -227,7 +243,7 @@ impl GroupConsumer {
         self.reading.keys().map(|(topic, partition)| (topic, *partition))
     }
 
-    /// The member's id and the group's generation, as long as it is a member.
+    /// The member's id and its generation or epoch, as long as it is a member.
     pub fn membership(&self) -> Option<(&Str, i32)> {
         self.membership.identity().map(|identity| (&identity.member_id, identity.generation))
     }
@@ -296,7 +312,7 @@ impl GroupConsumer {
     pub fn subscribe<'a>(&mut self, topics: impl IntoIterator<Item = &'a str>) {
         self.config.topics = topics.into_iter().map(Str::from).collect();
         self.consumer.subscribe(&self.config.topics);
-        self.membership.join_again();
+        self.membership.subscribe(&self.config.topics);
         self.changed = true;
     }
 
@@ -575,7 +591,7 @@ impl GroupConsumer {
             let result = if coordinator.awaits(call) {
                 coordinator.take_answer(now, cluster, response).map(|()| None)
             } else if self.membership.awaits(call) {
-                self.membership.take_answer(now, cluster, coordinator, &self.config, response)
+                self.membership.take_answer(now, cluster, coordinator, &self.config, (call, response))
             } else if self.commits.awaits(call) {
                 let known = self.membership.identity().filter(|_| !self.membership.is_joining());
                 let generation = known.map(|identity| identity.generation);
@@ -612,7 +628,7 @@ impl GroupConsumer {
             self.reading.keys().filter(|place| !assignment.contains(*place)).cloned().collect();
         // Rejoin even if a revoked partition was not being read yet: only then does its new owner get it.
         if self.starting.iter().any(|place| !assignment.contains(place)) {
-            self.membership.join_again();
+            self.membership.note_release();
         }
         let held = self.release.as_ref().map(|release| &release.partitions);
         self.commits.keep(|place| {
@@ -698,6 +714,12 @@ impl GroupConsumer {
         self.membership.watch_topics(now, self.consumer.cluster_mut());
         self.commit_if_due(now);
         self.advance_release(now);
+        while self.lifecycle == Lifecycle::Active
+            && self.release.is_none()
+            && let Some(assignment) = self.membership.next_assignment()
+        {
+            self.take_assignment(assignment);
+        }
         let may_join = self.lifecycle == Lifecycle::Active && self.release.is_none();
         let owned = || {
             let owned: BTreeSet<TopicPartition> = self.reading.keys().chain(&self.starting).cloned().collect();
@@ -791,7 +813,7 @@ impl GroupConsumer {
                 break;
             }
             self.release = None;
-            self.membership.join_again();
+            self.membership.note_release();
         }
         if closes && self.release.is_none() && self.commits.is_idle() {
             self.membership.leave();

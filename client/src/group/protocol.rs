@@ -64,6 +64,11 @@ pub(super) fn encode_assignment(partitions: &BTreeSet<TopicPartition>) -> Result
     Ok(writer.into_bytes())
 }
 
+/// The topics of a member's subscription.
+pub(crate) fn decode_topics(bytes: Bytes) -> Result<BTreeSet<Str>, DecodeError> {
+    Ok(Subscription::decode(bytes)?.topics)
+}
+
 /// Decodes a member's assignment. Empty bytes mean that the group's leader assigned it nothing.
 pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     if bytes.is_empty() {

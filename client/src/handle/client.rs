@@ -14,7 +14,7 @@ use std::{
 
 use super::producer::{Deliveries, ProducerTask, Sending};
 use crate::{
-    Admin, Builder, Delivered, Error, Metrics, NewRecord, Result, StartTransactions, Subscribe,
+    Admin, Builder, Delivered, Error, JoinQueue, Metrics, NewRecord, Result, StartTransactions, Subscribe,
     cluster::ClusterConfig,
     consumer::ConsumerConfig,
     driver::{Drivers, Host, Owner},
@@ -137,7 +137,32 @@ impl Client {
     /// # Ok(()) }
     /// ```
     pub fn subscribe(&self, topic: &str) -> Subscribe {
-        Subscribe::new(Arc::clone(&self.inner), topic)
+        Subscribe::new(Arc::clone(&self.inner)).topic(topic)
+    }
+
+    /// Reads all topics whose whole name matches a regular expression in RE2's syntax, also those that are created later.
+    /// It needs a [group](Subscribe::group), and selects [`GroupProtocol::Consumer`](crate::GroupProtocol::Consumer).
+    pub fn subscribe_matching(&self, regex: &str) -> Subscribe {
+        Subscribe::new(Arc::clone(&self.inner)).matching(regex)
+    }
+
+    /// Takes jobs from a topic as a member of a share group. Await the result for a [`Queue`](crate::Queue).
+    ///
+    /// ```no_run
+    /// # async fn work(_: &kauri_client::Record) -> kauri_client::Result<()> { Ok(()) }
+    /// # async fn example(kauri: kauri_client::Client) -> kauri_client::Result<()> {
+    /// let mut jobs = kauri.queue("emails", "mailers").await?;
+    /// while let Some(job) = jobs.next().await {
+    ///     let job = job?;
+    ///     match work(&job).await {
+    ///         Ok(()) => job.accept(),
+    ///         Err(_) => job.release(), // any member tries it again
+    ///     };
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn queue(&self, topic: &str, group: &str) -> JoinQueue {
+        JoinQueue::new(Arc::clone(&self.inner), topic, group)
     }
 
     /// Starts a transactional producer. Await the result for [`Transactions`](crate::Transactions).
@@ -163,6 +188,7 @@ impl Client {
     /// - Every sent record gets its result, which may take until the delivery timeout. Later records are refused.
     /// - Subscriptions, even dropped ones, commit processed records and leave their groups. The last returned record is
     ///   not committed; call [`Subscription::close`](crate::Subscription::close) first if it was processed.
+    /// - Queues send their acknowledgements, release all other jobs and leave their groups.
     /// - Open transactions abort, and those that are committing finish.
     /// - Operations of [`Admin`] finish their current attempt, and are not retried.
     ///

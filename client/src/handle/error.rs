@@ -14,6 +14,7 @@ use crate::{
     offsets::OffsetError,
     producer::{FailureReason, Outcome, ProduceFailure, SendError, TransactionError},
     security::AccessError,
+    share::AcknowledgeError,
 };
 
 /// The result of everything that a [`Client`](crate::Client) does.
@@ -64,20 +65,22 @@ pub enum Error {
     Send(SendError),
     /// A record entered the send buffer and was not acknowledged.
     Produce(ProduceFailure),
-    /// `failed` records have failed since the last flush.
+    /// `failed` records or acknowledgements have failed since the last flush.
     Flush {
         failed: u64,
         last: Box<Self>,
     },
     /// One partition of a subscription has stopped. The others go on.
     Partition(PartitionError),
-    /// A fatal error has ended a subscription's group membership.
+    /// A fatal error has ended the group membership of a subscription or queue.
     Group(GroupError),
     Commit(CommitError),
+    /// The acknowledgement of a job was not confirmed, so the job may come again.
+    Acknowledge(AcknowledgeError),
     Offset(OffsetError),
     Transaction(TransactionError),
     Admin(AdminError),
-    /// A subscription or a transactional producer did not start in time.
+    /// A subscription, a queue or a transactional producer did not start in time.
     Start {
         last: String,
     },
@@ -105,7 +108,7 @@ pub enum ErrorKind {
     BufferFull,
     /// The log does not have the offset. Seek to another one.
     OutOfRange,
-    /// The partition is not, or no longer, assigned to this subscription. Keep reading.
+    /// The partition is not, or no longer, assigned to this subscription, or the job is no longer locked. Keep reading.
     NotAssigned,
     /// The transaction aborted. Begin another one.
     Aborted,
@@ -137,10 +140,13 @@ impl Error {
             | Self::Start { .. }
             | Self::Admin(AdminError::TimedOut { .. })
             | Self::Commit(CommitError::TimedOut { .. })
+            | Self::Acknowledge(AcknowledgeError::Unconfirmed { .. })
             | Self::Offset(OffsetError::TimedOut { .. }) => Kind::Unavailable,
             Self::Access(error) => kind_of_access(error),
             Self::NoTopic(_) | Self::NoPartition { .. } => Kind::NotFound,
-            Self::NotAssigned { .. } | Self::Commit(CommitError::Lost) => Kind::NotAssigned,
+            Self::NotAssigned { .. }
+            | Self::Commit(CommitError::Lost)
+            | Self::Acknowledge(AcknowledgeError::LockLost) => Kind::NotAssigned,
             Self::Encode(_) | Self::Decode { .. } | Self::Send(SendError::RecordTooLarge { .. }) => Kind::InvalidRecord,
             Self::Send(SendError::Record(error)) => kind_of_batch(error),
             Self::Send(SendError::QueueFull) => Kind::BufferFull,
@@ -164,10 +170,12 @@ impl Error {
             Self::Group(GroupError::Confused(_)) => Kind::Config,
             Self::Group(GroupError::Unsendable(error))
             | Self::Commit(CommitError::Unsendable(error))
+            | Self::Acknowledge(AcknowledgeError::Unsendable(error))
             | Self::Offset(OffsetError::Unsendable(error))
             | Self::Transaction(TransactionError::Unsendable(error))
             | Self::Admin(AdminError::Unsendable(error)) => kind_of_call(error),
-            Self::Group(GroupError::Refused(_))
+            Self::Group(GroupError::Refused(_) | GroupError::Explained { .. })
+            | Self::Acknowledge(AcknowledgeError::Refused(_))
             | Self::Commit(CommitError::Refused { .. })
             | Self::Offset(OffsetError::Refused(_))
             | Self::Transaction(TransactionError::Refused(_) | TransactionError::Offsets(_))
@@ -191,7 +199,8 @@ impl Error {
             Self::Transaction(error) => error.is_fatal(),
             // These errors may cover several records or partitions, some of which may have succeeded.
             Self::Flush { .. } | Self::Commit(_) => true,
-            Self::Admin(AdminError::TimedOut { .. } | AdminError::Closed) => true,
+            Self::Admin(AdminError::TimedOut { .. } | AdminError::Closed)
+            | Self::Acknowledge(AcknowledgeError::Unconfirmed { .. }) => true,
             _ => false,
         }
     }
@@ -204,7 +213,8 @@ impl Error {
                 error: ConsumeError::Refused(error) | ConsumeError::Start(OffsetError::Refused(error)),
                 ..
             })
-            | Self::Group(GroupError::Refused(error))
+            | Self::Group(GroupError::Refused(error) | GroupError::Explained { error, .. })
+            | Self::Acknowledge(AcknowledgeError::Refused(error))
             | Self::Commit(CommitError::Refused { error, .. })
             | Self::Offset(OffsetError::Refused(error))
             | Self::Transaction(
@@ -230,6 +240,10 @@ impl Error {
             (Self::Commit(CommitError::Lost), _) => {
                 "go on reading; the new owners get the records since the last commit"
             }
+            (Self::Acknowledge(AcknowledgeError::LockLost), _) => {
+                "the job may come again; use Job::renew if it takes longer than share.record.lock.duration.ms"
+            }
+            (Self::Acknowledge(_), ErrorKind::Unavailable) => "go on; the job may come again",
             (_, ErrorKind::Unavailable) => "check that the cluster is healthy and reachable, then try again",
             (_, ErrorKind::AccessDenied) if self.code().is_some() => {
                 "grant this client access, for example with `kauri acl`"
@@ -257,6 +271,7 @@ fn kind_of_code(code: ErrorCode) -> ErrorKind {
         ErrorCode::MessageTooLarge | ErrorCode::InvalidRecord | ErrorCode::InvalidTimestamp => ErrorKind::InvalidRecord,
         ErrorCode::OffsetOutOfRange => ErrorKind::OutOfRange,
         ErrorCode::FencedInstanceId => ErrorKind::Fenced,
+        ErrorCode::UnsupportedAssignor | ErrorCode::InvalidRegularExpression => ErrorKind::Config,
         ErrorCode::UnsupportedVersion | ErrorCode::UnsupportedCompressionType => ErrorKind::Unsupported,
         code if code.is_retriable() => ErrorKind::Unavailable,
         _ => ErrorKind::Refused,
@@ -276,6 +291,7 @@ fn ends_with_its_transaction(code: ErrorCode) -> bool {
             | ErrorCode::TransactionAbortable
             | ErrorCode::IllegalGeneration
             | ErrorCode::UnknownMemberId
+            | ErrorCode::StaleMemberEpoch
             | ErrorCode::RebalanceInProgress
             | ErrorCode::UnknownServerError
     )
@@ -349,6 +365,7 @@ impl fmt::Display for Error {
             Self::Partition(error) => write!(f, "{error}"),
             Self::Group(error) => write!(f, "{error}"),
             Self::Commit(error) => write!(f, "the commit failed: {error}"),
+            Self::Acknowledge(error) => write!(f, "the acknowledgement failed: {error}"),
             Self::Offset(error) => write!(f, "{error}"),
             Self::Transaction(error) => write!(f, "{error}"),
             Self::Admin(error) => write!(f, "{error}"),
@@ -378,6 +395,7 @@ macro_rules! from {
 }
 
 from! {
+    Acknowledge(AcknowledgeError),
     Access(AccessError),
     Send(SendError),
     Produce(ProduceFailure),

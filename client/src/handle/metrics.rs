@@ -62,10 +62,14 @@ metrics! {
     records_failed,
     /// Records that waited for room in the send buffer.
     records_delayed,
-    /// Records that subscriptions handed out.
+    /// Records that subscriptions and queues handed out.
     records_received,
-    /// Bytes of the keys and values that subscriptions handed out.
+    /// Bytes of the keys and values that subscriptions and queues handed out.
     bytes_received,
+    /// Acknowledgements of jobs that a broker confirmed.
+    acknowledgements_confirmed,
+    /// Acknowledgements of jobs that failed or whose result is unknown.
+    acknowledgements_failed,
     /// Times that a consumer group assigned or revoked partitions.
     rebalances,
     /// Times that a subscription lost its group membership.

@@ -8,6 +8,7 @@ pub(crate) mod client;
 pub(crate) mod error;
 pub(crate) mod metrics;
 pub(crate) mod producer;
+pub(crate) mod queue;
 mod reader;
 pub(crate) mod record;
 pub(crate) mod subscribe;

@@ -15,7 +15,7 @@ use crate::{
     Error, OffsetReset, Result, Start, Subscription,
     admin::take_topic,
     consumer::{Consumer, ConsumerConfig},
-    group::{CommitMode, CustomAssignor, GroupConfig, GroupConsumer},
+    group::{CommitMode, CustomAssignor, GroupConfig, GroupConsumer, GroupProtocol},
 };
 
 /// A consumer that restarts after a crash waits this long to get its partitions back. Kafka's default is 45 s.
@@ -46,16 +46,21 @@ pub struct Subscribe {
 }
 
 impl Subscribe {
-    pub(super) fn new(client: Arc<Inner>, topic: &str) -> Self {
+    pub(super) fn new(client: Arc<Inner>) -> Self {
         Self {
             consumer: client.settings.consumer.clone(),
             client,
-            group: GroupConfig { session_timeout: SESSION_TIMEOUT, ..GroupConfig::new("", [topic]) },
+            group: GroupConfig { session_timeout: SESSION_TIMEOUT, ..GroupConfig::new("", []) },
             has_group: false,
             needs_group: None,
             partitions: None,
             is_transactional: false,
         }
+    }
+
+    pub(super) fn matching(self, regex: &str) -> Self {
+        let matching = self.protocol(GroupProtocol::Consumer);
+        matching.of_group("subscribe_matching", |config| config.regex = Some(regex.into()))
     }
 
     /// Reads this topic as well.
@@ -68,6 +73,17 @@ impl Subscribe {
     pub fn group(mut self, group: &str) -> Self {
         (self.group.group, self.has_group) = (group.into(), true);
         self
+    }
+
+    /// Chooses how the group assigns partitions. The default is [`GroupProtocol::Classic`]. The members of a running
+    /// group may change their protocol one by one.
+    pub fn protocol(self, protocol: GroupProtocol) -> Self {
+        self.of_group("protocol", |config| config.protocol = protocol)
+    }
+
+    /// With [`GroupProtocol::Consumer`], votes for an assignor of the broker: `uniform`, the default, or `range`.
+    pub fn server_assignor(self, name: &str) -> Self {
+        self.of_group("server_assignor", |config| config.server_assignor = Some(name.into()))
     }
 
     /// Reads only these partitions of each topic, without a group. The default is all, also those that are added later.
@@ -107,11 +123,15 @@ impl Subscribe {
     }
 
     /// Makes this a static member (KIP-345), which keeps its partitions if it restarts within the session timeout.
+    ///
+    /// With [`GroupProtocol::Consumer`], the successor of a process that did not close waits until that one's session
+    /// ends. If the other process still runs after two minutes, the successor fails as fenced.
     pub fn instance_id(self, id: &str) -> Self {
         self.of_group("instance_id", |config| config.instance_id = Some(id.into()))
     }
 
     /// The group removes a member after this long without a heartbeat. Default: 15 s; brokers require at least 6 s.
+    /// With [`GroupProtocol::Consumer`], the group's configuration `consumer.session.timeout.ms` applies instead.
     pub fn session_timeout(self, timeout: Duration) -> Self {
         self.of_group("session_timeout", |config| {
             config.session_timeout = timeout;
@@ -159,6 +179,8 @@ impl Subscribe {
             "`transactional` cannot be combined with `read_uncommitted` or `commit_interval`"
         } else if group.commits == (CommitMode::Automatic { interval: Duration::ZERO }) {
             "`commit_interval` is zero; call Subscription::commit to commit each record"
+        } else if let Some(conflict) = group.protocol_conflict() {
+            conflict
         } else if group.assignors.is_empty() {
             "`assignors` is empty; name at least one"
         } else if self.consumer.wait_max >= self.client.settings.cluster.request_timeout {

@@ -222,7 +222,7 @@ impl Subscription {
         id.filter(|id| *id != Uuid::ZERO)
     }
 
-    /// The member id and the group's generation, while this is a member of a group.
+    /// The member id and its generation or epoch, while this is a member of a group.
     pub fn membership(&self) -> Option<(Str, i32)> {
         self.task.with(|state| state.machine.member()?.membership().map(|(id, generation)| (id.clone(), generation)))
     }

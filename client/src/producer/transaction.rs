@@ -87,7 +87,9 @@ impl From<GroupError> for TransactionError {
         match error {
             GroupError::Refused(error) => Self::Refused(error),
             GroupError::Unsendable(error) => error.into(),
-            GroupError::Fenced | GroupError::Confused(_) => unreachable!("only members hear that"),
+            GroupError::Fenced | GroupError::Explained { .. } | GroupError::Confused(_) => {
+                unreachable!("only members hear that")
+            }
         }
     }
 }

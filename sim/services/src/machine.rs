@@ -28,7 +28,7 @@ const RESTART_AFTER_ERROR: Span = Span::seconds(1);
 /// How often a machine checks whether its first process may start.
 const START_CHECK: Span = Span::milliseconds(100);
 /// A process that sends one of these requests uses a consumer group.
-const GROUP_APIS: [&str; 4] = ["JoinGroup", "OffsetFetch", "OffsetCommit", "TxnOffsetCommit"];
+const GROUP_APIS: [&str; 5] = ["JoinGroup", "ConsumerGroupHeartbeat", "OffsetFetch", "OffsetCommit", "TxnOffsetCommit"];
 
 enum State {
     Down { until: Instant },
@@ -72,7 +72,7 @@ impl Machine {
             program,
             progress,
             state: State::Down { until: Instant::default() },
-            drivers: Drivers::new(0),
+            drivers: Drivers::new(0, Rng::new(plan.seed, &format!("randomness of {name}"), 0, 0)),
             outside: Link::new(Rng::new(plan.seed, &format!("outside of {name}"), 0, 0)),
             nodes: plan.nodes.len(),
             resolver: Rng::new(plan.seed, &format!("resolver of {name}"), 0, 0),

@@ -10,11 +10,12 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-use kauri_client::driver::Driver;
+use kauri_client::{Secret, driver::Driver, io::Input};
 
 use super::{Sockets, instant};
 use crate::{
     client::{ClientEffects, ClientInput},
+    rng::Rng,
     time::Instant,
 };
 
@@ -49,16 +50,18 @@ pub struct Drivers {
     /// Allocates a range of socket ids for each new driver.
     sockets: Sockets,
     inputs: Vec<ClientInput>,
+    random: Rng,
 }
 
 impl Drivers {
-    /// `process` must be unique among the processes of one client.
-    pub fn new(process: u32) -> Self {
-        Self { running: Vec::new(), sockets: Sockets::of_process(process), inputs: Vec::new() }
+    /// `process` must be unique among the processes of one client. `random` replaces the system's randomness.
+    pub fn new(process: u32, random: Rng) -> Self {
+        Self { running: Vec::new(), sockets: Sockets::of_process(process), inputs: Vec::new(), random }
     }
 
     pub fn start(&mut self, drivers: Vec<Driver>) {
-        for driver in drivers {
+        for mut driver in drivers {
+            driver.handle(Input::Random(Secret::new(self.random.next_u64().to_be_bytes())));
             self.running.push(Running { driver, sockets: self.sockets.another(), woken: Woken::new() });
         }
     }

@@ -21,6 +21,7 @@ use super::{
 };
 use crate::{
     client::{ClientEffects, ClientInput},
+    rng::Rng,
     time::{Instant, Span},
 };
 
@@ -105,14 +106,18 @@ pub(crate) struct Process {
 
 impl Process {
     /// `number` must be unique among the processes of one client.
-    pub(crate) fn new<F: Future<Output = ()> + 'static>(number: u32, program: impl Fn(Runtime) -> F + 'static) -> Self {
+    pub(crate) fn new<F: Future<Output = ()> + 'static>(
+        number: u32,
+        random: Rng,
+        program: impl Fn(Runtime) -> F + 'static,
+    ) -> Self {
         let runtime = Runtime::default();
         Self {
             main: Some(Box::pin(program(runtime.clone()))),
             program: Box::new(move |runtime| Box::pin(program(runtime))),
             runtime,
             woken: Woken::new(),
-            drivers: Drivers::new(number),
+            drivers: Drivers::new(number, random),
         }
     }
 

@@ -92,9 +92,10 @@ impl Services {
             rng: rng.into(),
             ledger: Ledger::new(plan.agreed_time().may_leap(OFFSETS_RETENTION)).into(),
         });
-        let process = |(number, role)| {
+        let process = |(process, role)| {
+            let random = Rng::new(plan.seed, "randomness of copiers", number, process as usize);
             let common = Rc::clone(&common);
-            Process::new(number, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
+            Process::new(process, random, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
         };
         let roles = [Role::Writer, Role::Worker, Role::Copier(0), Role::Copier(1), Role::Reader];
         Self { processes: (0..).zip(roles).map(process).collect(), common }
