@@ -1,4 +1,4 @@
-//! AlterConfigs and IncrementalAlterConfigs: change the configurations of topics and brokers.
+//! AlterConfigs and IncrementalAlterConfigs: change the configurations of topics, groups and brokers.
 //!
 //! The response is sent when this node's image shows the change; partitions adopt it when their leaders see it. As in
 //! DeleteTopics, topic names are resolved after a linearizable metadata read.
@@ -19,8 +19,8 @@ use kauri_protocol::{
 };
 
 use super::{
-    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, broker_config,
-    describe_configs::{BROKER, TOPIC, authorize},
+    CONFIRM_WAIT, MetadataRead, Operation, Progress, RequestContext, access, broker_config,
+    describe_configs::{BROKER, GROUP, TOPIC, authorize},
     done, wait, waits_for,
 };
 use crate::{
@@ -29,9 +29,9 @@ use crate::{
     limits::CONFIG_VALUE_BYTES_MAX,
     metadata::{
         MetadataCommand, MetadataOutcome,
-        commands::{AlterBrokerConfigs, AlterTopicConfigs},
+        commands::{AlterBrokerConfigs, AlterGroupConfigs, AlterTopicConfigs},
         config_change::{ConfigChange, ConfigOperation},
-        dynamic_config, topic_config,
+        dynamic_config, group_config, topic_config,
     },
     time::Now,
     waits::ControllerError,
@@ -51,6 +51,7 @@ struct ResourceChange {
     kind: i8,
     name: Str,
     replaces: bool,
+    /// Set by [`confirm`].
     authorized: Result<(), ErrorCode>,
     /// Name, operation and value, as the client sent them.
     configs: Vec<(Str, i8, Option<Str>)>,
@@ -65,13 +66,7 @@ waits_for! {
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: AlterConfigsRequest) -> Progress {
     let asked = request.resources.into_iter().map(|resource| ResourceChange {
-        authorized: authorize(
-            broker,
-            context,
-            Operation::AlterConfigs,
-            resource.resource_type,
-            &resource.resource_name,
-        ),
+        authorized: Ok(()),
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: true,
@@ -88,13 +83,7 @@ pub(super) fn start_incremental(
     request: IncrementalAlterConfigsRequest,
 ) -> Progress {
     let asked = request.resources.into_iter().map(|resource| ResourceChange {
-        authorized: authorize(
-            broker,
-            context,
-            Operation::AlterConfigs,
-            resource.resource_type,
-            &resource.resource_name,
-        ),
+        authorized: Ok(()),
         kind: resource.resource_type,
         name: resource.resource_name,
         replaces: false,
@@ -112,15 +101,28 @@ fn confirm(
     broker: &mut Broker,
     now: Now,
     context: &RequestContext,
-    asked: Vec<ResourceChange>,
+    mut asked: Vec<ResourceChange>,
     validate_only: bool,
 ) -> Progress {
+    for asked in &mut asked {
+        asked.authorized = check_access(broker, context, asked);
+    }
     if asked.iter().all(|asked| asked.authorized.is_err()) {
         return change(broker, now, context, asked, validate_only);
     }
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
     wait((asked, validate_only), confirmed)
+}
+
+/// The broker writes dead letters on behalf of the user who names their topic, so that user needs Write on it.
+fn check_access(broker: &Broker, context: &RequestContext, asked: &ResourceChange) -> Result<(), ErrorCode> {
+    authorize(broker, context, Operation::AlterConfigs, asked.kind, &asked.name)?;
+    let names_topic =
+        |name: &str, operation| asked.kind == GROUP && name == group_config::DEAD_LETTER_TOPIC && operation == 0;
+    let named = asked.configs.iter().filter(|(name, operation, _)| names_topic(name, *operation));
+    let mut topics = named.filter_map(|(.., value)| Some(value.as_ref()?.trim())).filter(|topic| !topic.is_empty());
+    topics.try_for_each(|topic| access(broker, context).topic(Operation::Write, topic))
 }
 
 fn confirmed(
@@ -252,7 +254,15 @@ fn command(
                 .map_err(|error| ControllerError::new(ErrorCode::InvalidConfig, error.to_string()))?;
             Ok(MetadataCommand::AlterBrokerConfigs(command))
         }
-        _ => Err(invalid("only the configurations of topics and brokers can be changed")),
+        GROUP if asked.name.is_empty() => Err(invalid("the name of the group is missing")),
+        GROUP => {
+            changes.retain(|change| !is_deletion(change) || group_config::find(&change.name).is_some());
+            let command =
+                AlterGroupConfigs { group: asked.name.to_string(), replaces, changes, user: context.client.owner() };
+            command.outcome(broker.image())?;
+            Ok(MetadataCommand::AlterGroupConfigs(command))
+        }
+        _ => Err(invalid("only the configurations of topics, groups and brokers can be changed")),
     }
 }
 

@@ -41,16 +41,9 @@ fn overridden(line: &DescribedConfig, dynamic: &DynamicConfigs, node: Option<Nod
 }
 
 fn static_lines(config: &NodeConfig) -> impl Iterator<Item = DescribedConfig> {
-    let of_topics = dynamic_config::TABLE.iter().filter_map(|key| {
-        let topic = key.of_topics()?;
-        Some(DescribedConfig {
-            name: key.name,
-            value: topic.default.to_owned(),
-            source: ConfigSource::Default,
-            read_only: false,
-            kind: topic.kind.described(),
-            documentation: topic.documentation,
-        })
+    let of_cluster = dynamic_config::TABLE.iter().filter_map(|key| {
+        let shared = key.of_cluster()?;
+        Some(DescribedConfig { name: key.name, ..shared.described(shared.default, ConfigSource::Default) })
     });
     let of_node = BROKER_KEYS.iter().map(|key| DescribedConfig {
         name: key.name,
@@ -61,5 +54,5 @@ fn static_lines(config: &NodeConfig) -> impl Iterator<Item = DescribedConfig> {
         documentation: key.documentation,
     });
     // The node's own default for a topic configuration replaces Kafka's.
-    of_topics.chain(of_node).map(|line| (line.name, line)).collect::<BTreeMap<_, _>>().into_values()
+    of_cluster.chain(of_node).map(|line| (line.name, line)).collect::<BTreeMap<_, _>>().into_values()
 }

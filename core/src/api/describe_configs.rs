@@ -1,5 +1,6 @@
-//! DescribeConfigs: topics from the metadata, brokers from this node's config; groups, client metrics and loggers have
-//! none. As in [`super::metadata`], a topic is reported as unknown only if it did not exist when the request arrived.
+//! DescribeConfigs: topics and groups from the metadata, brokers from this node's config; client metrics and loggers
+//! have none. As in [`super::metadata`], a topic is reported as unknown only if it did not exist when the request
+//! arrived.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +23,7 @@ use crate::{
     broker::Broker,
     metadata::{
         dynamic_config::{self, DynamicConfigs},
+        group_config,
         topic_config::{ConfigSource, DescribedConfig},
     },
     time::Now,
@@ -127,8 +129,9 @@ fn describe(
         BROKER_LOGGER | CLIENT_METRICS | GROUP if resource.resource_name.is_empty() => {
             return Err((ErrorCode::InvalidRequest, "the name of the resource is missing"));
         }
+        GROUP => broker.image().group_config(&resource.resource_name).describe().collect(),
         // These resources have no configs, but tools request them anyway.
-        BROKER_LOGGER | CLIENT_METRICS | GROUP => Vec::new(),
+        BROKER_LOGGER | CLIENT_METRICS => Vec::new(),
         _ => return Err((ErrorCode::InvalidRequest, "there is no such type of resource")),
     };
     let wanted = |name: &str| match &resource.configuration_keys {
@@ -162,10 +165,13 @@ fn synonyms(dynamic: &DynamicConfigs, kind: i8, config: &DescribedConfig) -> Vec
     };
     let own = synonym(config.name, &config.value, config.source);
     let mut defaults = dynamic_config::TABLE.iter().filter_map(|key| Some((key.name, key.of_topics()?)));
-    let Some((name, key)) = defaults.find(|(_, key)| kind == TOPIC && key.name == config.name) else {
-        return vec![own];
+    let default = match kind {
+        TOPIC => defaults.find(|(_, key)| key.name == config.name),
+        GROUP => group_config::find(config.name).and_then(|key| Some((key.cluster.as_ref()?.default.name, &key.own))),
+        _ => None,
     };
-    let of_topic = (config.source == ConfigSource::Topic).then_some(own);
+    let Some((name, key)) = default else { return vec![own] };
+    let own = matches!(config.source, ConfigSource::Topic | ConfigSource::Group).then_some(own);
     let of_cluster = dynamic.get(None, name).map(|value| synonym(name, value, ConfigSource::DynamicCluster));
-    of_topic.into_iter().chain(of_cluster).chain([synonym(name, key.default, ConfigSource::Default)]).collect()
+    own.into_iter().chain(of_cluster).chain([synonym(name, key.default, ConfigSource::Default)]).collect()
 }

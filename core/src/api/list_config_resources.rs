@@ -1,4 +1,4 @@
-//! ListConfigResources: topics and brokers; nothing else has configurations.
+//! ListConfigResources: topics, brokers, and the groups that have set a configuration.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -41,6 +41,9 @@ pub(super) fn start(
     }
     if is_asked(TOPIC) {
         broker.image().topics().for_each(|topic| list(TOPIC, Str::from(topic.name.as_str())));
+    }
+    if is_asked(GROUP) {
+        broker.image().configured_groups().for_each(|group| list(GROUP, Str::from(group)));
     }
     done(context, &ListConfigResourcesResponse { config_resources, ..Default::default() })
 }

@@ -98,13 +98,13 @@ table! {
     CreateAcls: acls::create, [Alter Cluster], Responses, Drop;
     DeleteAcls: acls::delete, [Alter Cluster], Responses, Drop;
     DescribeConfigs: describe_configs::start, [DescribeConfigs Topic, DescribeConfigs Group, DescribeConfigs Cluster], Responses, Drop;
-    AlterConfigs: alter_configs::start, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster], Responses, Drop;
+    AlterConfigs: alter_configs::start, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Write Topic], Responses, Drop;
     DescribeLogDirs: describe_log_dirs::start, [Describe Cluster], Responses, Drop;
     SaslAuthenticate: sasl::authenticate, [], Login, Drop;
     CreatePartitions: create_partitions::start, [Alter Topic], Responses, Drop;
     DeleteGroups: delete_groups::start, [Delete Group], Responses, Drop;
     ElectLeaders: elect_leaders::start, [Alter Cluster], Responses, Drop;
-    IncrementalAlterConfigs: alter_configs::start_incremental, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster], Responses, Drop;
+    IncrementalAlterConfigs: alter_configs::start_incremental, [AlterConfigs Topic, AlterConfigs Group, AlterConfigs Cluster, Write Topic], Responses, Drop;
     AlterPartitionReassignments: reassignments::alter, [Alter Cluster], Responses, Drop;
     ListPartitionReassignments: reassignments::list, [Describe Cluster], Responses, Drop;
     OffsetDelete: offset_delete::start, [Delete Group, Read Topic], Responses, Drop;

@@ -106,7 +106,7 @@ fn resources_without_configuration_are_described_as_empty() {
         let result = world.call(connection, &request, 4).results.remove(0);
         (result.error_code, result.configs.len())
     };
-    for resource_type in [8, 16, 32] {
+    for resource_type in [8, 16] {
         assert_eq!(describe(&mut world, resource_type, "1"), (ErrorCode::None, 0));
         assert_eq!(describe(&mut world, resource_type, ""), (ErrorCode::InvalidRequest, 0));
     }

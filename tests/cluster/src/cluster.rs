@@ -18,6 +18,7 @@ mod early;
 mod elastic;
 mod first_records;
 mod follower_fetch;
+mod group_configs;
 mod groups;
 mod health;
 mod hibernation;

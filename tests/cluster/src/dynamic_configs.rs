@@ -14,28 +14,38 @@ use kauri_protocol::{
 
 use super::{client::*, world::World};
 use kauri_core::{
-    ids::{GroupId, NodeId},
+    ids::{ConnectionId, GroupId, NodeId},
     io::Input,
 };
 
-type Resource = (i8, &'static str);
+type Resource<'a> = (i8, &'a str);
 
-const CLUSTER: Resource = (4, "");
-const NODE_2: Resource = (4, "2");
+pub(super) const CLUSTER: Resource<'_> = (4, "");
+const NODE_2: Resource<'_> = (4, "2");
 
 /// Sets a configuration key, or deletes it if `value` is `None`.
-pub(super) fn alter(world: &mut World, (resource_type, name): Resource, key: &str, value: Option<&str>) -> ErrorCode {
+pub(super) fn alter(world: &mut World, resource: Resource<'_>, key: &str, value: Option<&str>) -> ErrorCode {
+    let connection = world.connect(NodeId(1));
+    alter_on(world, connection, resource, key, value)
+}
+
+pub(super) fn alter_on(
+    world: &mut World,
+    connection: ConnectionId,
+    (resource_type, name): Resource<'_>,
+    key: &str,
+    value: Option<&str>,
+) -> ErrorCode {
     let config =
         ChangedConfig { name: Str::from(key), config_operation: value.is_none().into(), value: value.map(Str::from) };
     let resources = vec![ChangedResource { resource_type, resource_name: Str::from(name), configs: vec![config] }];
-    let connection = world.connect(NodeId(1));
     let response = world.call(connection, &IncrementalAlterConfigsRequest { resources, validate_only: false }, 1);
     world.run_until_equal(GroupId::METADATA);
     response.responses[0].error_code
 }
 
 /// The value and its source, as node 2 reports them.
-fn describe(world: &mut World, (resource_type, name): Resource, key: &str) -> Option<(String, i8)> {
+pub(super) fn describe(world: &mut World, (resource_type, name): Resource<'_>, key: &str) -> Option<(String, i8)> {
     let configuration_keys = Some(vec![Str::from(key)]);
     let resources = vec![DescribeConfigsResource { resource_type, resource_name: Str::from(name), configuration_keys }];
     let connection = world.connect(NodeId(2));

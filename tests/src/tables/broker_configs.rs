@@ -23,7 +23,7 @@ Where a key is named, it sets the value at the start. Many values can also be ch
     kafka-configs.sh --bootstrap-server one:9092 --entity-type brokers --entity-default --alter --add-config log.retention.ms=86400000
     kafka-configs.sh --bootstrap-server one:9092 --entity-type brokers --entity-name 1 --alter --add-config max.connections.per.ip=100
 
-These values are part of the cluster's metadata and survive restarts. A value for a node overrides one for the cluster, which overrides the node's file. A default of topics applies at once to every topic that does not set its own value. Unlike Apache Kafka, Kauri refuses such a default for a single node: which records a partition keeps would depend on its leader.
+These values are part of the cluster's metadata and survive restarts. A value for a node overrides one for the cluster, which overrides the node's file. A default of topics applies at once to every topic that does not set its own value. Unlike Apache Kafka, Kauri refuses such a default for a single node: which records a partition keeps would depend on its leader. The same holds for the defaults and bounds of [groups](group-configuration.md).
 
 This page is made from [`core/base/src/config`](../../core/base/src/config) by `cargo run -p kauri-tests -- docs`.
 
@@ -40,7 +40,7 @@ pub(super) fn page() -> String {
     for DescribedConfig { name, value, documentation, .. } in describe(&config, &DynamicConfigs::default()) {
         let set_by = BROKER_KEYS.iter().find(|key| key.name == name).and_then(|key| key.set_by);
         let scope = dynamic_config::find(name)
-            .map_or("", |key| if key.of_topics().is_some() { "cluster" } else { "cluster, node" });
+            .map_or("", |key| if key.of_cluster().is_some() { "cluster" } else { "cluster, node" });
         let value = if value.is_empty() { "empty".to_owned() } else { format!("`{value}`") };
         let key = set_by.map_or_else(String::new, |key| format!("`{}`", key.name()));
         writeln!(page, "| `{name}` | {value} | {key} | {scope} | {documentation} |").expect("it is a string");

@@ -2,6 +2,7 @@
 
 mod apis;
 mod broker_configs;
+mod group_configs;
 mod settings;
 mod topic_configs;
 
@@ -13,9 +14,10 @@ pub struct Page {
     pub make: fn() -> String,
 }
 
-pub const PAGES: [Page; 4] = [
+pub const PAGES: [Page; 5] = [
     Page { path: "docs/reference/apis.md", make: apis::page },
     Page { path: "docs/reference/broker-configuration.md", make: broker_configs::page },
+    Page { path: "docs/reference/group-configuration.md", make: group_configs::page },
     Page { path: "docs/reference/settings.md", make: settings::page },
     Page { path: "docs/reference/topic-configuration.md", make: topic_configs::page },
 ];

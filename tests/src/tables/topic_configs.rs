@@ -33,7 +33,7 @@ pub(super) fn page() -> String {
     page
 }
 
-fn values(kind: ConfigKind) -> String {
+pub(super) fn values(kind: ConfigKind) -> String {
     match kind {
         ConfigKind::Boolean => "`true`, `false`".to_owned(),
         ConfigKind::Off => "`false`".to_owned(),

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::limits;
 
-/// Every broker configuration except the defaults of topics.
+/// Every broker configuration except the defaults of topics and groups.
 pub static BROKER_KEYS: LazyLock<Vec<BrokerKey>> =
     LazyLock::new(|| Key::ALL.into_iter().filter_map(BrokerKey::of).chain(OTHERS.iter().copied()).collect());
 
@@ -48,6 +48,8 @@ static OTHERS: &[BrokerKey] = &[
     key("broker.id", Int, |node| node.node.to_string(), "The id of this node.").set_by(Key::Node),
     key("delete.topic.enable", Boolean, |_| "true".into(), "Topics can be deleted."),
     key("fetch.max.bytes", Int, |_| limits::FETCH_BYTES_MAX.to_string(), "Largest fetch response."),
+    key("group.consumer.assignors", List, |_| "uniform,range".into(), "The assignors of consumer groups. The first is the default."),
+    key("group.consumer.migration.policy", Text, |_| "bidirectional".into(), "A live group can change from the classic protocol to the consumer protocol, and back."),
     key("inter.broker.protocol.version", Text, |_| "3.9-IV0".into(), "Has no effect. Tools such as Kafka UI take it for the version of Kafka, and hide features without it."),
     key("leader.replication.throttled.rate", Long, |_| i64::MAX.to_string(), "Bytes per second that this node sends for all moves together.")
         .dynamic(RATE, |node, value| node.move_serving_bytes_per_second = Some(parsed(value))),

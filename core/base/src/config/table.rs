@@ -206,9 +206,19 @@ settings! {
             compaction_check: Duration = Duration::from_secs(15);
     }
     "Consumer groups" {
-        /// The maximum number of members of a consumer group.
+        /// The maximum number of members of a classic consumer group.
         GroupMaxSize = count("group_max_size", POSITIVE).kafka("group.max.size").dynamic(),
             group_members_max: u32 = i32::MAX as u32;
+        /// The maximum number of members of a consumer group with `group.protocol=consumer`.
+        GroupConsumerMaxSize = count("group_consumer_max_size", POSITIVE).kafka("group.consumer.max.size").dynamic(),
+            consumer_group_members_max: u32 = i32::MAX as u32;
+        /// The maximum number of members of a share group.
+        GroupShareMaxSize = count("group_share_max_size", POSITIVE).kafka("group.share.max.size").dynamic(),
+            share_group_members_max: u32 = 200;
+        /// The maximum number of share consumers that fetch from this node.
+        GroupShareMaxSessions = count("group_share_max_sessions", POSITIVE)
+            .kafka("group.share.max.share.sessions").dynamic(),
+            share_sessions_max: u32 = 2000;
         /// How long a new consumer group waits for more members after each join.
         /// `kauri dev` waits 100 ms.
         GroupInitialRebalanceDelay = millis("group_initial_rebalance_delay_ms", NOT_NEGATIVE)

@@ -1,4 +1,4 @@
-//! Incremental changes to the configuration of a topic or broker (KIP-339).
+//! Incremental changes to the configuration of a topic, group or broker (KIP-339).
 //!
 //! Changes are evaluated at apply against the current value, so concurrent appends to a list both take effect.
 

@@ -1,8 +1,8 @@
 //! Broker configurations that clients change at run time (KIP-226).
 //!
 //! Owns the table of such configurations and the values that are set, for the cluster and for single nodes. A value for
-//! a node overrides one for the cluster, which overrides the node's file. Defaults of topics exist for the cluster
-//! only, because all replicas of a partition must use the same value.
+//! a node overrides one for the cluster, which overrides the node's file. Defaults of topics and groups exist for
+//! the cluster only, because all replicas of a partition must use the same value.
 //!
 //! Invariant: a [`DynamicConfigs`] holds names of [`TABLE`] only, each with a legal value in its canonical spelling.
 //! Does not describe brokers to clients: `api::broker_config` does.
@@ -17,6 +17,7 @@ use kauri_base::{
 
 use super::{
     config_change::{ConfigChange, shown},
+    group_config,
     refusal::Refusal,
     topic_config::{self, ConfigKey, TopicDefaults},
 };
@@ -32,6 +33,8 @@ pub struct DynamicKey {
 enum Target {
     /// The default of the topic configuration with this name.
     Topics(&'static str),
+    /// A default or a bound of a group configuration.
+    Groups(&'static ConfigKey),
     /// A part of the node's configuration, and its legal values.
     Node(ConfigKind, &'static BrokerKey),
 }
@@ -45,6 +48,7 @@ pub static TABLE: LazyLock<Vec<DynamicKey>> = LazyLock::new(|| {
     let of_node =
         |key: &'static BrokerKey| Some(DynamicKey { name: key.name, target: Target::Node(key.dynamic?, key) });
     let mut table: Vec<_> = BROKER_KEYS.iter().filter_map(of_node).chain(TOPIC_DEFAULTS.iter().copied()).collect();
+    table.extend(group_config::cluster_keys().map(|key| DynamicKey { name: key.name, target: Target::Groups(key) }));
     table.sort_by_key(|key| key.name);
     table
 });
@@ -93,13 +97,19 @@ impl DynamicKey {
     pub fn of_topics(&self) -> Option<&'static ConfigKey> {
         match self.target {
             Target::Topics(name) => topic_config::find(name),
-            Target::Node(..) => None,
+            Target::Groups(_) | Target::Node(..) => None,
         }
+    }
+
+    /// The default and the documentation, if the value is the same for all nodes.
+    pub fn of_cluster(&self) -> Option<&'static ConfigKey> {
+        if let Target::Groups(key) = self.target { Some(key) } else { self.of_topics() }
     }
 
     pub fn kind(&self) -> ConfigKind {
         match self.target {
             Target::Topics(_) => self.of_topics().expect("the table names topic configurations").kind,
+            Target::Groups(key) => key.kind,
             Target::Node(kind, _) => kind,
         }
     }
@@ -148,7 +158,7 @@ impl DynamicConfigs {
     }
 
     fn set(&mut self, node: Option<NodeId>, key: &DynamicKey, value: &str) -> Result<(), Refusal> {
-        if node.is_some() && key.of_topics().is_some() {
+        if node.is_some() && key.of_cluster().is_some() {
             return Err(Refusal::ClusterWideConfig(key.name.to_owned()));
         }
         let value = key.kind().canonical(value).ok_or_else(|| Refusal::InvalidConfigValue(key.name.to_owned()))?;

@@ -16,6 +16,7 @@ use kauri_base::{codec::Codec, limits::CONFIG_TEXT_BYTES_MAX, shares::Shares, ti
 use super::{
     creation::{GroupCreation, GroupMember},
     dynamic_config::DynamicConfigs,
+    group_config::{GroupConfig, GroupConfigs},
     node::{Node, NodeIntent},
     partition::{Partition, Replica},
     refusal::Refusal,
@@ -42,6 +43,7 @@ pub struct MetadataImage {
     pub(super) topics: Arc<Topics>,
     pub(super) deleted: Arc<DeletedGroups>,
     pub(super) dynamic_configs: Arc<DynamicConfigs>,
+    pub(super) group_configs: Arc<GroupConfigs>,
     pub(super) transaction_version: u8,
     pub(super) security: SecurityState,
 }
@@ -146,6 +148,16 @@ impl MetadataImage {
     /// The broker configurations that clients have set.
     pub fn dynamic_configs(&self) -> &DynamicConfigs {
         &self.dynamic_configs
+    }
+
+    /// The configuration of the consumer group or share group with this name, which need not exist.
+    pub fn group_config(&self, group: &str) -> GroupConfig<'_> {
+        self.group_configs.of(group, &self.dynamic_configs)
+    }
+
+    /// The names of the groups that have set a configuration, in order.
+    pub fn configured_groups(&self) -> impl Iterator<Item = &str> {
+        self.group_configs.names()
     }
 
     /// Access rules, users and quotas.

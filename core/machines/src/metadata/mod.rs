@@ -10,6 +10,7 @@ pub mod config_change;
 pub mod creation;
 pub mod dynamic_config;
 pub mod formation;
+pub mod group_config;
 pub mod image;
 pub mod leaders;
 pub mod node;

@@ -6,7 +6,7 @@
 use kauri_base::ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, NodeId, TopicId};
 use kauri_protocol::ErrorCode;
 
-use super::{dynamic_config, topic_config};
+use super::{dynamic_config, group_config, topic_config};
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +86,7 @@ record! {
             "'{0}' cannot be changed at run time: docs/reference/broker-configuration.md lists the configurations that can"
         )]
         NotDynamic(String) = 27,
-        #[error("'{0}' is a default of topics and must be equal on all nodes: set it for the cluster (--entity-default)")]
+        #[error("'{0}' is a default of topics or groups and must be equal on all nodes: set it for the cluster (--entity-default)")]
         ClusterWideConfig(String) = 28,
         #[error("a block of producer ids has 1 to {} ids", kauri_base::limits::PRODUCER_ID_BLOCK_MAX)]
         InvalidProducerIdBlock = 19,
@@ -145,6 +145,13 @@ record! {
             kauri_base::limits::CONFIG_TEXT_BYTES_MAX >> 20
         )]
         ConfigsFull = 45,
+        #[error("{0}")]
+        InvalidGroupConfig(String) = 48,
+        #[error(
+            "the configurations of all groups take at most {} MiB, and those of one user half of it: delete those of unused groups",
+            group_config::GROUP_CONFIGS_BYTES_MAX >> 20
+        )]
+        GroupConfigsFull = 49,
     }
 }
 
@@ -181,7 +188,9 @@ impl Refusal {
                 ErrorCode::InvalidReplicationFactor
             }
             Self::InvalidReplicaAssignment => ErrorCode::InvalidReplicaAssignment,
-            Self::UnknownConfig(_) | Self::InvalidConfigValue(_) | Self::NotAList(_) => ErrorCode::InvalidConfig,
+            Self::UnknownConfig(_) | Self::InvalidConfigValue(_) | Self::NotAList(_) | Self::InvalidGroupConfig(_) => {
+                ErrorCode::InvalidConfig
+            }
             Self::InvalidProducerIdBlock | Self::FixedPartitions | Self::NotDynamic(_) | Self::ClusterWideConfig(_) => {
                 ErrorCode::InvalidRequest
             }
@@ -194,7 +203,9 @@ impl Refusal {
             // Admin clients retry on this error code.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
-            Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::ShareFull => ErrorCode::PolicyViolation,
+            Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::GroupConfigsFull | Self::ShareFull => {
+                ErrorCode::PolicyViolation
+            }
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }
@@ -258,6 +269,8 @@ mod tests {
             Refusal::ConfigsFull,
             Refusal::ShareFull,
             Refusal::TooFewActiveNodes { asked: 3, node },
+            Refusal::InvalidGroupConfig("c".to_owned()),
+            Refusal::GroupConfigsFull,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let bytes = refusal.to_bytes();

@@ -334,6 +334,7 @@ impl StateMachine for MetadataState {
         image.has_resized.encode(out);
         image.upgraded_at.encode(out);
         image.dynamic_configs.encode(out);
+        image.group_configs.encode(out);
         image.transaction_version.encode(out);
         image.security.encode(out);
         codec::encode_list(image.topics.by_id.values(), out);
@@ -356,6 +357,7 @@ impl StateMachine for MetadataState {
             has_resized: from.read()?,
             upgraded_at: from.read()?,
             dynamic_configs: Arc::new(DynamicConfigs::decode(from)?),
+            group_configs: from.read()?,
             transaction_version: from.read()?,
             security: SecurityState::decode(from)?,
             ..MetadataImage::empty()

@@ -21,6 +21,20 @@ pub struct ConfigKey {
     pub documentation: &'static str,
 }
 
+impl ConfigKey {
+    pub fn described(&self, value: &str, source: ConfigSource) -> DescribedConfig {
+        let Self { name, kind, documentation, .. } = *self;
+        DescribedConfig {
+            name,
+            value: value.to_owned(),
+            source,
+            read_only: false,
+            kind: kind.described(),
+            documentation,
+        }
+    }
+}
+
 /// What setting a configuration does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -42,6 +56,7 @@ pub enum ConfigSource {
     /// The node's file, environment or flags.
     Static = 4,
     Default = 5,
+    Group = 8,
 }
 
 /// One configuration as DescribeConfigs shows it.
@@ -62,6 +77,7 @@ const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
 const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const CLEANUP_POLICY: &str = "cleanup.policy";
+const DEAD_LETTERS_ENABLE: &str = "errors.deadletterqueue.group.enable";
 const DELETE_RETENTION_MS: &str = "delete.retention.ms";
 const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
 const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
@@ -74,7 +90,7 @@ const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 
-const fn key(
+pub(super) const fn key(
     name: &'static str,
     kind: ConfigKind,
     default: &'static str,
@@ -96,7 +112,7 @@ pub static TABLE: &[ConfigKey] = &[
     key("compression.type", Choice(&["gzip", "lz4", "producer", "snappy", "uncompressed", "zstd"]), "producer", Stored, "Batches are stored as producers compressed them."),
     key("compression.zstd.level", Int(-131_072, 22), "3", Stored, "Batches are stored as producers compressed them."),
     key(DELETE_RETENTION_MS, DURATION, "86400000", Honoured, "How long a record that deletes its key stays when the others of its key are gone, in milliseconds."),
-    key("errors.deadletterqueue.group.enable", Boolean, "false", Stored, "Has no effect: there are no share groups."),
+    key(DEAD_LETTERS_ENABLE, Boolean, "false", Honoured, "Whether share groups may write their dead letters to this topic."),
     key("file.delete.delay.ms", DURATION, "60000", Stored, "Has no effect."),
     key("flush.messages", Long(1, i64::MAX), FOREVER, Stored, "Has no effect: every acknowledged record is flushed."),
     key("flush.ms", DURATION, FOREVER, Stored, "Has no effect: every acknowledged record is flushed."),
@@ -212,17 +228,13 @@ impl TopicConfigs {
 
     /// All of the topic's configurations, with defaults, sorted by name. Hidden ones appear only if they were set.
     pub fn describe(&self) -> impl Iterator<Item = DescribedConfig> {
-        TABLE.iter().filter(|key| key.effect != Hidden || self.is_explicit(key)).map(|key| DescribedConfig {
-            name: key.name,
-            value: self.value(key).to_owned(),
-            source: match self.configured(key.name) {
+        TABLE.iter().filter(|key| key.effect != Hidden || self.is_explicit(key)).map(|key| {
+            let source = match self.configured(key.name) {
                 Some(_) if self.is_explicit(key) => ConfigSource::Topic,
                 Some(_) => ConfigSource::DynamicCluster,
                 None => ConfigSource::Default,
-            },
-            read_only: false,
-            kind: key.kind.described(),
-            documentation: key.documentation,
+            };
+            key.described(self.value(key), source)
         })
     }
 
@@ -299,6 +311,10 @@ impl TopicConfigs {
     /// -1: forever.
     pub fn retention_ms(&self) -> i64 {
         self.number(RETENTION_MS)
+    }
+
+    pub fn accepts_dead_letters(&self) -> bool {
+        self.named(DEAD_LETTERS_ENABLE) == "true"
     }
 
     fn named(&self, name: &str) -> &str {

@@ -301,6 +301,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
         | (
             MetadataCommand::AlterTopicConfigs(_)
             | MetadataCommand::AlterBrokerConfigs(_)
+            | MetadataCommand::AlterGroupConfigs(_)
             | MetadataCommand::AlterSecurity(_),
             MetadataOutcome::ConfigsAltered,
         ) => true,

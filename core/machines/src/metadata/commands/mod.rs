@@ -6,6 +6,7 @@
 mod add_partitions;
 mod allocate_producer_ids;
 mod alter_broker_configs;
+mod alter_group_configs;
 mod alter_security;
 mod alter_topic_configs;
 mod create_topic;
@@ -26,6 +27,7 @@ mod set_voters;
 pub use add_partitions::AddPartitions;
 pub use allocate_producer_ids::AllocateProducerIds;
 pub use alter_broker_configs::AlterBrokerConfigs;
+pub use alter_group_configs::AlterGroupConfigs;
 pub use alter_security::AlterSecurity;
 pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
@@ -73,6 +75,7 @@ record! {
         ReportMoves(ReportMoves) = 17,
         FinalizeLevel(FinalizeLevel) = 18,
         SetSuccessor(SetSuccessor) = 19,
+        AlterGroupConfigs(AlterGroupConfigs) = 20,
     }
 
     /// The result of a successful command.
@@ -141,6 +144,7 @@ impl MetadataCommand {
             Self::ReplaceNode(command) => command.apply(state, version),
             Self::AlterBrokerConfigs(command) => command.apply(state, version),
             Self::AlterTopicConfigs(command) => command.apply(state, version),
+            Self::AlterGroupConfigs(command) => command.apply(state, version),
             Self::AddPartitions(command) => command.apply(state, version),
             Self::AlterSecurity(command) => command.apply(state, version),
             Self::JoinNode(command) => command.apply(state, version),
