@@ -53,6 +53,9 @@ const LAST_COMMIT_MAX: Duration = Duration::from_secs(10);
 /// The time limit for closing. If it passes, the group removes the member only when its session expires.
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 
+/// A generation that makes a transactional commit fail.
+pub(crate) const INVALID_GENERATION: i32 = i32::MAX;
+
 /// A fatal error of a group consumer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
@@ -282,6 +285,12 @@ impl GroupConsumer {
         self.starts.cancel();
         self.in_progress.clear();
         self.changed = true;
+    }
+
+    /// Whether a partition is assigned, and the application has not been told yet.
+    pub(crate) fn is_starting(&self, place: &TopicPartition) -> bool {
+        let reports = |it: &Rebalance| matches!(it, Rebalance::Assigned(partitions) if partitions.contains(place));
+        self.starting.contains(place) || self.rebalances.iter().any(reports)
     }
 
     /// The last known committed offset of an assigned partition.
@@ -567,8 +576,7 @@ impl GroupConsumer {
                 (known.generation, known.member_id) = (now.generation, now.member_id.clone());
                 known.instance_id.clone_from(&now.instance_id);
             }
-            // The member is not in the group. An invalid generation makes a transactional commit fail.
-            None => known.generation = i32::MAX,
+            None => known.generation = INVALID_GENERATION,
         }
     }
 

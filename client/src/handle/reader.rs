@@ -17,7 +17,7 @@ use crate::{
     Rebalance, Record, Start,
     consumer::{Consumer, Head, PartitionError, Read},
     driver::{Machine, Shared},
-    group::{CommitError, CommitId, GroupConsumer, GroupMetadata},
+    group::{CommitError, CommitId, GroupConsumer, GroupMetadata, INVALID_GENERATION},
     io::{Effects, Input, Monotonic, Now},
     offsets::{SearchId, SearchResult},
 };
@@ -115,6 +115,13 @@ impl ReaderTask {
     pub(super) fn next_rebalance(&mut self) -> Option<Rebalance> {
         let Source::Group(member) = &mut self.source else { return None };
         let rebalance = member.next_rebalance()?;
+        if let (Rebalance::Assigned(partitions), Some(consumed)) = (&rebalance, &mut self.consumed)
+            && partitions.iter().any(|place| consumed.offsets.contains_key(place))
+        {
+            // The partition starts again at its last commit, so the transaction would process records twice. The
+            // coordinator would accept it if the member has owned the partition throughout (KIP-1251).
+            consumed.member.generation = INVALID_GENERATION;
+        }
         let group = member.config().group.as_str();
         match &rebalance {
             Rebalance::Assigned(partitions) => tracing::info!(group, ?partitions, "partitions were assigned"),
@@ -202,15 +209,24 @@ impl Shared<ReaderTask> {
         })
     }
 
-    /// Undoes `hold`. After an abort, rewinds so that the records in `aborted` are returned again.
-    pub(super) fn release(&self, aborted: Option<Consumed>) {
+    /// Undoes `hold`. After an abort, rewinds so that the records in `consumed` are returned again.
+    pub(super) fn release(&self, consumed: Option<Consumed>, has_committed: bool) {
         self.with(|state| {
             state.machine.holds -= 1;
-            if let Some(aborted) = aborted.filter(|_| state.is_open())
+            if let Some(consumed) = consumed.filter(|_| state.is_open())
                 && let Some(member) = state.machine.member()
             {
-                member.rewind(aborted.offsets.into_iter().map(|(place, offsets)| (place, offsets.start)));
-                state.machine.is_rewound = true;
+                let offsets = consumed.offsets.into_iter();
+                if has_committed {
+                    // A partition that came back meanwhile may have fetched its start before the commit (KIP-1251).
+                    let stale: Vec<_> = offsets.filter(|(place, _)| member.is_starting(place)).collect();
+                    if !stale.is_empty() {
+                        member.rewind(stale.into_iter().map(|(place, offsets)| (place, offsets.end)));
+                    }
+                } else {
+                    member.rewind(offsets.map(|(place, offsets)| (place, offsets.start)));
+                    state.machine.is_rewound = true;
+                }
             }
             state.wake_driver();
         });

@@ -203,7 +203,7 @@ impl Transactions {
             ));
         }
         let mut transaction = self.begin().await.inspect_err(|_| {
-            reader.release(reader.hold());
+            reader.release(reader.hold(), false);
         })?;
         transaction.reader = Some(reader);
         Ok(transaction)
@@ -388,7 +388,7 @@ impl TransactionTask {
             }
         }
         if let Some(reader) = reader {
-            reader.release(consumed.filter(|_| result.is_err()));
+            reader.release(consumed, result.is_ok());
         }
     }
 }
