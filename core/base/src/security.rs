@@ -69,6 +69,28 @@ pub fn admin_password(key: &Secret) -> Secret {
     Secret::new(kauri_protocol::sasl::scram::printable(key.derive("admin password", &[]).expose()))
 }
 
+/// [`Hash::salt_password`] for the few passwords that a node derives as it starts.
+#[cfg(not(feature = "simulation"))]
+pub fn salt_password(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Secret {
+    hash.salt_password(password, salt, iterations)
+}
+
+/// [`Hash::salt_password`], computed once for each thread: simulated nodes start often, and all runs use the same few
+/// passwords. The function is pure, so the cache does not affect determinism.
+#[cfg(feature = "simulation")]
+pub fn salt_password(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Secret {
+    use std::{cell::RefCell, collections::BTreeMap};
+
+    type Arguments = (Hash, Vec<u8>, Vec<u8>, u32);
+    thread_local! {
+        static SALTED: RefCell<BTreeMap<Arguments, Secret>> = const { RefCell::new(BTreeMap::new()) };
+    }
+    let arguments = (hash, password.expose().to_vec(), salt.to_vec(), iterations);
+    SALTED.with_borrow_mut(|known| {
+        known.entry(arguments).or_insert_with(|| hash.salt_password(password, salt, iterations)).clone()
+    })
+}
+
 /// How a client is connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Transport {

@@ -18,7 +18,7 @@ use crate::{
     ids::ImageVersion,
     limits::{LOGIN_BYTES_MAX, SECURITY_NAME_BYTES_MAX},
     metadata::security::SecurityState,
-    security::{ADMIN, ANONYMOUS, Claims, Proof, SecurityConfig, Verified, admin_password},
+    security::{ADMIN, ANONYMOUS, Claims, Proof, SecurityConfig, Verified, admin_password, salt_password},
     time::{Monotonic, Now},
 };
 
@@ -122,7 +122,7 @@ impl Authenticator {
             let salted = config
                 .keys
                 .iter()
-                .map(|key| hash.salt_password(&admin_password(key), &salt, *scram::ITERATIONS.start()));
+                .map(|key| salt_password(hash, &admin_password(key), &salt, *scram::ITERATIONS.start()));
             (hash, salted.map(|salted| Keys::new(hash, &salted)).collect())
         };
         let (admin, process_key) = (Hash::ALL.map(keys_of).into(), config.keys[0].derive("process", process));

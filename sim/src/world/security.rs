@@ -1,16 +1,14 @@
 //! The driver's part of security, without TLS: the nodes' configuration, the identity of clients, and PBKDF2.
 //!
-//! Invariant: these functions are pure, so caching salted passwords across runs does not affect determinism.
+//! Invariant: these functions are pure.
 
 use std::{
-    cell::RefCell,
-    collections::BTreeMap,
     net::{IpAddr, Ipv4Addr},
     time::Duration,
 };
 
-use kauri_core::security::{Mode, Proof, SecurityConfig, Transport, Verified};
-use kauri_protocol::sasl::{Secret, scram::Hash};
+use kauri_core::security::{Mode, Proof, SecurityConfig, Transport, Verified, salt_password};
+use kauri_protocol::sasl::Secret;
 
 use crate::{client, time::Span};
 
@@ -20,14 +18,6 @@ pub(crate) const SESSION_LIFETIME: Span = Span::seconds(15);
 const LOGIN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 1, 2, 3));
 /// The super user in the certificates of clients that do not use SASL.
 const WORKLOAD_USER: &str = "workload";
-
-/// Hash, password, salt and iterations.
-type SaltingInput = (Hash, Vec<u8>, Vec<u8>, u32);
-
-thread_local! {
-    /// A cache of salted passwords. All runs use the same few passwords and salts.
-    static SALTED: RefCell<BTreeMap<SaltingInput, Secret>> = const { RefCell::new(BTreeMap::new()) };
-}
 
 pub(crate) fn cluster_key() -> Secret {
     Secret::new([7; 32])
@@ -57,12 +47,4 @@ pub(crate) fn verify(proof: &Proof) -> Verified {
         }
         Proof::Token(_) => unreachable!("simulated nodes do not offer OAUTHBEARER"),
     }
-}
-
-/// [`Hash::salt_password`], computed once for each thread.
-pub(crate) fn salt_password(hash: Hash, password: &Secret, salt: &[u8], iterations: u32) -> Secret {
-    let key = (hash, password.expose().to_vec(), salt.to_vec(), iterations);
-    SALTED.with_borrow_mut(|known| {
-        known.entry(key).or_insert_with(|| hash.salt_password(password, salt, iterations)).clone()
-    })
 }

@@ -3,6 +3,7 @@
 //! Invariant: no password, ACL or quota is added twice. Names are few and overlap, so that most rules interact.
 
 use bytes::Bytes;
+use kauri_core::security::salt_password;
 use kauri_protocol::{
     ErrorCode, Reader, Str,
     acl::{CLUSTER_NAME, Operation, Pattern, Permission, Resource},
@@ -24,7 +25,7 @@ use super::{
     model::{Change, Fact, HOSTS, Model, Rule},
     probes::{GROUPS, TOPICS},
 };
-use crate::{rng::Rng, workload::plain::wire, world::security};
+use crate::{rng::Rng, workload::plain::wire};
 
 /// The producer_byte_rate of every user that has one.
 pub(super) const QUOTA_BYTES: u32 = 1_000;
@@ -158,7 +159,7 @@ impl Change {
                 sender.send(&DeleteAclsRequest { filters: vec![filter] });
             }
             (Fact::Password { user, hash, password: number }, true) => {
-                let salted = security::salt_password(*hash, &password(*number), SALT, ITERATIONS);
+                let salted = salt_password(*hash, &password(*number), SALT, ITERATIONS);
                 let upsertion = ScramCredentialUpsertion {
                     name: user.clone().into(),
                     mechanism: *hash as i8,

@@ -3,7 +3,7 @@
 //! Invariant: it has at most one request in flight and never reconnects, because a session ends with its socket.
 
 use bytes::Bytes;
-use kauri_core::security::{ADMIN, admin_password};
+use kauri_core::security::{ADMIN, admin_password, salt_password};
 use kauri_protocol::{
     ErrorCode, Reader, RequestMessage, Str,
     messages::{SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse},
@@ -178,8 +178,7 @@ impl Connection {
             Step::First(client) => {
                 let Mechanism::Scram(hash) = self.login.mechanism else { unreachable!("PLAIN has one message") };
                 let response = wire::read::<SaslAuthenticateResponse>(body, version)?;
-                let salted =
-                    |salt: &[u8], iterations| security::salt_password(hash, &self.login.secret(), salt, iterations);
+                let salted = |salt: &[u8], iterations| salt_password(hash, &self.login.secret(), salt, iterations);
                 // Unknown users get a challenge too.
                 let proof = client.prove(&response.auth_bytes, salted);
                 let (message, expected) =
