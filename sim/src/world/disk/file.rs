@@ -85,13 +85,7 @@ impl Change {
 
     pub(super) fn apply(&self, pages: &mut Pages) {
         match self {
-            Self::Write { offset, slices, .. } => {
-                let mut position = *offset;
-                for slice in slices {
-                    pages.write(position, slice);
-                    position += slice.len() as u64;
-                }
-            }
+            Self::Write { offset, slices, .. } => pages.write_all(*offset, slices.iter().map(|slice| &slice[..])),
             Self::Zero { offset, length } => pages.zero(*offset, *length),
             Self::Resize { size } => pages.resize(*size),
         }

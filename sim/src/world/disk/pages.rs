@@ -9,7 +9,11 @@ use bytes::{Bytes, BytesMut};
 /// Bytes of a page: the unit of sharing, not of atomicity (that is the disk's sector).
 pub(super) const PAGE_BYTES: usize = 4096;
 
-type Page = [u8; PAGE_BYTES];
+/// Zeros at the end of a page are left out in units of this size.
+const LINE_BYTES: usize = 64;
+
+/// The start of a page, whose rest is zeros. Most writes to a WAL are a few hundred bytes, padded to a page.
+type Page = [u8];
 
 /// Serves all-zero reads up to this size without copying.
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
@@ -36,34 +40,50 @@ impl Pages {
             let (page, within) = locate(size);
             self.pages.truncate(page + usize::from(within > 0));
             // Zero the truncated bytes, so that a later extension reads zeros.
-            if within > 0
-                && let Some(Some(last)) = self.pages.get_mut(page)
-            {
-                Arc::make_mut(last)[within..].fill(0);
+            if within > 0 && self.page(page).is_some() {
+                self.change(page, |content| content[within..].fill(0));
             }
         }
         self.size = size;
     }
 
-    pub(super) fn write(&mut self, offset: u64, mut bytes: &[u8]) {
-        let mut position = offset;
-        while !bytes.is_empty() {
+    pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) {
+        self.write_all(offset, std::iter::once(bytes));
+    }
+
+    /// Writes the slices one after the other, and replaces each page only once.
+    pub(super) fn write_all<'a>(&mut self, offset: u64, slices: impl Iterator<Item = &'a [u8]>) {
+        let mut slices = slices.filter(|slice| !slice.is_empty());
+        let (mut next, mut position) = (slices.next(), offset);
+        while next.is_some() {
             let (page, within) = locate(position);
-            let taken = bytes.len().min(PAGE_BYTES - within);
-            if self.pages.len() <= page {
-                self.pages.resize(page + 1, None);
-            }
-            if taken == PAGE_BYTES {
-                let whole: Page = bytes[..PAGE_BYTES].try_into().expect("a whole page");
-                self.pages[page] = Some(Arc::new(whole));
-            } else {
-                let target = self.pages[page].get_or_insert_with(|| Arc::new([0; PAGE_BYTES]));
-                Arc::make_mut(target)[within..within + taken].copy_from_slice(&bytes[..taken]);
-            }
-            bytes = &bytes[taken..];
-            position += taken as u64;
+            self.change(page, |content| {
+                let mut room = &mut content[within..];
+                while let Some(bytes) = next.filter(|_| !room.is_empty()) {
+                    let (taken, rest) = bytes.split_at(bytes.len().min(room.len()));
+                    room[..taken.len()].copy_from_slice(taken);
+                    room = &mut room[taken.len()..];
+                    position += taken.len() as u64;
+                    next = if rest.is_empty() { slices.next() } else { Some(rest) };
+                }
+            });
         }
         self.size = self.size.max(position);
+    }
+
+    /// Replaces a page by a changed copy.
+    fn change(&mut self, page: usize, change: impl FnOnce(&mut [u8; PAGE_BYTES])) {
+        if self.pages.len() <= page {
+            self.pages.resize(page + 1, None);
+        }
+        let mut content = [0; PAGE_BYTES];
+        if let Some(old) = &self.pages[page] {
+            content[..old.len()].copy_from_slice(old);
+        }
+        change(&mut content);
+        let is_used = |line: &[u8; LINE_BYTES]| line.iter().fold(0, |bits, byte| bits | byte) != 0;
+        let lines = content.as_chunks().0.iter().rposition(is_used).map_or(0, |last| last + 1);
+        self.pages[page] = Some(content[..lines * LINE_BYTES].into());
     }
 
     pub(super) fn zero(&mut self, offset: u64, length: u64) {
@@ -76,7 +96,7 @@ impl Pages {
                 None => break,
                 Some(slot) if taken == PAGE_BYTES => *slot = None,
                 Some(None) => {}
-                Some(Some(target)) => Arc::make_mut(target)[within..within + taken].fill(0),
+                Some(Some(_)) => self.change(page, |content| content[within..within + taken].fill(0)),
             }
             position += taken as u64;
         }
@@ -143,17 +163,17 @@ impl Pages {
         if length <= ZEROS.len() && pages.iter().all(Option::is_none) {
             return Bytes::from_static(&ZEROS[..length]);
         }
-        let mut bytes = buffer;
+        // Growing the buffer would copy its old content.
+        let mut bytes = if buffer.capacity() < length { BytesMut::with_capacity(length) } else { buffer };
         bytes.clear();
-        bytes.reserve(length);
         let mut position = offset;
         while position < end {
             let (page, within) = locate(position);
             let taken = (PAGE_BYTES - within).min(usize::try_from(end - position).unwrap_or(PAGE_BYTES));
-            match self.pages.get(page) {
-                Some(Some(content)) => bytes.extend_from_slice(&content[within..within + taken]),
-                Some(None) | None => bytes.resize(bytes.len() + taken, 0),
-            }
+            let stored = self.page(page).and_then(|content| content.get(within..)).unwrap_or_default();
+            let filled = bytes.len() + taken;
+            bytes.extend_from_slice(&stored[..stored.len().min(taken)]);
+            bytes.resize(filled, 0);
             position += taken as u64;
         }
         bytes.freeze()
