@@ -162,6 +162,8 @@ pub trait Encode {
 }
 
 impl Encode for Vec<u8> {
+    // Inlined, so that writing an integer does not call memcpy.
+    #[inline]
     fn put(&mut self, bytes: &[u8]) {
         self.extend_from_slice(bytes);
     }

@@ -48,6 +48,7 @@ impl Sub<Duration> for Monotonic {
     }
 }
 
+#[inline]
 pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),

@@ -180,7 +180,7 @@ impl Replicas {
         let spares = replica.creation.topic.is_some() && self.majority_has_room(network, replica);
         let spared = if spares { self.full_nodes() } else { BTreeSet::new() };
         let wall = if proposes { network.wall(now) } else { now.wall };
-        let topic = image.topic_of_group(id).filter(|_| proposes).map(|(topic, _)| Arc::clone(topic));
+        let topic = if proposes { image.topic_of_group(id).map(|(topic, _)| Arc::clone(topic)) } else { None };
         let replica = self.replicas.get_mut(&id).expect("it was just looked at");
         if proposes {
             let before = replica.group.unapplied_bytes();

@@ -104,6 +104,10 @@ impl Group {
     fn section_entry(&self, index: LogIndex) -> SectionEntry {
         let log = self.log();
         let (term, kind, location) = (log.log_term(index), log.kind(index), log.location(index));
+        // Most entries are applied, and their payloads are not needed.
+        if let Some(location) = location.filter(|_| index <= self.applied && !log.is_faulty(index)) {
+            return SectionEntry { term, kind, payload: SectionPayload::Located(location) };
+        }
         let payload = match (location, log.payload(index).or_else(|| self.payload_of_repair(index).cloned())) {
             (Some(location), None) if log.is_faulty(index) => SectionPayload::Lost(location),
             (Some(location), _) if index <= self.applied => SectionPayload::Located(location),

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut, Bytes, BytesMut};
 use kauri_base::{
     ids::{BootNumber, ClusterId, FeatureLevel, LinkId, NodeId, Uuid, WriteNumber},
     limits,
@@ -365,7 +365,7 @@ impl Cursor {
 
     pub(super) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let array = *self.rest.first_chunk()?;
-        let _ = self.rest.split_to(N);
+        self.rest.advance(N);
         Some(array)
     }
 
