@@ -38,21 +38,28 @@ impl PromotedHasCaughtUp {
         }
         for led in &view.led {
             let Some(group) = view.groups.iter().find(|group| group.group == led.group) else { continue };
-            let settled = self.settled.get(&led.group).filter(|settled| settled.term <= group.term);
+            let Some(settled) = self.settled.get_mut(&led.group) else {
+                if !led.is_changing {
+                    let (term, applied) = (group.term, group.applied);
+                    self.settled.insert(led.group, Settled { term, voters: led.voters.clone(), applied });
+                }
+                continue;
+            };
             // A leader that has restarted applies its log again, and shows earlier voters meanwhile.
-            if settled.is_some_and(|settled| group.applied < settled.applied) {
+            if group.term < settled.term || group.applied < settled.applied {
                 continue;
             }
-            if let Some(settled) = settled {
+            if led.voters != settled.voters {
                 // Earlier voters were already checked, under this leader or a previous one.
                 for replica in led.voters.difference(&settled.voters) {
                     self.promoted.insert((led.group, *replica), settled.applied);
                 }
+                if !led.is_changing {
+                    settled.voters.clone_from(&led.voters);
+                }
             }
-            let is_newest = settled.is_some() || !self.settled.contains_key(&led.group);
-            if is_newest && !led.is_changing {
-                let applied = group.applied;
-                self.settled.insert(led.group, Settled { term: group.term, voters: led.voters.clone(), applied });
+            if !led.is_changing {
+                (settled.term, settled.applied) = (group.term, group.applied);
             }
         }
         Ok(())

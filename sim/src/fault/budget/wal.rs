@@ -157,7 +157,9 @@ impl Log {
         match item {
             Item::Entry(entry) => {
                 let entries = self.groups.entry(entry.group).or_default();
-                entries.split_off(&entry.index);
+                while entries.last_key_value().is_some_and(|(last, _)| *last > entry.index) {
+                    entries.pop_last();
+                }
                 entries.insert(entry.index, vec![entry.clone()]);
             }
             Item::Fill(entry) => {

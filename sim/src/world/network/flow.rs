@@ -70,7 +70,7 @@ impl Network {
         }
         let site = connection.sites[socket.index()];
         let stream = &mut connection.streams[socket.index()];
-        let mut accepted = Vec::new();
+        let mut accepted = Vec::with_capacity(stream.unsent.len().min(64));
         let mut bytes = 0;
         while let Some(next) = stream.unsent.front_mut() {
             let room = buffer_bytes.saturating_sub(stream.buffered + bytes);
@@ -78,10 +78,7 @@ impl Network {
                 fault_effects.add(FaultEffect::BufferFull);
                 break;
             }
-            let taken = next.split_to(next.len().min(room));
-            if next.is_empty() {
-                stream.unsent.pop_front();
-            }
+            let taken = if next.len() > room { next.split_to(room) } else { stream.unsent.pop_front().expect("found") };
             bytes += taken.len();
             accepted.push(taken);
         }
