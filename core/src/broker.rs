@@ -785,6 +785,7 @@ impl Broker {
         let is_starting = !self.takes_requests();
         let earlier = self.cluster.replace_image(host!(self, cluster), now, image, &delta, is_starting);
         self.controller.forget_removed_nodes(&self.cluster, &delta);
+        self.coordinators.follow_topics(now, &earlier, self.cluster.image(), &delta);
         let partitions = delta.changed.iter().chain(&delta.created).flat_map(|topic| {
             topic.partitions.iter().skip(earlier.topic(topic.id).map_or(0, |before| before.partitions.len()))
         });

@@ -6,10 +6,7 @@
 use std::fmt;
 
 use kauri_protocol::{
-    acl::{CLUSTER_NAME, Permission},
-    api::ApiKey,
-    error::ErrorCode,
-    messages::metadata::AUTHORIZED_OPERATIONS_OMITTED,
+    acl::CLUSTER_NAME, api::ApiKey, error::ErrorCode, messages::metadata::AUTHORIZED_OPERATIONS_OMITTED,
 };
 
 use super::table;
@@ -17,7 +14,7 @@ use crate::{
     broker::Broker,
     metadata::security::{Decision, Subject},
     requests::Outcome,
-    security::{ADMIN, Mode, SecurityConfig},
+    security::{Mode, SecurityConfig},
     session::RequestContext,
     time::Now,
 };
@@ -168,21 +165,12 @@ impl<'a> Access<'a> {
         let (client, acls) = (&self.context.client, self.broker.image().security().acls());
         let (subject, is_known) =
             (Subject { user: client.user(), address: client.address }, client.login.session.is_some());
-        if is_known
-            && (subject.user == ADMIN
-                || config.super_users.iter().any(|user| user == subject.user)
-                || acls.is_super(subject))
-        {
+        if is_known && acls.is_super_user(config, subject) {
             return Verdict::SuperUser;
         }
         let decision = acls.decide(subject, operation, resource, name);
-        let is_allowed = match decision {
-            Decision::Rule(permission, ..) => permission == Permission::Allow,
-            Decision::NoMatch => false,
-            Decision::NoRules => config.allow_without_acl,
-        };
         // With security enforced, a client that has not logged in is always denied.
-        Verdict::Acls { decision, is_allowed: is_allowed && (is_known || !self.is_enforced(config)) }
+        Verdict::Acls { decision, is_allowed: decision.is_allowed(config) && (is_known || !self.is_enforced(config)) }
     }
 }
 

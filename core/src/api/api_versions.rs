@@ -8,13 +8,16 @@ use kauri_protocol::{
     messages::{
         ApiVersionsRequest, ApiVersionsResponse,
         api_versions::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey},
-        update_features::{KAURI_VERSION, TRANSACTION_VERSION},
+        update_features::{GROUP_VERSION, KAURI_VERSION, TRANSACTION_VERSION},
     },
     wire::Str,
 };
 
 use super::{Progress, RequestContext, respond, respond_in_version};
 use crate::{broker::Broker, ids::FeatureLevel, metadata::node, session::Reply, time::Now};
+
+/// Kafka's features that are always on, with their levels.
+pub(super) const FIXED_FEATURES: &[(&str, u8)] = &[(GROUP_VERSION, 1)];
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
     Progress::Done(answer(context, request, Some(broker)))
@@ -33,6 +36,9 @@ pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, brok
         add_feature(&mut response, context, KAURI_VERSION, levels, image.level().0);
         let served = 0..=node::TRANSACTION_VERSION;
         add_feature(&mut response, context, TRANSACTION_VERSION, served, image.transaction_version());
+        for &(name, level) in FIXED_FEATURES {
+            add_feature(&mut response, context, name, 0..=level, level);
+        }
     }
     respond(context, &response)
 }

@@ -1,18 +1,20 @@
 //! Helpers for the consumer group APIs: name parsing, commands and linearizable reads.
 
+use std::collections::BTreeSet;
+
 use kauri_protocol::{
     api::ApiKey,
     error::ErrorCode,
     wire::{Str, Uuid},
 };
 
-use super::{RequestContext, views};
+use super::{Operation, Progress, RequestContext, Resource, access, views, wait, waits_for};
 use crate::{
     broker::{Broker, host},
     coordinator::{
         AnyReply,
         group::{
-            classic::ClassicGroup,
+            any_group::Group,
             commands::{Action, GroupCommand},
             names::{GroupName, InstanceId, MemberId},
             reply::GroupReply,
@@ -21,10 +23,13 @@ use crate::{
         },
         runtime::Caller,
     },
-    ids::{GroupId, TopicId, Waiter},
+    ids::{GroupId, Offset, TopicId, Waiter},
     time::Now,
     waits::Event,
 };
+
+/// Bytes of group descriptions in one response.
+const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
 
 /// Requests a read index to confirm that this node coordinates a group; an
 /// [`Event::Confirmed`](super::Event::Confirmed) follows. Returns the group, and the partition that holds it.
@@ -35,6 +40,77 @@ pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Resul
     Ok((group, partition))
 }
 
+/// One group in the response of an API that describes groups.
+pub(super) trait Described: Sized + Send + 'static {
+    fn refused(group_id: Str, error_code: ErrorCode) -> Self;
+
+    /// `known` may be of another type. `operations` is the field of the authorized operations.
+    fn new(broker: &Broker, context: &RequestContext, group_id: Str, known: Option<&Group>, operations: i32) -> Self;
+
+    fn respond(context: &RequestContext, groups: Vec<Self>) -> Progress;
+}
+
+struct Describing<D> {
+    /// Each group's description, or its name and coordinator partition while its read index is pending.
+    groups: Vec<Result<D, (GroupName, GroupId)>>,
+    pending: usize,
+    /// The size of the members described so far.
+    bytes: usize,
+    asks_operations: bool,
+}
+
+waits_for! {
+    enum Read {
+        Confirmed { part: u32, result: Result<Offset, ErrorCode> },
+    }
+}
+
+/// Describes groups from a linearizable read.
+pub(super) fn describe<D: Described>(
+    broker: &mut Broker,
+    context: &RequestContext,
+    names: Vec<Str>,
+    asks_operations: bool,
+) -> Progress {
+    // Deduplicate, so that a small request cannot cause a huge response.
+    let mut seen = BTreeSet::new();
+    let groups = names.into_iter().filter(|name| seen.insert(name.clone())).zip(0..).map(|(name, part)| {
+        let authorized = access(broker, context).group(Operation::Describe, &name);
+        match authorized.and_then(|()| confirm(broker, &name, Waiter { request: context.id, part })) {
+            Ok(read) => Err(read),
+            Err(error) => Ok(D::refused(name, error)),
+        }
+    });
+    let groups: Vec<_> = groups.collect();
+    let pending = groups.iter().filter(|group| group.is_err()).count();
+    Describing { groups, pending, bytes: 0, asks_operations }.respond_if_complete(context)
+}
+
+impl<D: Described> Describing<D> {
+    fn respond_if_complete(self, context: &RequestContext) -> Progress {
+        if self.pending == 0 {
+            return D::respond(context, self.groups.into_iter().flatten().collect());
+        }
+        wait(self, |broker, _, context, mut this, Read::Confirmed { part, result }| {
+            let group = &mut this.groups[part as usize];
+            let Err((name, partition)) = &*group else { unreachable!("each group is confirmed once") };
+            let (id, known) = (Str::from(name.as_str()), get(broker, *partition, name));
+            this.bytes += known.map_or(0, Group::bytes_beside_offsets);
+            *group = Ok(match result {
+                Err(_) => D::refused(id, ErrorCode::NotCoordinator),
+                // The client can retry with fewer groups.
+                Ok(_) if this.bytes > GROUPS_DESCRIBED_BYTES_MAX => D::refused(id, ErrorCode::InvalidRequest),
+                Ok(_) => {
+                    let operations = access(broker, context).operations(this.asks_operations, Resource::Group, &id);
+                    D::new(broker, context, id, known, operations)
+                }
+            });
+            this.pending -= 1;
+            this.respond_if_complete(context)
+        })
+    }
+}
+
 /// Parses the group name of a membership request, where it must not be empty.
 pub(super) fn group_with_members(name: &Str) -> Result<GroupName, ErrorCode> {
     if name.is_empty() { Err(ErrorCode::InvalidGroupId) } else { Ok(GroupName::new(name)) }
@@ -43,6 +119,11 @@ pub(super) fn group_with_members(name: &Str) -> Result<GroupName, ErrorCode> {
 /// Parses a member id. Returns `None` for an empty id.
 pub(super) fn member(id: &Str) -> Option<MemberId> {
     (!id.is_empty()).then(|| MemberId::new(id))
+}
+
+/// The client's address in Java's format, which Kafka's tools display.
+pub(super) fn client_host(context: &RequestContext) -> Box<str> {
+    format!("/{}", context.client.address.to_canonical()).into()
 }
 
 pub(super) fn instance(id: Option<&Str>) -> Option<InstanceId> {
@@ -80,8 +161,15 @@ pub(super) fn submit(
 }
 
 /// The applied state of a consumer group.
-pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName) -> Option<&'a ClassicGroup> {
+pub(super) fn get<'a>(broker: &'a Broker, partition: GroupId, group: &GroupName) -> Option<&'a Group> {
     broker.replicas.coordinator::<GroupsState>(partition)?.get(group)
+}
+
+/// The message for a request about a group that does not exist, or has another type than the request is for.
+pub(super) fn why_not_found(known: Option<&Group>) -> Str {
+    known.map_or(Str::from_static("there is no such group"), |known| {
+        format!("this is a {} group", known.group_type().name()).into()
+    })
 }
 
 /// Whether the partition or the group's owner is at its size limit, so that new members and offsets are refused.

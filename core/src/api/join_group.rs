@@ -82,12 +82,18 @@ fn join(
     if request.member_id.is_empty() && groups::is_full(broker, context, partition, &group) {
         // A restarted static member replaces itself, so it needs no room.
         let known = groups::get(broker, partition, &group);
-        let is_back = instance.is_some()
-            && known.is_some_and(|known| known.members().values().any(|member| member.profile.instance == instance));
+        let is_back =
+            known.zip(instance.as_ref()).is_some_and(|(known, instance)| known.static_member(instance).is_some());
         if !is_back {
             return Err(ErrorCode::GroupMaxSizeReached.into());
         }
     }
+    let members_max = match groups::get(broker, partition, &group) {
+        Some(known) if known.managed().is_some() && known.member_count() > 0 => {
+            broker.config.consumer_group_members_max
+        }
+        _ => broker.config.group_members_max,
+    };
     let (member, is_new) = match groups::member(&request.member_id) {
         Some(member) => {
             let is_new = groups::timers(broker, partition).is_some_and(|timers| timers.is_given(&group, &member));
@@ -98,7 +104,7 @@ fn join(
             let member = new_member_id(broker, instance.as_ref().map_or(client, |instance| instance.as_str()));
             if instance.is_none() && context.version >= NEEDS_ID_SINCE {
                 let known = groups::get(broker, partition, &group);
-                if known.is_some_and(|known| !known.has_room_for(&member, broker.config.group_members_max)) {
+                if known.is_some_and(|known| !known.has_room_for(&member, members_max)) {
                     return Err(ErrorCode::GroupMaxSizeReached.into());
                 }
                 return if groups::timers(broker, partition).is_some_and(|timers| {
@@ -123,15 +129,14 @@ fn join(
     let profile = Profile {
         instance,
         client: client.into(),
-        // Java's address format, which Kafka's tools display.
-        host: format!("/{}", context.client.address.to_canonical()).into(),
+        host: groups::client_host(context),
         session_timeout: request.session_timeout_ms.unsigned_abs(),
         rebalance_timeout: rebalance_timeout.unsigned_abs(),
         protocols: protocols.collect(),
     };
     let protocol_type = request.protocol_type.as_str().into();
     let given = is_new.then(|| (partition, group.clone(), member.clone()));
-    let join = Join { member, is_new, members_max: broker.config.group_members_max, protocol_type, profile };
+    let join = Join { member, is_new, members_max, protocol_type, profile };
     groups::submit(broker, context, partition, &group, Action::Join(join), 0);
     Ok(given)
 }

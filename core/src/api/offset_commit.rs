@@ -26,6 +26,9 @@ use crate::{
     time::Now,
 };
 
+/// The first version that knows STALE_MEMBER_EPOCH.
+const MEMBER_EPOCH_FROM: i16 = 9;
+
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
     let authorized = access(broker, context).group(Operation::Read, &request.group_id);
     let (results, topics) = positions(broker, context, authorized, &request.topics);
@@ -103,6 +106,10 @@ fn commit(
     let partition = coordinated_with_room(broker, context, &group, &topics)?;
     let member = groups::member(&request.member_id);
     if let Some(member) = &member {
+        let known = groups::get(broker, partition, &group).and_then(|known| known.managed()?.members().get(member));
+        if context.version < MEMBER_EPOCH_FROM && known.is_some_and(|known| !known.is_classic()) {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
         groups::heard(broker, now, partition, &group, member);
     }
     let instance = groups::instance(request.group_instance_id.as_ref());

@@ -19,6 +19,7 @@ use super::{Operation, Progress, RequestContext, Resource, access, done, groups,
 use crate::{
     broker::Broker,
     coordinator::group::{
+        any_group::Group,
         names::GroupName,
         offsets::{Committed, Offsets},
         state::GroupsState,
@@ -81,9 +82,10 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     let Event::Confirmed { part, result } = event;
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
-    match result {
-        Ok(_) => asked.fill(broker, context, &group, partition, pending.require_stable),
-        Err(_) => asked.fail(context.version, ErrorCode::NotCoordinator),
+    let confirmed = result.map_err(|_| ErrorCode::NotCoordinator);
+    match confirmed.and_then(|_| asked.check_member(groups::get(broker, partition, &group))) {
+        Ok(()) => asked.fill(broker, context, &group, partition, pending.require_stable),
+        Err(error) => asked.fail(context.version, error),
     }
     respond_if_complete(context, pending)
 }
@@ -101,6 +103,16 @@ fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
 }
 
 impl GroupFetch {
+    /// A request that names a member of a consumer group needs that member's current epoch (KIP-848).
+    fn check_member(&self, group: Option<&Group>) -> Result<(), ErrorCode> {
+        let Some(group) = group.and_then(Group::managed) else { return Ok(()) };
+        match self.request.member_id.as_ref().and_then(groups::member) {
+            Some(member) => Ok(group.check_epoch(&member, self.request.member_epoch)?),
+            None if self.request.member_epoch < 0 => Ok(()),
+            None => Err(ErrorCode::UnknownMemberId),
+        }
+    }
+
     /// Sets the error on the group and on each partition, using the codes that every client retries.
     ///
     /// Versions 0 and 1 have only partition errors. aiokafka (request versions up to 3) checks only partition errors,

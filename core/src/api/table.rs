@@ -119,8 +119,8 @@ table! {
     UnregisterBroker: nodes::unregister, [Alter Cluster], Responses, Drop;
     DescribeTransactions: describe_transactions::start, [Describe TransactionalId, Describe Topic], Responses, Drop;
     ListTransactions: list_transactions::start, [Describe TransactionalId], Responses, Drop;
-    ConsumerGroupHeartbeat: unserved::start, [Read Group, Describe Topic], Responses, Drop;
-    ConsumerGroupDescribe: unserved::start, [Describe Group, Describe Topic], Responses, Drop;
+    ConsumerGroupHeartbeat: consumer_group_heartbeat::start, [Read Group, Describe Topic], Responses, Run;
+    ConsumerGroupDescribe: consumer_group_describe::start, [Describe Group, Describe Topic], Responses, Drop;
     ListConfigResources: list_config_resources::start, [DescribeConfigs Cluster], Responses, Drop;
     DescribeTopicPartitions: describe_topic_partitions::start, [Describe Topic], Responses, Drop;
     ShareGroupHeartbeat: unserved::start, [Read Group, Describe Topic], Responses, Drop;

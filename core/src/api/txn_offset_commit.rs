@@ -23,6 +23,8 @@ use crate::{
 const ABORTABLE_FROM: i16 = 4;
 /// The first version that adds the group to the transaction itself (KIP-890).
 const JOINS_TRANSACTION_FROM: i16 = 5;
+/// The first version that knows STALE_MEMBER_EPOCH.
+const MEMBER_EPOCH_FROM: i16 = 6;
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -116,6 +118,7 @@ fn fingerprint(topics: &Positions) -> u64 {
 fn finish(context: &RequestContext, mut topics: Vec<TxnOffsetCommitResponseTopic>, error: ErrorCode) -> Progress {
     let error = match error {
         ErrorCode::InvalidTxnState if context.version >= ABORTABLE_FROM => ErrorCode::TransactionAbortable,
+        ErrorCode::StaleMemberEpoch if context.version < MEMBER_EPOCH_FROM => ErrorCode::IllegalGeneration,
         ErrorCode::NotLeaderOrFollower => ErrorCode::NotCoordinator,
         ErrorCode::NotEnoughReplicas => ErrorCode::CoordinatorLoadInProgress,
         error => error,

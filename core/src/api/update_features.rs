@@ -14,7 +14,9 @@ use kauri_protocol::{
 };
 
 use super::{
-    Operation, Progress, RequestContext, access, done,
+    Operation, Progress, RequestContext, access,
+    api_versions::FIXED_FEATURES,
+    done,
     security_changes::{Decided, confirmed},
     wait,
 };
@@ -74,9 +76,13 @@ fn command(image: &MetadataImage, request: &UpdateFeaturesRequest) -> Result<Opt
             }
             TRANSACTION_VERSION if level == image.transaction_version().into() => {}
             TRANSACTION_VERSION => return Err(invalid("the cluster sets transaction.version itself")),
+            _ if FIXED_FEATURES.iter().any(|(name, fixed)| *name == feature && level == (*fixed).into()) => {}
+            _ if FIXED_FEATURES.iter().any(|(name, _)| *name == feature) => {
+                return Err(invalid(&format!("{feature} is always on, and its level cannot change")));
+            }
             // Disabling an unsupported feature is a no-op.
             _ if level == 0 => {}
-            _ => return Err(invalid("the only features are kauri.version and transaction.version")),
+            _ => return Err(invalid("there is no such feature; only kauri.version can be changed")),
         }
     }
     Ok(command)

@@ -22,12 +22,14 @@ const RESPONSE_BYTE_NANOS: u64 = 4;
 /// The cost of decoding and starting a request with `elements` array elements.
 pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration {
     use ApiKey::{
-        AddOffsetsToTxn, AddPartitionsToTxn, ApiVersions, EndTxn, Fetch, FindCoordinator, Heartbeat, ListOffsets,
-        OffsetCommit, Produce, TxnOffsetCommit,
+        AddOffsetsToTxn, AddPartitionsToTxn, ApiVersions, ConsumerGroupHeartbeat, EndTxn, Fetch, FindCoordinator,
+        Heartbeat, ListOffsets, OffsetCommit, Produce, TxnOffsetCommit,
     };
     let base = match context.api {
         Produce | Fetch | ListOffsets | Heartbeat | OffsetCommit | FindCoordinator | ApiVersions
         | AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn => REQUEST,
+        // Only a heartbeat that lists topics or partitions may take long.
+        ConsumerGroupHeartbeat if elements == 0 => REQUEST,
         _ => SEARCH,
     };
     base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)

@@ -21,6 +21,7 @@ use crate::{
         transaction::Reply,
     },
     ids::{GroupId, NodeId, RequestId, Waiter},
+    metadata::{MetadataDelta, MetadataImage},
     network::Network,
     replicas::{Proposal, ProposalOrigin, Replicas},
     time::{Monotonic, Now, earliest},
@@ -90,6 +91,24 @@ impl Coordinators {
         self.runtime.lead(&context, id, replica.group.term(), state);
         self.transactions.coordinator_changed(id);
         self.wake_coordinator_requests(host.waits);
+    }
+
+    /// Tells the coordinators if the partitions that consumers could be assigned have changed.
+    pub(crate) fn follow_topics(
+        &mut self,
+        now: Now,
+        earlier: &MetadataImage,
+        image: &MetadataImage,
+        delta: &MetadataDelta,
+    ) {
+        // Without creations and deletions, a different count means that a topic has grown.
+        if !delta.created.is_empty()
+            || !delta.deleted.is_empty()
+            || image.partition_count() != earlier.partition_count()
+            || image.security().has_other_acls(earlier.security())
+        {
+            self.runtime.on_topics_changed(now.monotonic);
+        }
     }
 
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now) {

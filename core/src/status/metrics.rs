@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use crate::{
     broker::Broker,
     coordinator::{
-        group::{classic::ClassicGroup, state::GroupsState},
+        group::{any_group::Group, state::GroupsState},
         transaction::TransactionsState,
     },
     limits::GROUP_LABEL_BYTES_MAX,
@@ -140,14 +140,15 @@ fn measure_replicas(broker: &Broker, families: &mut Vec<Family>) {
 fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
     let mut members = Family::new(Gauge, "kauri_group_members", "Members of a consumer group.");
     let mut rebalances =
-        Family::new(Counter, "kauri_group_rebalances_total", "Generations that a consumer group has had.");
+        Family::new(Counter, "kauri_group_rebalances_total", "Generations or epochs that a consumer group has had.");
+    let mut states = Family::new(Gauge, "kauri_group_info", "Always 1; the labels give a group's type and state.");
     let mut offsets = Family::new(
         Gauge,
         "kauri_group_committed_offset",
         "What a consumer group has committed; kauri_partition_end_offset minus this is its lag.",
     );
     // Limit the samples: clients choose group names, and groups stay for a week. Groups with members come first.
-    let has_members = |(_, group): &(_, &ClassicGroup)| !group.members().is_empty();
+    let has_members = |(_, group): &(_, &Group)| group.member_count() > 0;
     let (running, others): (Vec<_>, Vec<_>) = broker
         .coordinators
         .led_coordinators::<GroupsState>(&broker.replicas)
@@ -155,20 +156,24 @@ fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
         .partition(has_members);
     let (mut told, mut untold) = (0, 0);
     for (name, group) in running.into_iter().chain(others) {
-        let samples = 2 + group.offsets().iter().count();
+        let samples = 3 + group.offsets().iter().count();
         if told + samples > GROUP_SAMPLES_MAX || name.as_str().len() > GROUP_LABEL_BYTES_MAX {
             untold += 1;
             continue;
         }
         told += samples;
         let label = || [("group", Cow::Owned(name.as_str().to_owned()))];
-        members.add(label(), group.members().len() as f64);
-        rebalances.add(label(), f64::from(group.generation()));
+        members.add(label(), group.member_count() as f64);
+        rebalances.add(label(), f64::from(group.epoch()));
+        let [group_label] = label();
+        states
+            .add([group_label, ("type", group.group_type().name().into()), ("state", group.state_name().into())], 1.0);
         add_offsets(broker, &mut offsets, name.as_str(), group);
     }
     families.extend([
             members,
             rebalances,
+            states,
             offsets,
             Family::single(
                 Gauge,
@@ -197,7 +202,7 @@ fn measure_transactions(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     ]);
 }
 
-fn add_offsets(broker: &Broker, offsets: &mut Family, name: &str, group: &ClassicGroup) {
+fn add_offsets(broker: &Broker, offsets: &mut Family, name: &str, group: &Group) {
     let there = group
         .offsets()
         .iter()

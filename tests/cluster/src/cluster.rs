@@ -29,6 +29,7 @@ mod load;
 mod logins;
 mod lost_acks;
 mod lost_majority;
+mod managed_groups;
 mod producer_expiry;
 mod quarantine;
 mod reassignments;

@@ -28,7 +28,7 @@ use kauri_core::{
     metrics::Value,
 };
 
-const NAME: Str = Str::from_static("readers");
+pub(super) const NAME: Str = Str::from_static("readers");
 /// The Raft group of the only coordinator partition, which is created after [`TOPIC`].
 const COORDINATOR: GroupId = GroupId(2);
 
@@ -61,7 +61,7 @@ fn world_that_forgets_after_a_minute() -> World {
 }
 
 /// Repeats FindCoordinator on a running node until it succeeds.
-fn coordinator(world: &mut World) -> NodeId {
+pub(super) fn coordinator(world: &mut World) -> NodeId {
     loop {
         let node = *world.nodes.keys().find(|node| world.nodes[node].shard.is_some()).unwrap();
         let connection = world.connect(node);

@@ -7,16 +7,16 @@ use kauri_protocol::{
     error::ErrorCode,
     header::request_frame,
     messages::{
-        AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, CreateAclsRequest, DeleteAclsRequest,
-        DeleteGroupsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeBalanceRequest,
-        DescribeClientQuotasRequest, DescribeClusterRequest, DescribeConfigsRequest, DescribeGroupsRequest,
-        DescribeLogDirsRequest, DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
-        DescribeUserScramCredentialsRequest, ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest,
-        IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest,
-        ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest, MetadataRequest,
-        OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage,
-        SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, UnpinPartitionsRequest,
-        UnregisterBrokerRequest, UpdateFeaturesRequest,
+        AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
+        ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteTopicsRequest,
+        DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest, DescribeClusterRequest,
+        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeQuorumRequest,
+        DescribeReplicasRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest,
+        ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest,
+        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
+        ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
+        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
+        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
@@ -77,6 +77,22 @@ fn frames_of_groups(frames: &mut Vec<Bytes>) {
     all(&sync, frames);
     all(&HeartbeatRequest { group_id: group_id.clone(), member_id: member_id.clone(), ..Default::default() }, frames);
     all(&LeaveGroupRequest { group_id: group_id.clone(), member_id: member_id.clone(), ..Default::default() }, frames);
+    for (member_epoch, regex) in [(0, ".*"), (0, "("), (1, ""), (i32::MAX, ""), (-2, ""), (-1, ""), (i32::MIN, "")] {
+        let heartbeat = ConsumerGroupHeartbeatRequest {
+            group_id: Str::from("new"),
+            member_id: member_id.clone(),
+            member_epoch,
+            instance_id: Some(Str::from("i")),
+            rebalance_timeout_ms: 0,
+            subscribed_topic_names: Some(vec![topic.clone(), Str::default()]),
+            topic_partitions: Some(Vec::new()),
+            ..Default::default()
+        };
+        all(&heartbeat, frames);
+        all(&ConsumerGroupHeartbeatRequest { subscribed_topic_regex: Some(regex.into()), ..heartbeat }, frames);
+    }
+    let group_ids = vec![Str::from("new"), group_id.clone(), Str::default()];
+    all(&ConsumerGroupDescribeRequest { group_ids, include_authorized_operations: true }, frames);
     let members = vec![MemberIdentity { member_id, ..Default::default() }];
     all(&LeaveGroupRequest { group_id: group_id.clone(), members, ..Default::default() }, frames);
     for partition_index in [0, 1, -1] {

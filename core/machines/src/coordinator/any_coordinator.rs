@@ -5,7 +5,7 @@
 use std::{any::Any, fmt::Debug};
 
 use kauri_base::{
-    ids::{FeatureLevel, MachineKind},
+    ids::{FeatureLevel, MachineKind, Term},
     time::Monotonic,
 };
 use kauri_protocol::ErrorCode;
@@ -57,7 +57,7 @@ pub trait AnyState: Any + Debug + Send {
     /// See [`Coordinator::recover`].
     fn recover_any(&mut self);
     /// Creates the leader's state and resumes all open intents.
-    fn lead(&self, context: &LeaderContext<'_>) -> Box<dyn AnyLeader>;
+    fn lead(&self, context: &LeaderContext<'_>, term: Term) -> Box<dyn AnyLeader>;
 }
 
 impl dyn AnyState {
@@ -100,8 +100,8 @@ impl<C: Coordinator> AnyState for C {
         self.recover();
     }
 
-    fn lead(&self, context: &LeaderContext<'_>) -> Box<dyn AnyLeader> {
-        let mut leader = C::Leader::new(context);
+    fn lead(&self, context: &LeaderContext<'_>, term: Term) -> Box<dyn AnyLeader> {
+        let mut leader = C::Leader::new(context, term);
         for intent in self.on_leader() {
             sometimes!(CoordinatorReplaced);
             leader.handle(context.now.monotonic, intent);
@@ -113,6 +113,7 @@ impl<C: Coordinator> AnyState for C {
 /// The [`Leader`] of some coordinator.
 pub trait AnyLeader: Any + Debug + Send {
     fn handle(&mut self, now: Monotonic, intent: Box<dyn Any>);
+    fn on_topics_changed(&mut self, now: Monotonic);
     fn poll(&mut self, context: &LeaderContext<'_>, state: &dyn AnyState, out: &mut Batches);
     fn next_deadline(&self) -> Option<Monotonic>;
 }
@@ -129,6 +130,10 @@ struct LeaderOf<C: Coordinator>(C::Leader);
 impl<C: Coordinator> AnyLeader for LeaderOf<C> {
     fn handle(&mut self, now: Monotonic, intent: Box<dyn Any>) {
         self.0.handle(now, *intent.downcast().expect(SAME_KIND));
+    }
+
+    fn on_topics_changed(&mut self, now: Monotonic) {
+        self.0.on_topics_changed(now);
     }
 
     fn poll(&mut self, context: &LeaderContext<'_>, state: &dyn AnyState, out: &mut Batches) {

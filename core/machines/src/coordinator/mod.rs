@@ -18,7 +18,7 @@ pub use any_coordinator::{AnyOutput, AnyReply, AnyState, Registered};
 use kauri_base::{
     codec::Codec,
     config::NodeConfig,
-    ids::{GroupId, MachineKind, PartitionIndex},
+    ids::{GroupId, MachineKind, PartitionIndex, Term},
     time::{Monotonic, Now, Wall},
 };
 use kauri_protocol::ErrorCode;
@@ -57,10 +57,13 @@ pub trait Coordinator:
 
 /// The unreplicated state of a partition's leader, such as timers. It is dropped when the leadership ends.
 pub trait Leader<C: Coordinator>: Debug + Send + 'static {
-    fn new(context: &LeaderContext<'_>) -> Self;
+    fn new(context: &LeaderContext<'_>, term: Term) -> Self;
 
     /// Handles an intent: work for the leader, emitted by [`StateMachine::on_leader`] or by an applied command.
     fn handle(&mut self, now: Monotonic, intent: C::Intent);
+
+    /// Called when topics were created, deleted or enlarged, or ACLs have changed.
+    fn on_topics_changed(&mut self, _now: Monotonic) {}
 
     /// The commands that are due.
     fn poll(&mut self, context: &LeaderContext<'_>, state: &C) -> Vec<C::Command>;

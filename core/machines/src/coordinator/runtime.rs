@@ -92,7 +92,7 @@ impl Runtime {
     pub fn lead(&mut self, context: &LeaderContext<'_>, partition: GroupId, term: Term, state: &dyn AnyState) {
         self.resign(partition);
         let batches = Batches { partition, entries: Vec::new() };
-        self.led.insert(partition, Leadership { term, leader: state.lead(context), batches });
+        self.led.insert(partition, Leadership { term, leader: state.lead(context, term), batches });
     }
 
     /// The leadership has ended. Waiting requests fail, and their clients look for the next coordinator.
@@ -132,6 +132,11 @@ impl Runtime {
         let batches = &mut self.led.get_mut(&partition).expect("it has a leader").batches;
         batches.push(token, command);
         if batches.is_last_full() { batches.take().collect() } else { Vec::new() }
+    }
+
+    /// See [`Leader::on_topics_changed`](super::Leader::on_topics_changed).
+    pub fn on_topics_changed(&mut self, now: Monotonic) {
+        self.led.values_mut().for_each(|led| led.leader.on_topics_changed(now));
     }
 
     /// Whether [`Runtime::poll`] has anything to do.

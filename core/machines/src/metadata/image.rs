@@ -5,7 +5,7 @@
 //! Invariant: every allocated group id belongs to exactly one live topic or is in `deleted`. So a group is known to be
 //! deleted only if an image proves it; an image that merely does not list a group proves nothing.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use kauri_base::ids::{
     AssignmentNumber, ClusterId, DirectoryId, FeatureLevel, GroupId, ImageVersion, NodeId, PartitionIndex, ReplicaId,
@@ -244,6 +244,12 @@ impl MetadataImage {
     /// All topics in the order of their names.
     pub fn topics(&self) -> impl ExactSizeIterator<Item = &Arc<Topic>> {
         self.topics.by_name.values().map(|id| &self.topics.by_id[id])
+    }
+
+    /// The topics whose names follow `name`, in order; all topics for `None`.
+    pub fn topics_after(&self, name: Option<&TopicName>) -> impl Iterator<Item = &Arc<Topic>> + use<'_> {
+        let start = name.map_or(Bound::Unbounded, Bound::Excluded);
+        self.topics.by_name.range::<TopicName, _>((start, Bound::Unbounded)).map(|(_, id)| &self.topics.by_id[id])
     }
 
     pub fn partition_count(&self) -> usize {

@@ -45,3 +45,5 @@ structure! {
 pub const KAURI_VERSION: &str = "kauri.version";
 /// The feature that selects the protocol of transactions (KIP-890).
 pub const TRANSACTION_VERSION: &str = "transaction.version";
+/// The feature that enables consumer groups whose coordinator assigns (KIP-848).
+pub const GROUP_VERSION: &str = "group.version";

@@ -6,16 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kauri_base::{
-    codec::Codec,
-    ids::{PartitionIndex, UserId},
-    time::Wall,
-};
+use kauri_base::codec::Codec;
 
 use super::{
     member::{Member, Profile, RebalanceStep},
     names::{InstanceId, MemberId},
-    offsets::{Committed, Offsets},
     reply::{Assigned, GroupReply, Joined, JoinedMember, Refusal, Replies, Waiter},
     subscription,
 };
@@ -31,11 +26,8 @@ record! {
         pub(super) protocol: Option<Box<str>>,
         pub(super) leader: Option<MemberId>,
         pub(super) members: BTreeMap<MemberId, Member>,
-        pub(super) offsets: Offsets,
-        /// When the last member left; zero if the group never had members.
-        pub(super) empty_since: Wall,
-        /// The first user who joined or committed. The group counts against that user's share of the coordinator.
-        pub(super) owner: Option<UserId>,
+        /// After a downgrade, the epochs that members know in place of `generation`, until the next one is formed.
+        pub(super) epochs: BTreeMap<MemberId, i32>,
     }
 
     /// The state of a consumer group, with Kafka's names.
@@ -89,12 +81,9 @@ impl ClassicGroup {
         &self.members
     }
 
-    pub fn offsets(&self) -> &Offsets {
-        &self.offsets
-    }
-
-    pub(super) fn is_unused(&self) -> bool {
-        self.members.is_empty() && self.offsets.is_empty()
+    /// The generation that a member knows.
+    pub(super) fn generation_of(&self, member: &MemberId) -> i32 {
+        self.epochs.get(member).copied().unwrap_or(self.generation)
     }
 
     /// Whether this rebalance started from an empty group, so that `group.initial.rebalance.delay.ms` applies.
@@ -138,7 +127,7 @@ impl ClassicGroup {
         instance: Option<&InstanceId>,
     ) -> Result<(), Refusal> {
         self.check_member(member, instance)?;
-        if generation == self.generation { Ok(()) } else { Err(Refusal::IllegalGeneration) }
+        if generation == self.generation_of(member) { Ok(()) } else { Err(Refusal::IllegalGeneration) }
     }
 
     /// The result of a Heartbeat request.
@@ -155,30 +144,6 @@ impl ClassicGroup {
             read.extend(topics.filter(|_| &*self.protocol_type == subscription::CONSUMER)?);
         }
         Some(read)
-    }
-
-    /// Expired offsets of unsubscribed topics. `retention_ms` counts from the commit, or from when the group became
-    /// empty if that is later (KIP-211). A retention set in the OffsetCommit request always counts from the commit, as
-    /// in Kafka.
-    pub(super) fn idle_offsets(
-        &self,
-        now: Wall,
-        retention_ms: i64,
-    ) -> impl Iterator<Item = (&str, PartitionIndex, &Committed)> {
-        let read = match self.phase {
-            Phase::Empty => Some(BTreeSet::new()),
-            Phase::Stable => self.topics_read(),
-            Phase::PreparingRebalance | Phase::CompletingRebalance => None,
-        };
-        let is_idle = move |(topic, _, committed): &(&str, PartitionIndex, &Committed)| {
-            let (since, retention_ms) = match committed.position.retention_ms {
-                Some(own) => (committed.at, own),
-                None if self.phase == Phase::Empty => (committed.at.max(self.empty_since), retention_ms),
-                None => (committed.at, retention_ms),
-            };
-            since.0.saturating_add(retention_ms) < now.0 && read.as_ref().is_some_and(|read| !read.contains(topic))
-        };
-        self.offsets.iter().filter(is_idle)
     }
 
     /// Whether `members_max` admits this member. A rebalance keeps only the first members to rejoin, so the group
@@ -238,6 +203,13 @@ impl ClassicGroup {
         }
     }
 
+    /// Makes the members that wait for JoinGroup or SyncGroup join again, because the group changes its type.
+    pub(super) fn fail_pending_requests(&self, out: &mut Replies) {
+        for waiter in self.members.values().filter_map(Member::waiter) {
+            waiter.answer(Err(Refusal::RebalanceInProgress), out);
+        }
+    }
+
     /// Removes a member, and starts a rebalance unless one is being prepared.
     ///
     /// # Panics
@@ -264,6 +236,7 @@ impl ClassicGroup {
         self.generation = next_generation(self.generation);
         self.protocol = None;
         self.leader = None;
+        self.epochs.clear();
     }
 
     /// Ends the join phase. Members that did not rejoin are removed, unless they are static. If only absent static
@@ -283,6 +256,7 @@ impl ClassicGroup {
         }
         self.protocol = self.choose_protocol();
         self.generation = next_generation(self.generation);
+        self.epochs.clear();
         self.phase = Phase::CompletingRebalance;
         let ids: Vec<MemberId> = self.members.keys().cloned().collect();
         for id in ids {
@@ -368,16 +342,9 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// The group's encoded size without its offsets.
-    pub(super) fn bytes_beside_offsets(&self) -> usize {
-        let out = &mut Vec::new();
-        self.phase.encode(out);
-        self.generation.encode(out);
-        self.protocol_type.encode(out);
-        self.protocol.encode(out);
-        self.leader.encode(out);
-        self.members.encode(out);
-        out.len() + 4 + 8 + self.owner.map_or(0, |_| 9)
+    /// The encoded size.
+    pub(super) fn bytes(&self) -> usize {
+        self.to_bytes().len()
     }
 }
 

@@ -1,12 +1,13 @@
-//! The leader's side of the group coordinator: session and rebalance timers, and the expiry of offsets.
+//! The leader's side of the group coordinator: timers, target assignments, and the expiry of offsets.
 
 use kauri_base::{
-    ids::MachineKind,
+    ids::{MachineKind, Term},
     time::{Monotonic, earliest},
 };
 
 use super::{
     commands::{Action, GroupCommand},
+    managed::targets::Targets,
     reply::{GroupReply, Refusal},
     state::{GroupsState, WatchGroup},
     timers::Timers,
@@ -33,24 +34,32 @@ impl Coordinator for GroupsState {
 #[derive(Debug)]
 pub struct GroupsLeader {
     pub timers: Timers,
+    targets: Targets,
     expire_offsets_at: Monotonic,
 }
 
 impl Leader<GroupsState> for GroupsLeader {
-    fn new(context: &LeaderContext<'_>) -> Self {
+    fn new(context: &LeaderContext<'_>, term: Term) -> Self {
         Self {
-            timers: Timers::new(context.config.group_initial_delay),
+            timers: Timers::new(term, context.config.group_initial_delay),
+            targets: Targets::default(),
             expire_offsets_at: context.first_expiry_check(),
         }
     }
 
     fn handle(&mut self, now: Monotonic, WatchGroup(group): WatchGroup) {
         self.timers.changed(now, &group);
+        self.targets.changed(now, &group);
+    }
+
+    fn on_topics_changed(&mut self, now: Monotonic) {
+        self.targets.topics_changed(now);
     }
 
     fn poll(&mut self, context: &LeaderContext<'_>, state: &GroupsState) -> Vec<GroupCommand> {
         let LeaderContext { now, agreed_wall, config, image, .. } = *context;
         let mut due = Vec::new();
+        self.targets.poll(context, state, &mut due);
         self.timers.poll(now.monotonic, state, &mut due);
         // Keep the remaining space of a full disk for urgent commands.
         due.retain(|command| !(context.has_full_disk && matches!(command.action, Action::RecordSilence(_))));
@@ -63,6 +72,6 @@ impl Leader<GroupsState> for GroupsLeader {
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
-        earliest(self.timers.next_deadline(), Some(self.expire_offsets_at))
+        earliest(earliest(self.timers.next_deadline(), self.targets.next_deadline()), Some(self.expire_offsets_at))
     }
 }

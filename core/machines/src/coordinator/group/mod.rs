@@ -1,7 +1,8 @@
 //! The group coordinator, for consumers, Kafka Connect and Kafka Streams.
 //!
-//! Owns the classic protocol (KIP-62, KIP-345, KIP-394, KIP-814) and committed offsets. Joins, syncs, commits and
-//! leaves are replicated commands, so a failover needs no rebalance. Heartbeats are not: they change nothing.
+//! Owns committed offsets and groups of every type: [`classic`] ones, whose members assign the partitions (KIP-62,
+//! KIP-345, KIP-394, KIP-814), and [`managed`] ones, where the coordinator does (KIP-848). Every change is a replicated
+//! command, so a failover needs no rebalance. A heartbeat that changes nothing writes nothing.
 //!
 //! The state has no timers. The Raft leader runs them and proposes [`ExpireMember`](commands::ExpireMember),
 //! [`CompleteJoin`](commands::CompleteJoin) and [`ExpireSync`](commands::ExpireSync). Each is ignored if the state that
@@ -9,9 +10,11 @@
 //!
 //! In this module "group" means consumer group; a Raft group has a [`GroupId`](kauri_base::ids::GroupId).
 
+pub mod any_group;
 pub mod classic;
 pub mod commands;
 pub mod leader;
+pub mod managed;
 pub mod member;
 pub mod names;
 pub mod offsets;

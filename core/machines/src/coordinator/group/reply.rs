@@ -6,6 +6,7 @@ use kauri_protocol::error::ErrorCode;
 use kauri_replication::command::{ApplyOutput, Response, WaiterToken};
 
 use super::{
+    managed::member::Partitions,
     names::{InstanceId, MemberId},
     state::WatchGroup,
 };
@@ -18,6 +19,7 @@ pub enum GroupReply {
     Done,
     Joined(Joined),
     Assigned(Assigned),
+    Member(Membership),
     /// One result per member or partition, in the order of the request.
     Each(Vec<Result<(), Refusal>>),
 }
@@ -53,6 +55,14 @@ pub struct Assigned {
     pub assignment: Bytes,
 }
 
+/// The content of the response to a [`Heartbeat`](super::commands::Heartbeat).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Membership {
+    pub epoch: i32,
+    /// `None` if the member knows its assignment.
+    pub assignment: Option<Partitions>,
+}
+
 /// Why a group command was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -62,6 +72,18 @@ pub enum Refusal {
     FencedInstance,
     #[error("the group is in another generation")]
     IllegalGeneration,
+    #[error("the member has another epoch: give up all partitions and join again")]
+    FencedEpoch,
+    #[error("the member has another epoch")]
+    StaleEpoch,
+    #[error("another member has this group.instance.id, and has not left")]
+    UnreleasedInstance,
+    #[error("the group has another type")]
+    OtherType,
+    #[error("the classic group has another protocol type, or an assignor with user data")]
+    CannotUpgrade,
+    #[error("the group has changed meanwhile: try again")]
+    Retry,
     #[error("no protocol is known to all members")]
     InconsistentProtocol,
     #[error("the group is rebalancing: join again")]
@@ -86,11 +108,15 @@ impl Refusal {
             Self::UnknownMember => ErrorCode::UnknownMemberId,
             Self::FencedInstance => ErrorCode::FencedInstanceId,
             Self::IllegalGeneration => ErrorCode::IllegalGeneration,
+            Self::FencedEpoch => ErrorCode::FencedMemberEpoch,
+            Self::StaleEpoch => ErrorCode::StaleMemberEpoch,
+            Self::UnreleasedInstance => ErrorCode::UnreleasedInstanceId,
+            Self::Retry => ErrorCode::CoordinatorLoadInProgress,
             Self::InconsistentProtocol => ErrorCode::InconsistentGroupProtocol,
             Self::RebalanceInProgress => ErrorCode::RebalanceInProgress,
             Self::GroupFull => ErrorCode::GroupMaxSizeReached,
             Self::OffsetsFull => ErrorCode::InvalidCommitOffsetSize,
-            Self::GroupNotFound => ErrorCode::GroupIdNotFound,
+            Self::GroupNotFound | Self::OtherType | Self::CannotUpgrade => ErrorCode::GroupIdNotFound,
             Self::NotEmpty => ErrorCode::NonEmptyGroup,
             Self::Subscribed => ErrorCode::GroupSubscribedToTopic,
             Self::Transaction(error) => error,

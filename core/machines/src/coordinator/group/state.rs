@@ -15,7 +15,7 @@ use kauri_base::{
 use kauri_replication::command::{Entry, StateMachine};
 
 use super::{
-    classic::ClassicGroup,
+    any_group::Group,
     commands::{Action, ApplyContext, ExpectedState, ExpireOffsets, ExpiredOffset, GroupCommand},
     names::GroupName,
     offsets::Committed,
@@ -27,16 +27,26 @@ use crate::coordinator::batch;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupsState {
     level: FeatureLevel,
-    groups: BTreeMap<GroupName, ClassicGroup>,
+    groups: BTreeMap<GroupName, Group>,
     /// The latest timestamp of any entry. It never decreases, so offsets committed under a leader with a slow clock do
     /// not expire early. A fast clock only delays expiry.
     time: Wall,
     /// The encoded size of the groups, by owner.
     bytes: Shares,
+    /// The members of all groups whose heartbeat interval the coordinator chooses.
+    managed_members: usize,
     pub(super) pending: PendingOffsets,
 }
 
-/// The leader has to run the session and rebalance timers of this group.
+/// What one group adds to the totals of its coordinator.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Size {
+    owner: Option<UserId>,
+    bytes: usize,
+    managed_members: usize,
+}
+
+/// The leader has to run the timers of this group, and to compute its target.
 #[derive(Debug)]
 pub struct WatchGroup(pub GroupName);
 
@@ -47,7 +57,7 @@ const EXPIRED_AT_ONCE: usize = 1000;
 const GROWTH_FACTOR: usize = 3;
 
 impl GroupsState {
-    pub fn get(&self, name: &GroupName) -> Option<&ClassicGroup> {
+    pub fn get(&self, name: &GroupName) -> Option<&Group> {
         self.groups.get(name)
     }
 
@@ -70,6 +80,24 @@ impl GroupsState {
         self.bytes.has_room_times(GROWTH_FACTOR, self.owner(name, user), bytes, self.capacity())
     }
 
+    /// Whether the members of a group may grow by `bytes`, to at most `group_max`.
+    pub(super) fn members_may_grow(
+        &self,
+        name: &GroupName,
+        user: Option<UserId>,
+        bytes: usize,
+        group_max: usize,
+    ) -> bool {
+        bytes == 0
+            || self.may_grow(name, user, bytes)
+                && self.get(name).map_or(0, Group::bytes_beside_offsets) + bytes <= group_max
+    }
+
+    /// The number of members whose heartbeat interval the coordinator chooses.
+    pub fn managed_members(&self) -> usize {
+        self.managed_members
+    }
+
     fn capacity(&self) -> usize {
         GROUPS_BYTES_HARD_MAX.saturating_sub(self.pending.bytes())
     }
@@ -83,20 +111,22 @@ impl GroupsState {
         &self.pending
     }
 
-    /// A group's owner, and the encoded size of the group or of only its offsets.
-    pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> (Option<UserId>, usize) {
-        let Some(group) = self.groups.get(name) else { return (None, 0) };
+    /// The size of a group. With `only_offsets`, its bytes are those of its offsets.
+    pub(super) fn size_of(&self, name: &GroupName, only_offsets: bool) -> Size {
+        let Some(group) = self.groups.get(name) else { return Size::default() };
         let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_beside_offsets() };
-        (group.owner, beside + group.offsets.bytes())
+        let managed_members = group.managed().map_or(0, |group| group.members().len());
+        Size { owner: group.owner, bytes: beside + group.offsets.bytes(), managed_members }
     }
 
-    /// Updates the byte accounting from two results of [`GroupsState::size_of`].
-    pub(super) fn resized(&mut self, before: (Option<UserId>, usize), now: (Option<UserId>, usize)) {
-        self.bytes.replace(before, now);
+    /// Updates the totals from two results of [`GroupsState::size_of`].
+    pub(super) fn resized(&mut self, before: Size, now: Size) {
+        self.bytes.replace((before.owner, before.bytes), (now.owner, now.bytes));
+        self.managed_members = self.managed_members - before.managed_members + now.managed_members;
     }
 
     /// Ordered by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&GroupName, &ClassicGroup)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&GroupName, &Group)> {
         self.groups.iter()
     }
 
@@ -128,17 +158,16 @@ impl GroupsState {
             let idle = now
                 .map(|now| group.idle_offsets(now, retention_ms).map(seen).collect::<Vec<ExpiredOffset>>())
                 .unwrap_or_default();
-            let unchanged = ExpectedState { phase: group.phase, generation: group.generation };
-            idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(unchanged)));
+            idle.chunks(EXPIRED_AT_ONCE).for_each(|some| expire(some, Some(group.expected_state())));
         }
         commands
     }
 
-    pub(super) fn group_mut(&mut self, name: &GroupName) -> Option<&mut ClassicGroup> {
+    pub(super) fn group_mut(&mut self, name: &GroupName) -> Option<&mut Group> {
         self.groups.get_mut(name)
     }
 
-    pub(super) fn group_or_new(&mut self, name: &GroupName, user: Option<UserId>) -> &mut ClassicGroup {
+    pub(super) fn group_or_new(&mut self, name: &GroupName, user: Option<UserId>) -> &mut Group {
         let group = self.groups.entry(name.clone()).or_default();
         group.owner = group.owner.or(user);
         group
@@ -149,7 +178,7 @@ impl GroupsState {
     }
 
     pub(super) fn drop_if_unused(&mut self, name: &GroupName) {
-        if self.groups.get(name).is_some_and(ClassicGroup::is_unused) {
+        if self.groups.get(name).is_some_and(Group::is_unused) {
             self.groups.remove(name);
         }
     }
@@ -185,8 +214,9 @@ impl StateMachine for GroupsState {
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let (groups, time, pending) = (from.read()?, from.read()?, PendingOffsets::decode(from)?);
-        let mut state = Self { level, groups, time, bytes: Shares::default(), pending };
-        state.bytes = state.groups.keys().map(|name| state.size_of(name, false)).collect();
+        let mut state = Self { level, groups, time, bytes: Shares::default(), managed_members: 0, pending };
+        let sizes: Vec<Size> = state.groups.keys().map(|name| state.size_of(name, false)).collect();
+        sizes.into_iter().for_each(|size| state.resized(Size::default(), size));
         Ok(state)
     }
 }

@@ -1,4 +1,4 @@
-//! The session and rebalance timers of the group coordinator.
+//! The session and rebalance timers of all types of groups, and the heartbeat intervals that members are told.
 //!
 //! The timers exist only on the partition's leader, and produce commands. A new leader restarts all sessions, so a
 //! failover expires no member. Long heartbeat gaps are replicated, and a member also expires after two session timeouts
@@ -12,28 +12,48 @@ use std::{
 };
 
 use kauri_base::{
-    ids::UserId,
+    ids::{ConnectionId, Term, UserId},
     limits::GROUP_IDS_GIVEN_MAX,
     time::{Monotonic, earliest},
 };
 
 use super::{
+    any_group::{Group, Session},
     classic::{ClassicGroup, Phase},
-    commands::{Action, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence},
+    commands::{Action, AnswerJoins, CompleteJoin, ExpireMember, ExpireSync, GroupCommand, RecordSilence},
     member::{Member, RebalanceStep},
     names::{GroupName, MemberId},
     state::GroupsState,
 };
 
 /// The retry interval for a proposed command that was not applied.
-const REPEAT: Duration = Duration::from_secs(1);
+pub(super) const REPEAT: Duration = Duration::from_secs(1);
 /// A member's time without a heartbeat is replicated in steps of this length. Clients send one every 3 s by default.
 const SILENCE_STEP: Duration = Duration::from_secs(5);
 /// A pending member id keeps its group's name in memory, so this many bytes of name count as one id towards the limit.
 const NAME_BYTES_PER_ID: usize = 256;
+/// How long a join waits for a target that includes its member.
+const JOIN_HOLD: Duration = Duration::from_millis(500);
+/// The heartbeat interval of a member that is new or waits for a partition, and for how long it gets that.
+const SHORT_INTERVAL: Duration = Duration::from_millis(100);
+const SHORT_INTERVALS_FOR: Duration = Duration::from_secs(3);
+/// The range of the usual heartbeat interval. Members learn of changes only by heartbeat, so it is as short as
+/// [`HEARTBEATS_PER_SECOND`] allows.
+const INTERVAL_MIN: Duration = Duration::from_millis(500);
+const INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The heartbeats that one node should get.
+const HEARTBEATS_PER_SECOND: u32 = 1000;
+
+/// The heartbeat interval of settled members, if a node has `members` of them. A session survives two lost heartbeats.
+pub fn usual_interval(members: usize, session: Duration) -> Duration {
+    let spread = Duration::from_secs(members as u64) / HEARTBEATS_PER_SECOND;
+    spread.clamp(INTERVAL_MIN, INTERVAL_MAX).min(session / 3)
+}
 
 #[derive(Debug)]
 pub struct Timers {
+    /// The term of this leadership.
+    term: Term,
     /// How long a first generation waits for more members after each join (`group.initial.rebalance.delay.ms`).
     initial_delay: Duration,
     groups: BTreeMap<GroupName, Timer>,
@@ -49,15 +69,58 @@ struct Timer {
     members: usize,
     /// When the number of members last grew.
     grew: Monotonic,
-    heard: BTreeMap<MemberId, LastHeartbeat>,
+    members_seen: BTreeMap<MemberId, MemberTimer>,
     /// When the next [`RecordSilence`] is due.
     record_at: Monotonic,
-    /// Members that had a pending request at the last check.
-    waited: BTreeSet<MemberId>,
     /// Pending member ids, issued but not yet joined, with their deadlines (KIP-394). A rebalance waits for them.
     given: BTreeMap<MemberId, Monotonic>,
     /// The user who got the latest pending id.
     given_to: Option<UserId>,
+}
+
+/// What only the leader knows about a member.
+#[derive(Debug)]
+pub struct MemberTimer {
+    heard: LastHeartbeat,
+    /// Since when the member has a pending request.
+    waits_since: Option<Monotonic>,
+    /// The epoch in which the member must revoke or rejoin, and since when.
+    must_act_since: Option<(i32, Monotonic)>,
+    /// The end of its short heartbeat intervals; `None` if the member is settled and has the usual one.
+    hurries_until: Option<Monotonic>,
+    /// The connection of its last heartbeat command, and the newest connection of any heartbeat.
+    connections: Option<(ConnectionId, ConnectionId)>,
+}
+
+impl MemberTimer {
+    fn new(heard: LastHeartbeat) -> Self {
+        Self { heard, waits_since: None, must_act_since: None, hurries_until: None, connections: None }
+    }
+
+    /// The time until the member's next heartbeat.
+    pub fn interval(&mut self, now: Monotonic, has_joined: bool, is_settled: bool, usual: Duration) -> Duration {
+        if has_joined || !is_settled && self.hurries_until.is_none() {
+            self.hurries_until = Some(now + SHORT_INTERVALS_FOR);
+        }
+        if self.hurries_until.is_some_and(|until| now < until) {
+            return usual.min(SHORT_INTERVAL);
+        }
+        self.hurries_until = self.hurries_until.filter(|_| !is_settled);
+        usual
+    }
+
+    /// Whether the member's last heartbeat command came on another connection, which its response went to.
+    pub fn has_reconnected(&self, connection: ConnectionId) -> bool {
+        self.connections.is_some_and(|(last, _)| last != connection)
+    }
+
+    /// Notes the connection of a heartbeat command. Returns whether the member has used a newer one, unless this is its
+    /// second request in a row on the older one.
+    pub fn note_connection(&mut self, connection: ConnectionId) -> bool {
+        let (last, newest) = self.connections.unwrap_or((connection, connection));
+        self.connections = Some((connection, newest.max(connection)));
+        connection < newest && connection != last
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -84,8 +147,8 @@ impl LastHeartbeat {
 }
 
 impl Timers {
-    pub fn new(initial_delay: Duration) -> Self {
-        Self { initial_delay, groups: BTreeMap::new(), due: BTreeSet::new() }
+    pub fn new(term: Term, initial_delay: Duration) -> Self {
+        Self { term, initial_delay, groups: BTreeMap::new(), due: BTreeSet::new() }
     }
 
     pub fn next_deadline(&self) -> Option<Monotonic> {
@@ -94,9 +157,15 @@ impl Timers {
 
     /// Restarts a member's session timer.
     pub fn heard(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) {
-        if let Some(heard) = self.groups.get_mut(group).and_then(|timer| timer.heard.get_mut(member)) {
-            *heard = LastHeartbeat::at(now);
+        if let Some(timer) = self.groups.get_mut(group).and_then(|timer| timer.members_seen.get_mut(member)) {
+            timer.heard = LastHeartbeat::at(now);
         }
+    }
+
+    /// The timers of a member of the applied state.
+    pub fn member(&mut self, now: Monotonic, group: &GroupName, member: &MemberId) -> Option<&mut MemberTimer> {
+        let members = &mut self.groups.get_mut(group)?.members_seen;
+        Some(members.entry(member.clone()).or_insert_with(|| MemberTimer::new(LastHeartbeat::at(now))))
     }
 
     /// Registers a pending member id that is valid for `time`. Returns false if there are too many.
@@ -167,7 +236,7 @@ impl Timers {
             let mut timer = self.groups.remove(&name).expect("what is due is known");
             timer.given.retain(|_, until| *until > now);
             let due = match state.get(&name) {
-                Some(group) => timer.look(now, self.initial_delay, group, |action| {
+                Some(group) => timer.look(now, self.term, self.initial_delay, group, |action| {
                     out.push(GroupCommand { group: name.clone(), user: None, action });
                 }),
                 // The group does not exist, so only pending ids can expire.
@@ -199,14 +268,64 @@ impl Timer {
     fn look(
         &mut self,
         now: Monotonic,
+        term: Term,
         initial_delay: Duration,
-        group: &ClassicGroup,
+        group: &Group,
         mut command: impl FnMut(Action),
     ) -> Option<Monotonic> {
-        self.follow(now, group);
+        let sessions = group.sessions();
+        self.follow(now, term, group, &sessions);
+        let step = match group.classic() {
+            Some(group) => self.rebalance_step(now, initial_delay, group),
+            None => {
+                let held_since = self.members_seen.values().filter_map(|member| member.waits_since).min();
+                held_since.map(|since| (since + JOIN_HOLD, Action::AnswerJoins(AnswerJoins)))
+            }
+        };
+        // Both are ordered by member id.
+        let members = || sessions.iter().zip(self.members_seen.values());
+        if self.record_at <= now {
+            let changed = members().filter_map(|(session, timer)| {
+                let silent_ms = timer.heard.silent_ms(now);
+                (silent_ms != session.silent_ms).then(|| (session.id.clone(), silent_ms))
+            });
+            let members: Vec<_> = changed.collect();
+            if !members.is_empty() {
+                command(Action::RecordSilence(RecordSilence { members }));
+            }
+            self.record_at = now + SILENCE_STEP;
+        }
+        let mut next = (!sessions.is_empty()).then_some(self.record_at);
+        let mut at = |due: Monotonic, action: Action| {
+            if due <= now {
+                command(action);
+                next = earliest(next, Some(now + REPEAT));
+            } else {
+                next = earliest(next, Some(due));
+            }
+        };
+        if let Some((due, action)) = step {
+            at(due, action);
+        }
+        for (Session { id, profile, active, .. }, timer) in members().filter(|(_, timer)| timer.waits_since.is_none()) {
+            let expires = timer.heard.expires(Duration::from_millis(profile.session_timeout.into()));
+            let rebalance_timeout = Duration::from_millis(profile.rebalance_timeout.into());
+            let due = timer.must_act_since.map_or(expires, |(_, since)| expires.min(since + rebalance_timeout));
+            at(due, Action::ExpireMember(ExpireMember { member: (*id).clone(), active: *active }));
+        }
+        self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
+    }
+
+    /// The command that ends the current phase of a classic group, and when it is due.
+    fn rebalance_step(
+        &self,
+        now: Monotonic,
+        initial_delay: Duration,
+        group: &ClassicGroup,
+    ) -> Option<(Monotonic, Action)> {
         let generation = group.generation();
         let formation = self.since + Duration::from_millis(group.rebalance_timeout().into());
-        let step = match group.phase() {
+        match group.phase() {
             Phase::Empty => None,
             Phase::PreparingRebalance => {
                 let is_awaited = !group.has_all_joined() || !self.given.is_empty();
@@ -222,71 +341,38 @@ impl Timer {
                 let is_missed = group.members().values().any(is_silent);
                 is_missed.then_some((formation, Action::ExpireSync(ExpireSync { generation })))
             }
-        };
-        if self.record_at <= now {
-            self.record_at = now + SILENCE_STEP;
-            let changed = group.members().iter().filter_map(|(id, member)| {
-                let silent_ms = self.heard[id].silent_ms(now);
-                (silent_ms != member.silent_ms).then(|| (id.clone(), silent_ms))
-            });
-            let members: Vec<_> = changed.collect();
-            if !members.is_empty() {
-                command(Action::RecordSilence(RecordSilence { members }));
-            }
         }
-        let mut next = (!group.members().is_empty()).then_some(self.record_at);
-        let mut at = |due: Monotonic, action: Action| {
-            if due <= now {
-                command(action);
-                next = earliest(next, Some(now + REPEAT));
-            } else {
-                next = earliest(next, Some(due));
-            }
-        };
-        if let Some((due, action)) = step {
-            at(due, action);
-        }
-        for (id, member) in group.members() {
-            if member.waiter().is_none() {
-                let session = Duration::from_millis(member.profile.session_timeout.into());
-                let expire = ExpireMember { member: id.clone(), active: member.active };
-                at(self.heard[id].expires(session), Action::ExpireMember(expire));
-            }
-        }
-        self.given.values().fold(next, |next, until| earliest(next, Some(*until)))
     }
 
-    /// Updates the timers from the group's current state.
-    fn follow(&mut self, now: Monotonic, group: &ClassicGroup) {
-        let members = group.members();
-        let phase = Some((group.phase(), group.generation()));
-        let (is_first_look, has_moved) = (self.phase.is_none(), self.phase != phase);
-        if has_moved {
+    /// Updates the timers from the group's current state. Afterwards `members_seen` has exactly the group's members.
+    fn follow(&mut self, now: Monotonic, term: Term, group: &Group, sessions: &[Session<'_>]) {
+        let phase = group.classic().map(|group| (group.phase(), group.generation()));
+        if self.phase != phase {
             // The deadline for SyncGroup does not restart when the group becomes stable.
-            let is_formed = self.phase == Some((Phase::CompletingRebalance, group.generation()));
-            if !is_formed || group.phase() != Phase::Stable {
+            let is_formed = self.phase == Some((Phase::CompletingRebalance, group.epoch()));
+            if !is_formed || phase != Some((Phase::Stable, group.epoch())) {
                 self.since = now;
             }
             self.phase = phase;
         }
-        if members.len() > self.members {
+        if sessions.len() > self.members {
             self.grew = now;
         }
-        self.members = members.len();
-        self.given.retain(|id, _| !members.contains_key(id));
-        self.heard.retain(|id, _| members.contains_key(id));
-        for (id, member) in members {
-            let silent_before = Duration::from_millis(member.silent_ms.into());
-            // A member with a pending request sends no heartbeats, so its session restarts at the response.
-            let heard = self.heard.entry(id.clone()).or_insert(LastHeartbeat { at: now, silent_before });
-            if member.waiter().is_some()
-                || self.waited.contains(id)
-                || has_moved && !is_first_look && member.place != RebalanceStep::Away
-            {
-                *heard = LastHeartbeat::at(now);
+        self.members = sessions.len();
+        self.given.retain(|id, _| group.profile(id).is_none());
+        self.members_seen.retain(|id, _| group.profile(id).is_some());
+        for session in sessions {
+            let heard = LastHeartbeat { at: now, silent_before: Duration::from_millis(session.silent_ms.into()) };
+            let timer = self.members_seen.entry(session.id.clone()).or_insert_with(|| MemberTimer::new(heard));
+            // A member with a pending request sends no heartbeats, so its session restarts at the response. A request
+            // to an earlier leader has failed: if its member is alive, it sends another one.
+            let is_waiting = session.waiter.is_some_and(|waiter| waiter.term == term);
+            if is_waiting || timer.waits_since.is_some() {
+                timer.heard = LastHeartbeat::at(now);
             }
+            timer.waits_since = is_waiting.then(|| timer.waits_since.unwrap_or(now));
+            let known = |epoch| timer.must_act_since.filter(|(known, _)| *known == epoch).unwrap_or((epoch, now));
+            timer.must_act_since = session.must_act.map(known);
         }
-        self.waited =
-            members.iter().filter(|(_, member)| member.waiter().is_some()).map(|(id, _)| id.clone()).collect();
     }
 }

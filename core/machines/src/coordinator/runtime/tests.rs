@@ -78,7 +78,7 @@ impl Coordinator for Lock {
 }
 
 impl Leader<Lock> for Lease {
-    fn new(_: &LeaderContext<'_>) -> Self {
+    fn new(_: &LeaderContext<'_>, _: Term) -> Self {
         Self(None)
     }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use kauri_base::{
-    ids::MachineKind,
+    ids::{MachineKind, Term},
     limits::TRANSACTIONAL_ID_EXPIRATION,
     time::{Monotonic, Wall, earliest},
 };
@@ -75,7 +75,7 @@ impl TransactionsLeader {
 }
 
 impl Leader<TransactionsState> for TransactionsLeader {
-    fn new(context: &LeaderContext<'_>) -> Self {
+    fn new(context: &LeaderContext<'_>, _: Term) -> Self {
         let forget_at = context.first_expiry_check();
         Self { timeouts: BTreeMap::new(), due: BTreeSet::new(), ending: Vec::new(), forget_at }
     }

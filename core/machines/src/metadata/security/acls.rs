@@ -12,7 +12,10 @@ use std::{
 };
 
 use ipnet::IpNet;
-use kauri_base::codec::{CodecError, Decoder, Encode};
+use kauri_base::{
+    codec::{CodecError, Decoder, Encode},
+    security::{ADMIN, SecurityConfig},
+};
 use kauri_protocol::acl::{Operation, Pattern, Permission, Resource, SUPER_USERS_NAME, WILDCARD};
 
 use super::code;
@@ -52,6 +55,16 @@ pub enum Decision<'a> {
     NoMatch,
     /// The resource has no rules for any user.
     NoRules,
+}
+
+impl Decision<'_> {
+    pub fn is_allowed(self, config: &SecurityConfig) -> bool {
+        match self {
+            Self::Rule(permission, ..) => permission == Permission::Allow,
+            Self::NoMatch => false,
+            Self::NoRules => config.allow_without_acl,
+        }
+    }
 }
 
 type Entry = (Host, Operation, Permission);
@@ -165,6 +178,11 @@ impl Acls {
             }
         }
         decision
+    }
+
+    /// Whether a logged-in user may do everything.
+    pub fn is_super_user(&self, config: &SecurityConfig, subject: Subject<'_>) -> bool {
+        subject.user == ADMIN || config.super_users.iter().any(|user| user == subject.user) || self.is_super(subject)
     }
 
     /// Whether a rule names exactly this user as a super user. Wildcards and prefixes do not count.

@@ -88,6 +88,11 @@ impl SecurityState {
         !(Arc::ptr_eq(&self.users, &earlier.users) && Arc::ptr_eq(&self.quotas, &earlier.quotas))
     }
 
+    /// Whether ACLs may differ from those of an earlier state.
+    pub fn has_other_acls(&self, earlier: &Self) -> bool {
+        !Arc::ptr_eq(&self.acls, &earlier.acls)
+    }
+
     /// The state after all the changes.
     pub(super) fn after(&self, changes: Vec<Change>, version: ImageVersion) -> Result<Self, Refusal> {
         let mut state = self.clone();

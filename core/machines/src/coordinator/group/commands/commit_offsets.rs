@@ -2,7 +2,8 @@
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
-    classic::{ClassicGroup, Phase},
+    any_group::{Group, Kind},
+    classic::Phase,
     names::{InstanceId, MemberId},
     offsets::{Committed, Offsets, Positions},
     reply::{GroupReply, Refusal},
@@ -11,7 +12,7 @@ use crate::coordinator::group::{
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct CommitOffsets {
-        /// Negative if the client is not a member.
+        /// The generation or member epoch; negative if the client is not a member.
         pub generation: i32,
         pub member: Option<MemberId>,
         pub instance: Option<InstanceId>,
@@ -20,9 +21,11 @@ record! {
 }
 
 impl CommitOffsets {
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext) -> Verdict {
         self.check(group)?;
-        if let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member)) {
+        if let Kind::Classic(group) = &mut group.kind
+            && let Some(member) = self.member.as_ref().and_then(|member| group.members.get_mut(member))
+        {
             member.active = at.index;
         }
         self.store(&mut group.offsets, at);
@@ -30,7 +33,7 @@ impl CommitOffsets {
     }
 
     /// Whether the commit adds a partition to the group's offsets, or makes a stored offset larger in bytes.
-    pub(super) fn enlarges(&self, group: Option<&ClassicGroup>) -> bool {
+    pub(super) fn enlarges(&self, group: Option<&Group>) -> bool {
         self.topics.iter().any(|(topic, partitions)| {
             partitions.iter().any(|(partition, position)| {
                 let known = group.and_then(|group| group.offsets.get(topic, *partition));
@@ -47,16 +50,25 @@ impl CommitOffsets {
         }
     }
 
-    fn check(&self, group: &ClassicGroup) -> Result<(), Refusal> {
-        if self.generation < 0 && group.phase == Phase::Empty {
+    fn check(&self, group: &Group) -> Result<(), Refusal> {
+        if self.generation < 0 && group.member_count() == 0 {
             return Ok(());
         }
         let member = self.member.as_ref().ok_or(Refusal::UnknownMember)?;
-        group.check_generation(self.generation, member, self.instance.as_ref()).inspect_err(|_| {
+        self.check_member(group, member).inspect_err(|_| {
             sometimes!(StaleCommitRefused);
         })?;
         // A member without its new assignment has nothing to commit. In PreparingRebalance, members may still commit
         // the work of the last generation.
-        if group.phase == Phase::CompletingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
+        let is_forming = group.classic().is_some_and(|group| group.phase == Phase::CompletingRebalance);
+        if is_forming { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
+    }
+
+    /// Checks that the member may commit these partitions with this generation or epoch.
+    pub(super) fn check_member(&self, group: &Group, member: &MemberId) -> Result<(), Refusal> {
+        match &group.kind {
+            Kind::Classic(group) => group.check_generation(self.generation, member, self.instance.as_ref()),
+            Kind::Consumer(group) => group.check_commit(member, self.generation, &self.topics),
+        }
     }
 }

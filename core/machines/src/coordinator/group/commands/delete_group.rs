@@ -14,7 +14,7 @@ record! {
 
 pub(super) fn apply(state: &mut GroupsState, name: &GroupName) -> Verdict {
     let group = state.group_mut(name).ok_or(Refusal::GroupNotFound)?;
-    if !group.members.is_empty() {
+    if group.member_count() > 0 {
         return Err(Refusal::NotEmpty);
     }
     state.remove(name);

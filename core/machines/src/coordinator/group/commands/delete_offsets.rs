@@ -4,7 +4,7 @@ use kauri_base::ids::PartitionIndex;
 
 use super::Verdict;
 use crate::coordinator::group::{
-    classic::ClassicGroup,
+    any_group::Group,
     reply::{GroupReply, Refusal},
     subscription::CONSUMER,
 };
@@ -17,8 +17,8 @@ record! {
 }
 
 impl DeleteOffsets {
-    pub(super) fn apply(self, group: &mut ClassicGroup) -> Verdict {
-        if !group.members.is_empty() && &*group.protocol_type != CONSUMER {
+    pub(super) fn apply(self, group: &mut Group) -> Verdict {
+        if group.member_count() > 0 && group.protocol_type() != CONSUMER {
             return Err(Refusal::NotEmpty);
         }
         let read = group.topics_read();

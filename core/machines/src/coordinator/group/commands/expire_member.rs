@@ -1,10 +1,10 @@
-//! Removes a member whose session has timed out.
+//! Removes a member whose session has timed out, or that has not revoked or rejoined within its rebalance timeout.
 
 use kauri_base::ids::LogIndex;
 
 use super::Verdict;
 use crate::coordinator::group::{
-    classic::ClassicGroup,
+    any_group::Group,
     names::MemberId,
     reply::{GroupReply, Replies},
 };
@@ -19,8 +19,10 @@ record! {
 }
 
 impl ExpireMember {
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
-        if group.members.get(&self.member).is_some_and(|member| member.active <= self.active) {
+    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
+        let classic = group.classic().and_then(|group| group.members.get(&self.member)).map(|member| member.active);
+        let managed = group.managed().and_then(|group| group.members().get(&self.member)).map(|member| member.active);
+        if classic.or(managed).is_some_and(|active| active <= self.active) {
             sometimes!(MemberExpired);
             group.remove(&self.member, out);
         }

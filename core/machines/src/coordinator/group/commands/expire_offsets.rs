@@ -4,10 +4,7 @@ use kauri_base::ids::{LogIndex, PartitionIndex};
 
 use super::Verdict;
 use crate::coordinator::group::{
-    classic::{ClassicGroup, Phase},
-    names::GroupName,
-    reply::GroupReply,
-    state::GroupsState,
+    any_group::Group, classic::Phase, names::GroupName, reply::GroupReply, state::GroupsState,
 };
 
 record! {
@@ -39,10 +36,7 @@ impl ExpireOffsets {
         // Keep offsets that an open transaction would overwrite: if it aborts, the consumer resumes from them.
         let pending = state.pending.of(group);
         self.seen.retain(|seen| pending.iter().all(|offsets| offsets.get(&seen.topic, seen.partition).is_none()));
-        let as_seen = |group: &&mut ClassicGroup| {
-            let now = ExpectedState { phase: group.phase, generation: group.generation };
-            self.unless_changed.is_none_or(|then| then == now)
-        };
+        let as_seen = |group: &&mut Group| self.unless_changed.is_none_or(|then| then == group.expected_state());
         if let Some(group) = state.group_mut(group).filter(as_seen) {
             for seen in self.seen {
                 let known = group.offsets.get(&seen.topic, seen.partition);

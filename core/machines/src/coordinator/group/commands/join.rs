@@ -4,10 +4,13 @@ use kauri_base::codec::Codec;
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
+    any_group::{Group, Kind},
     classic::{ClassicGroup, Phase},
+    managed::{ManagedGroup, migration},
     member::{Member, Profile, RebalanceStep},
     names::MemberId,
-    reply::{GroupReply, Refusal, Replies},
+    reply::{GroupReply, Joined, Refusal, Replies},
+    subscription::{self, CONSUMER},
 };
 
 record! {
@@ -26,16 +29,81 @@ record! {
 
 impl Join {
     /// By how many bytes the member's profile is larger than the one that it replaces.
-    pub(super) fn growth(&self, group: Option<&ClassicGroup>) -> usize {
+    pub(super) fn growth(&self, group: Option<&Group>) -> usize {
         let bytes = |profile: &Profile| profile.to_bytes().len();
         let known = group.and_then(|group| {
             let before = self.profile.instance.as_ref().and_then(|instance| group.static_member(instance));
-            group.members.get(before.unwrap_or(&self.member))
+            group.profile(before.unwrap_or(&self.member))
         });
-        bytes(&self.profile).saturating_sub(known.map_or(0, |member| bytes(&member.profile)))
+        // A consumer group stores the subscribed topics a second time.
+        let copies = if group.is_some_and(|group| group.managed().is_some()) { 2 } else { 1 };
+        copies * bytes(&self.profile).saturating_sub(known.map_or(0, bytes))
     }
 
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
+        let mut classic = match &mut group.kind {
+            Kind::Classic(classic) => return self.join_classic(classic, at, out),
+            Kind::Consumer(managed) if managed.members().is_empty() => {
+                ClassicGroup { generation: managed.epoch(), ..ClassicGroup::default() }
+            }
+            Kind::Consumer(managed) => {
+                if let Some(classic) = self.join_managed(managed, at, out)? {
+                    group.kind = Kind::Classic(classic);
+                }
+                return Ok(None);
+            }
+        };
+        let reply = self.join_classic(&mut classic, at, out)?;
+        group.kind = Kind::Classic(classic);
+        Ok(reply)
+    }
+
+    /// Joins a consumer group. Returns the classic group that it becomes if this replaces its last new member.
+    fn join_managed(
+        self,
+        group: &mut ManagedGroup,
+        at: ApplyContext,
+        out: &mut Replies,
+    ) -> Result<Option<ClassicGroup>, Refusal> {
+        let (id, instance) = (&self.member, self.profile.instance.as_ref());
+        let said = subscription::parse(&self.profile)
+            .filter(|_| &*self.protocol_type == CONSUMER && group.accepts(&self.profile))
+            .ok_or(Refusal::InconsistentProtocol)?;
+        let replaces = if self.is_new && !group.members().contains_key(id) {
+            instance.and_then(|instance| group.static_member(instance)).cloned()
+        } else if group.check_member(id, instance)?.is_classic() {
+            Some(id.clone())
+        } else {
+            return Err(Refusal::UnknownMember);
+        };
+        if replaces.is_none() && group.members().len() >= self.members_max as usize {
+            return Err(Refusal::GroupFull);
+        }
+        group.admit(id, replaces.as_ref(), migration::settings(&self.profile, &said), at.index, out);
+        if group.has_only_classic_members() {
+            // Each member was told its preferred protocol, and a stable classic group has only one.
+            let agrees = |profile: &Profile| profile.protocols[0].name == self.profile.protocols[0].name;
+            let is_stable = group.members().values().all(|it| group.is_settled(it) && agrees(&it.settings.profile));
+            let mut classic = migration::downgrade(group, is_stable.then_some(id), out);
+            if is_stable {
+                let joined = Joined { replaced: replaces, ..classic.joined(id) };
+                at.waiter.answer(Ok(GroupReply::Joined(joined)), out);
+            } else {
+                classic.members.get_mut(id).expect("it was admitted").place = RebalanceStep::Joined(at.waiter);
+            }
+            return Ok(Some(classic));
+        }
+        let owned = group.owned_by(id, &said.owned);
+        if owned.is_empty() {
+            group.answer_or_hold(id, at.waiter, out);
+        } else {
+            group.reconcile(id, Some(&owned));
+            at.waiter.answer(Ok(GroupReply::Joined(migration::joined(id, &group.members()[id]))), out);
+        }
+        Ok(None)
+    }
+
+    fn join_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         if !group.has_room_for(&self.member, self.members_max) {
             if group.members.contains_key(&self.member) {
                 group.remove(&self.member, out);

@@ -2,7 +2,7 @@
 
 use super::Verdict;
 use crate::coordinator::group::{
-    classic::ClassicGroup,
+    any_group::Group,
     names::{InstanceId, MemberId},
     reply::{GroupReply, Refusal, Replies},
 };
@@ -22,7 +22,7 @@ record! {
 }
 
 impl Leave {
-    pub(super) fn apply(self, group: &mut ClassicGroup, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
         let leave = |leaving: Leaving| {
             let member = match leaving.member {
                 Some(member) => {

@@ -10,9 +10,11 @@ mod delete_offsets;
 mod expire_member;
 mod expire_offsets;
 mod expire_sync;
+mod heartbeat;
 mod join;
 mod leave;
 mod record_silence;
+mod set_target;
 mod sync;
 mod transaction;
 
@@ -23,6 +25,7 @@ pub use delete_offsets::DeleteOffsets;
 pub use expire_member::ExpireMember;
 pub use expire_offsets::{ExpectedState, ExpireOffsets, ExpiredOffset};
 pub use expire_sync::ExpireSync;
+pub use heartbeat::{Heartbeat, TopicIds};
 pub use join::Join;
 use kauri_base::{
     codec::{Codec, CodecError, Decoder, Tagged},
@@ -32,10 +35,12 @@ use kauri_base::{
 };
 pub use leave::{Leave, Leaving};
 pub use record_silence::RecordSilence;
+pub use set_target::{AnswerJoins, SetTarget};
 pub use sync::Sync;
 pub use transaction::CommitInTransaction;
 
 use super::{
+    any_group::{Group, Kind},
     classic::ClassicGroup,
     names::GroupName,
     reply::{GroupReply, Refusal, Replies, Waiter},
@@ -61,6 +66,9 @@ record! {
         Leave(Leave) = 5,
         ExpireMember(ExpireMember) = 6,
         RecordSilence(RecordSilence) = 14,
+        Heartbeat(Heartbeat) = 15,
+        SetTarget(SetTarget) = 16,
+        AnswerJoins(AnswerJoins) = 17,
         CommitOffsets(CommitOffsets) = 7,
         DeleteOffsets(DeleteOffsets) = 8,
         ExpireOffsets(ExpireOffsets) = 9,
@@ -116,10 +124,10 @@ impl GroupCommand {
         }
         let is_expiry = matches!(self.action, Action::ExpireOffsets(_));
         // Commits are by far the most frequent command and change only the offsets, so skip measuring the members.
-        let stays = |group: &ClassicGroup| !group.is_unused() && (group.owner.is_some() || at.user.is_none());
+        let stays = |group: &Group| !group.is_unused() && (group.owner.is_some() || at.user.is_none());
         let only_offsets = matches!(self.action, Action::CommitOffsets(_)) && state.get(&group).is_some_and(stays);
         let bytes = state.size_of(&group, only_offsets);
-        let had_members = state.get(&group).is_some_and(|group| !group.members.is_empty());
+        let members_before = state.get(&group).map(Group::member_count);
         let verdict = match self.action {
             Action::CommitOffsets(ref commit) | Action::CommitInTransaction(CommitInTransaction { ref commit, .. })
                 if !state.may_grow(&group, at.user, 1) && commit.enlarges(state.get(&group)) =>
@@ -128,6 +136,9 @@ impl GroupCommand {
             }
             ref action if !has_room(state, &group, at.user, action) => Err(Refusal::GroupFull),
             Action::Join(action) => action.apply(state.group_or_new(&group, at.user), at, out),
+            Action::Heartbeat(action) => action.apply(state, &group, at, out),
+            Action::SetTarget(action) => on_group(state, &group, |group| action.apply(group, at, out)),
+            Action::AnswerJoins(action) => on_group(state, &group, |group| action.apply(group, out)),
             Action::CommitOffsets(action) => action.apply(state.group_or_new(&group, at.user), at),
             Action::CommitInTransaction(action) => action.apply(state, &group, at),
             Action::EndTransaction(marker) => {
@@ -136,9 +147,9 @@ impl GroupCommand {
             }
             Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group),
             Action::ExpireOffsets(action) => action.apply(state, &group),
-            Action::CompleteJoin(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::CompleteJoin(action) => on_classic(state, &group, |group| action.apply(group, out)),
             Action::Sync(action) => on_group(state, &group, |group| action.apply(group, at, out)),
-            Action::ExpireSync(action) => on_group(state, &group, |group| action.apply(group, out)),
+            Action::ExpireSync(action) => on_classic(state, &group, |group| action.apply(group, out)),
             Action::Leave(action) => match state.group_mut(&group) {
                 Some(group) => action.apply(group, out),
                 None => Ok(Some(GroupReply::Each(vec![Err(Refusal::UnknownMember); action.members.len()]))),
@@ -149,10 +160,13 @@ impl GroupCommand {
                 state.group_mut(&group).map_or(Err(Refusal::GroupNotFound), |group| action.apply(group))
             }
         };
-        if had_members && let Some(group) = state.group_mut(&group).filter(|group| group.members.is_empty()) {
-            group.empty_since = at.now;
+        if let Some(group) = state.group_mut(&group) {
+            group.downgrade_if_classic(out);
+            if members_before > Some(0) && group.member_count() == 0 {
+                group.empty_since = at.now;
+            }
         }
-        if is_expiry || verdict.is_err() {
+        if is_expiry || verdict.is_err() && members_before.is_none() {
             state.drop_if_unused(&group);
         }
         state.resized(bytes, state.size_of(&group, only_offsets));
@@ -162,7 +176,7 @@ impl GroupCommand {
     }
 }
 
-/// Whether the size limits admit the metadata of a join or the assignments of a sync.
+/// Whether the size limits admit the metadata of a join, or the assignments of a sync or a target.
 fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action: &Action) -> bool {
     let (growth, group_max) = match action {
         Action::Join(join) => (join.growth(state.get(name)), GROUP_MEMBERS_BYTES_MAX),
@@ -171,14 +185,20 @@ fn has_room(state: &GroupsState, name: &GroupName, user: Option<UserId>, action:
             sync.assignments.iter().map(|(_, assignment)| assignment.len()).sum(),
             GROUP_MEMBERS_BYTES_MAX + SMALL_FRAME_BYTES_MAX,
         ),
+        Action::SetTarget(target) => return target.has_room(state, name),
         _ => return true,
     };
-    growth == 0
-        || state.may_grow(name, user, growth)
-            && state.get(name).map_or(0, ClassicGroup::bytes_beside_offsets) + growth <= group_max
+    state.members_may_grow(name, user, growth, group_max)
 }
 
 /// Applies a command to an existing group. Fails with `UnknownMember` if there is none.
-fn on_group(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut ClassicGroup) -> Verdict) -> Verdict {
+fn on_group(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut Group) -> Verdict) -> Verdict {
     state.group_mut(name).map_or(Err(Refusal::UnknownMember), apply)
+}
+
+/// Like [`on_group`], for a timer of the classic protocol. The group may have changed its type since that fired.
+fn on_classic(state: &mut GroupsState, name: &GroupName, apply: impl FnOnce(&mut ClassicGroup) -> Verdict) -> Verdict {
+    on_group(state, name, |group| {
+        if let Kind::Classic(group) = &mut group.kind { apply(group) } else { Err(Refusal::OtherType) }
+    })
 }

@@ -1,7 +1,11 @@
 //! Replicates the time since each member's last heartbeat, for the coordinator after a failover.
 
 use super::Verdict;
-use crate::coordinator::group::{classic::ClassicGroup, names::MemberId, reply::GroupReply};
+use crate::coordinator::group::{
+    any_group::{Group, Kind},
+    names::MemberId,
+    reply::GroupReply,
+};
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,9 +16,13 @@ record! {
 }
 
 impl RecordSilence {
-    pub(super) fn apply(self, group: &mut ClassicGroup) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group) -> Verdict {
         for (id, silent_ms) in self.members {
-            if let Some(member) = group.members.get_mut(&id) {
+            if let Some(group) = group.managed_mut() {
+                group.record_silence(&id, silent_ms);
+            } else if let Kind::Classic(group) = &mut group.kind
+                && let Some(member) = group.members.get_mut(&id)
+            {
                 member.silent_ms = silent_ms;
             }
         }

@@ -4,10 +4,11 @@ use bytes::Bytes;
 
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
+    any_group::{Group, Kind},
     classic::{ClassicGroup, Phase},
     member::RebalanceStep,
     names::{InstanceId, MemberId},
-    reply::{Refusal, Replies},
+    reply::{GroupReply, Refusal, Replies},
 };
 
 record! {
@@ -25,12 +26,26 @@ record! {
 }
 
 impl Sync {
-    pub(super) fn apply(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
+    pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
+        match &mut group.kind {
+            Kind::Classic(group) => self.sync_classic(group, at, out),
+            Kind::Consumer(group) => {
+                let mut assigned =
+                    group.assigned(group.classic_member(self.generation, &self.member, self.instance.as_ref())?);
+                // The member may have joined before the upgrade, when the group chose the protocol.
+                assigned.protocol = self.protocol.unwrap_or(assigned.protocol);
+                Ok(Some(GroupReply::Assigned(assigned)))
+            }
+        }
+    }
+
+    fn sync_classic(self, group: &mut ClassicGroup, at: ApplyContext, out: &mut Replies) -> Verdict {
         group.check_generation(self.generation, &self.member, self.instance.as_ref())?;
         let differs = |said: &Option<Box<str>>, is: Option<&str>| said.as_deref().is_some_and(|said| Some(said) != is);
-        if differs(&self.protocol_type, Some(&group.protocol_type))
-            || differs(&self.protocol, group.protocol.as_deref())
-        {
+        // After a downgrade, members know different protocols until they have rejoined.
+        let has_other_protocol =
+            group.phase != Phase::PreparingRebalance && differs(&self.protocol, group.protocol.as_deref());
+        if differs(&self.protocol_type, Some(&group.protocol_type)) || has_other_protocol {
             return Err(Refusal::InconsistentProtocol);
         }
         let leads = group.leader.as_ref() == Some(&self.member);

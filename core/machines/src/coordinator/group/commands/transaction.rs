@@ -32,8 +32,8 @@ impl CommitInTransaction {
         let group = state.group_or_new(name, at.user);
         // Before KIP-447 clients name no member: only the transactional id fences them.
         match &commit.member {
-            _ if commit.generation < 0 && group.members.is_empty() => {}
-            Some(member) => group.check_generation(commit.generation, member, commit.instance.as_ref())?,
+            _ if commit.generation < 0 && group.member_count() == 0 => {}
+            Some(member) => commit.check_member(group, member)?,
             None if commit.generation >= 0 => return Err(Refusal::UnknownMember),
             None => {}
         }

@@ -14,6 +14,7 @@ use kauri_replication::command::{CommandHeader, Entry, StateMachine, WaiterToken
 use proptest::prelude::*;
 
 use super::{
+    any_group::Group,
     classic::{ClassicGroup, Phase},
     commands::*,
     member::{Profile, Protocol, RebalanceStep},
@@ -61,7 +62,7 @@ impl Coordinator {
             assert_eq!(before, None, "a request is answered once");
         }
         for (_, group) in self.state.iter() {
-            assert_eq!(group.check(), Ok(()));
+            assert_eq!(group.classic().map(ClassicGroup::check), Some(Ok(())));
         }
         let mut image = Vec::new();
         self.state.encode_image(&mut image);
@@ -93,6 +94,10 @@ impl Coordinator {
     }
 
     fn group(&self) -> &ClassicGroup {
+        self.any_group().classic().expect("the group is classic")
+    }
+
+    fn any_group(&self) -> &Group {
         self.state.get(&Self::name()).expect("the group is there")
     }
 
@@ -406,7 +411,7 @@ fn offsets_of_a_subscribed_topic_are_not_deleted() {
 fn a_newer_commit_survives_an_expiry() {
     let mut group = Coordinator::default();
     group.answer(commit(None, -1, 5)).unwrap();
-    let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
+    let seen = group.any_group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
     group.answer(commit(None, -1, 6)).unwrap();
     let expire = |committed| {
         let seen = vec![ExpiredOffset { topic: "orders".into(), partition: PartitionIndex(0), committed }];
@@ -414,7 +419,7 @@ fn a_newer_commit_survives_an_expiry() {
     };
     group.answer(expire(seen)).unwrap();
     assert_eq!(committed(&group), Some(6));
-    let seen = group.group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
+    let seen = group.any_group().offsets().get("orders", PartitionIndex(0)).unwrap().committed;
     group.answer(expire(seen)).unwrap();
     assert!(group.state.get(&Coordinator::name()).is_none(), "and nothing is left of the group");
 }
@@ -426,7 +431,10 @@ fn idle_offsets_expire_unless_a_member_joins() {
     let idle = |group: &Coordinator| group.state.expiry_commands(|_| false, Some(Wall(i64::MAX)), 0);
     assert!(idle(&group).is_empty(), "a member reads the topic");
     group.answer(leave("a")).unwrap();
-    assert!(group.state.expiry_commands(|_| false, Some(group.group().empty_since), 0).is_empty(), "it has just left");
+    assert!(
+        group.state.expiry_commands(|_| false, Some(group.any_group().empty_since), 0).is_empty(),
+        "it has just left"
+    );
     let commands = idle(&group);
     assert_eq!(commands.len(), 1);
     // A member joins before the expiry is applied, and will need the offsets.
@@ -489,7 +497,7 @@ proptest! {
         let mut group = Coordinator::default();
         let mut asked = BTreeSet::new();
         for (kind, member, flag, late, other) in steps {
-            let known = group.state.get(&Coordinator::name());
+            let known = group.state.get(&Coordinator::name()).and_then(Group::classic);
             let generation = known.map_or(0, ClassicGroup::generation) - i32::from(late && other == 0);
             group.user = (other > 0).then_some(UserId(other.into()));
             let instance = (member < 2).then(|| format!("i{member}"));
@@ -511,7 +519,7 @@ proptest! {
                 _ => commit(Some(&name), generation, 1),
             };
             asked.insert(group.ask(action));
-            let waiting = group.state.iter().flat_map(|(_, group)| group.members().values());
+            let waiting = group.state.iter().filter_map(|(_, group)| group.classic()).flat_map(|group| group.members().values());
             let waiting = waiting.filter_map(|member| match member.place {
                 RebalanceStep::Joined(waiter) | RebalanceStep::Syncing(waiter) => Some(waiter.token.0),
                 RebalanceStep::Away | RebalanceStep::AwaitingSync | RebalanceStep::Assigned => None,

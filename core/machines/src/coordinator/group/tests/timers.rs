@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use kauri_base::time::Monotonic;
+use kauri_base::{ids::Term, time::Monotonic};
 use kauri_replication::command::StateMachine;
 
 use super::{Coordinator, commit, id, join, join_as, leave, sync};
@@ -150,7 +150,7 @@ fn members_that_miss_the_join_or_sync_deadline_are_removed() {
         group.timers.heard(group.now, &Coordinator::name(), &id("a"));
         group.pass(10);
     }
-    assert!(group.coordinator.state.get(&Coordinator::name()).is_none_or(|group| group.members().is_empty()));
+    assert!(group.coordinator.state.get(&Coordinator::name()).is_none_or(|group| group.member_count() == 0));
 }
 
 /// The generation's deadline for SyncGroup has long passed when the member returns.
@@ -239,8 +239,23 @@ fn a_rebalance_goes_on_at_the_next_coordinator() {
     assert_eq!(group.coordinator.group().generation(), 2);
 }
 
+/// The member's JoinGroup request fails with the coordinator, and the member never repeats it.
+#[test]
+fn a_request_to_an_earlier_coordinator_keeps_no_member_alive() {
+    let mut group = Timed::new(Coordinator::stable(&["a", "b"]));
+    group.ask(join("a", false));
+    group.timers = Timers::new(Term(2), DELAY);
+    group.timers.changed(group.now, &Coordinator::name());
+    group.pass(40);
+    group.timers.heard(group.now, &Coordinator::name(), &id("b"));
+    group.ask(join("b", false));
+    assert_eq!(group.phase(), Phase::CompletingRebalance);
+    group.pass(5);
+    assert_eq!(group.coordinator.group().members().keys().collect::<Vec<_>>(), [&id("b")]);
+}
+
 fn new_leader(now: Monotonic, state: &GroupsState) -> Timers {
-    let mut timers = Timers::new(DELAY);
+    let mut timers = Timers::new(Term(1), DELAY);
     state.on_leader().iter().for_each(|watch| timers.changed(now, &watch.0));
     timers
 }

@@ -1,0 +1,306 @@
+//! Computes target assignments on the coordinator's leader.
+//!
+//! Assignors need the metadata, which apply must not read, and may differ between builds. So the leader runs them and
+//! proposes the result. It keeps no result: a target is current if computing it again changes nothing.
+//!
+//! Invariants: a group has at most one [`SetTarget`] in flight. The work of one turn is bounded by [`TURN_NANOS`] plus
+//! one run of an assignor.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use kauri_base::{
+    ids::{LogIndex, TopicId},
+    time::Monotonic,
+};
+
+use super::{
+    AssignedTopic, ManagedGroup, Topics,
+    assignors::{Input, Pool},
+    member::{Member, Partitions},
+    patterns::Resolver,
+};
+use crate::{
+    coordinator::{
+        LeaderContext,
+        group::{
+            any_group::{Group, Kind},
+            commands::{Action, GroupCommand, SetTarget},
+            names::GroupName,
+            state::GroupsState,
+            timers::REPEAT,
+        },
+    },
+    metadata::{MetadataImage, Topic},
+};
+
+/// The estimated processor time after which the work pauses for [`PAUSE`], so that the node serves other requests.
+const TURN_NANOS: usize = 2_000_000;
+const PAUSE: Duration = Duration::from_millis(2);
+/// The cost of one member, topic or partition in a check or in an assignor.
+const ELEMENT_NANOS: usize = 300;
+/// How often a leader looks whether its metadata has reached that of the current target.
+const METADATA_RETRY: Duration = Duration::from_millis(100);
+/// How long it waits for that. It never happens if `kauri recover` has discarded the end of the metadata log.
+const METADATA_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(in crate::coordinator::group) struct Targets {
+    groups: BTreeMap<GroupName, Watched>,
+    /// When to look at each group. A group may be listed more than once.
+    due: BTreeSet<(Monotonic, GroupName)>,
+    /// The groups with regular expressions that need a target. One is resolved at a time, which bounds the memory.
+    queue: VecDeque<GroupName>,
+    /// The work on the first of them.
+    resolver: Option<Resolver>,
+    paused_until: Monotonic,
+}
+
+#[derive(Debug, Default)]
+struct Watched {
+    /// The target was found to be current, or is being checked, since the last change of topics.
+    is_checked: bool,
+    is_queued: bool,
+    /// The base of the last proposed target. The proposal is in flight while the group has that base.
+    proposed: Option<(LogIndex, Monotonic)>,
+    not_before: Monotonic,
+    /// Since when this node's metadata is older than the target's.
+    lags_since: Option<Monotonic>,
+}
+
+impl Targets {
+    pub(in crate::coordinator::group) fn changed(&mut self, now: Monotonic, group: &GroupName) {
+        self.due.insert((now, group.clone()));
+    }
+
+    pub(in crate::coordinator::group) fn topics_changed(&mut self, now: Monotonic) {
+        for (name, watched) in self.groups.iter_mut().filter(|(_, watched)| watched.is_checked) {
+            watched.is_checked = false;
+            self.due.insert((now, name.clone()));
+        }
+    }
+
+    pub(in crate::coordinator::group) fn next_deadline(&self) -> Option<Monotonic> {
+        let due = if self.queue.is_empty() { self.due.first()?.0 } else { self.paused_until };
+        Some(due.max(self.paused_until))
+    }
+
+    /// Adds the targets that are due to `out`.
+    pub(in crate::coordinator::group) fn poll(
+        &mut self,
+        context: &LeaderContext<'_>,
+        state: &GroupsState,
+        out: &mut Vec<GroupCommand>,
+    ) {
+        let now = context.now.monotonic;
+        if now < self.paused_until {
+            return;
+        }
+        let mut nanos = TURN_NANOS;
+        while nanos > 0 && self.due.first().is_some_and(|(due, _)| *due <= now) {
+            let (_, name) = self.due.pop_first().expect("it was just seen");
+            if let Some(group) = self.needs_check(context, state, &name) {
+                if members(group).regexes().next().is_some() {
+                    self.groups.entry(name.clone()).or_default().is_queued = true;
+                    self.queue.push_back(name);
+                } else {
+                    let target = compute(group, context.image, None, &mut nanos);
+                    self.groups.entry(name.clone()).or_default().is_checked = true;
+                    out.extend(target.and_then(|target| self.propose(context, state, name, target)));
+                }
+            }
+        }
+        // Regular expressions get time of their own, so that busy groups without them cannot delay them for ever.
+        let mut regex_nanos = TURN_NANOS;
+        while regex_nanos > 0 && !self.queue.is_empty() {
+            out.extend(self.resolve(context, state, &mut regex_nanos));
+        }
+        if nanos == 0 || regex_nanos == 0 {
+            self.paused_until = now + PAUSE;
+        }
+    }
+
+    /// The group, if its target may be outdated and a new one can be proposed now. Otherwise schedules the next look.
+    fn needs_check<'a>(
+        &mut self,
+        context: &LeaderContext<'_>,
+        state: &'a GroupsState,
+        name: &GroupName,
+    ) -> Option<&'a Group> {
+        let now = context.now.monotonic;
+        if self.groups.get(name).is_some_and(|watched| watched.is_queued) {
+            return None;
+        }
+        let Some(group) = active(state, name) else {
+            self.groups.remove(name);
+            return None;
+        };
+        let (watched, header) = (self.groups.entry(name.clone()).or_default(), members(group).header);
+        if watched.is_checked && !members(group).is_target_stale() {
+            return None;
+        }
+        let lags = context.image.version() < header.metadata_version;
+        watched.lags_since = lags.then(|| watched.lags_since.unwrap_or(now));
+        if watched.not_before <= now {
+            if watched.lags_since.is_some_and(|since| now < since + METADATA_WAIT) {
+                watched.not_before = now + METADATA_RETRY;
+            } else if context.has_full_disk {
+                watched.not_before = now + REPEAT;
+            }
+        }
+        let in_flight = watched.proposed.filter(|(base, _)| *base == header.base).map(|(_, at)| at + REPEAT);
+        let due = watched.not_before.max(in_flight.unwrap_or_default());
+        if now < due {
+            self.due.insert((due, name.clone()));
+            return None;
+        }
+        Some(group)
+    }
+
+    /// Continues with the first group in the queue.
+    fn resolve(&mut self, context: &LeaderContext<'_>, state: &GroupsState, nanos: &mut usize) -> Option<GroupCommand> {
+        let name = self.queue.front()?.clone();
+        let watched = self.groups.get_mut(&name).expect("a queued group is watched");
+        let mut target = None;
+        if let Some(group) = active(state, &name) {
+            let resolver = self.resolver.get_or_insert_with(|| {
+                watched.is_checked = true;
+                Resolver::new(context.image, members(group))
+            });
+            if !resolver.advance(members(group), context.config.security.as_ref(), nanos) {
+                return None;
+            }
+            // A member that brought a new expression meanwhile has made the target stale, so the work is repeated.
+            let is_resolved =
+                |it: &Member| it.settings.subscription.regex.is_none() || resolver.topics(&it.settings).is_some();
+            if members(group).members.values().all(is_resolved) {
+                target = compute(group, &resolver.image, Some(resolver), nanos);
+            }
+        }
+        (watched.is_queued, self.resolver) = (false, None);
+        self.queue.pop_front();
+        self.due.insert((context.now.monotonic, name.clone()));
+        self.propose(context, state, name, target?)
+    }
+
+    /// The command for a target. Without room for it, the group keeps its old target and is tried again.
+    fn propose(
+        &mut self,
+        context: &LeaderContext<'_>,
+        state: &GroupsState,
+        name: GroupName,
+        target: SetTarget,
+    ) -> Option<GroupCommand> {
+        let (now, group) = (context.now.monotonic, state.get(&name)?);
+        let watched = self.groups.entry(name.clone()).or_default();
+        // Check again afterwards, because apply may ignore the command.
+        (watched.is_checked, watched.proposed) = (false, Some((target.base, now)));
+        watched.not_before = now + assignment_interval(context.image, &name, group);
+        self.due.insert((now + REPEAT, name.clone()));
+        target.has_room(state, &name).then(|| GroupCommand {
+            group: name,
+            user: None,
+            action: Action::SetTarget(target),
+        })
+    }
+}
+
+/// The group, if it has members whose partitions the coordinator assigns.
+fn active<'a>(state: &'a GroupsState, name: &GroupName) -> Option<&'a Group> {
+    state.get(name).filter(|group| group.managed().is_some() && group.member_count() > 0)
+}
+
+fn members(group: &Group) -> &ManagedGroup {
+    group.managed().expect("the group was found to be active")
+}
+
+/// The least time between two targets.
+fn assignment_interval(image: &MetadataImage, name: &GroupName, group: &Group) -> Duration {
+    let config = image.group_config(name.as_str());
+    match group.kind() {
+        Kind::Classic(_) | Kind::Consumer(_) => config.consumer_assignment_interval(),
+    }
+}
+
+/// How many partitions of a subscribed topic may be assigned.
+fn assignable(group: &Group, topic: &Topic) -> u32 {
+    match group.kind() {
+        Kind::Classic(_) | Kind::Consumer(_) => topic.partitions.len() as u32,
+    }
+}
+
+fn assign(group: &Group, input: &Input<'_>) -> Vec<Partitions> {
+    match group.kind() {
+        Kind::Classic(_) | Kind::Consumer(_) => members(group).assignor().assign(input),
+    }
+}
+
+/// The group's next target; `None` if the present one is current.
+fn compute(group: &Group, image: &MetadataImage, resolver: Option<&Resolver>, nanos: &mut usize) -> Option<SetTarget> {
+    let managed = members(group);
+    let (input, topics) = input(group, image, resolver, nanos);
+    let has_same_topics = topics.iter().eq(managed.topics.iter().filter(|(_, topic)| topic.partitions > 0));
+    // With regular expressions, an ACL can change one member's topics and not those of the group.
+    if has_same_topics && !managed.is_target_stale() && resolver.is_none() {
+        return None;
+    }
+    *nanos = nanos.saturating_sub(topics.values().map(|it| it.partitions as usize).sum::<usize>() * ELEMENT_NANOS);
+    let targets = managed.members.iter().zip(assign(group, &input));
+    let changed = targets.filter(|((_, member), target)| member.target != *target);
+    let changes: Vec<_> = changed.map(|((id, _), target)| (id.clone(), target)).collect();
+    (managed.is_target_stale() || !has_same_topics || !changes.is_empty()).then(|| SetTarget {
+        base: managed.header.base,
+        epoch: managed.header.epoch,
+        metadata_version: image.version().max(managed.header.metadata_version),
+        topics: (!has_same_topics).then_some(topics),
+        changes,
+    })
+}
+
+/// The assignor's input, and the topics in it.
+fn input<'a>(
+    group: &'a Group,
+    image: &MetadataImage,
+    resolver: Option<&Resolver>,
+    nanos: &mut usize,
+) -> (Input<'a>, Topics) {
+    let members: Vec<&Member> = members(group).members.values().collect();
+    // Members with the same subscription form a class, which is looked up once. Equal values share their address.
+    let (mut known, mut classes) = (BTreeMap::new(), Vec::<Vec<usize>>::new());
+    let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
+    let mut elements = members.len();
+    for (index, Member { settings, .. }) in members.iter().enumerate() {
+        let matched = resolver.and_then(|resolver| resolver.topics(settings));
+        let key = (Arc::as_ptr(&settings.subscription), matched.map(|list| list.as_ptr()));
+        let class = *known.entry(key).or_insert(classes.len());
+        if class == classes.len() {
+            classes.push(Vec::new());
+            let named = settings.subscription.names.iter().filter_map(|name| Some(image.topic_by_name(name)?.id));
+            for topic in named.chain(matched.into_iter().flat_map(|list| list.iter().copied())) {
+                let classes = subscribers.entry(topic).or_default();
+                classes.extend((classes.last() != Some(&class)).then_some(class));
+            }
+            elements += settings.subscription.names.len() + matched.map_or(0, |list| list.len());
+        }
+        classes[class].push(index);
+    }
+    *nanos = nanos.saturating_sub(elements * ELEMENT_NANOS);
+    let (mut pools, mut topics) = (BTreeMap::<Vec<usize>, Vec<(TopicId, u32)>>::new(), Topics::new());
+    for (id, classes) in subscribers {
+        let topic = image.topic(id).expect("it is from this image");
+        let partitions = assignable(group, topic);
+        if partitions > 0 {
+            pools.entry(classes).or_default().push((id, partitions));
+            topics.insert(id, AssignedTopic { name: topic.name.as_str().into(), partitions });
+        }
+    }
+    let pool = |(subscribed, topics): (Vec<usize>, _)| {
+        let mut members: Vec<usize> = subscribed.iter().flat_map(|class| &classes[*class]).copied().collect();
+        members.sort_unstable();
+        Pool { topics, members }
+    };
+    (Input { members, pools: pools.into_iter().map(pool).collect() }, topics)
+}
