@@ -113,6 +113,7 @@ impl Plan {
         // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
         plan.workload.members = groups.find(|members| !members.is_empty()).expect("half of all seeds have one");
+        plan.workload.subscribers.clear();
         plan
     }
 

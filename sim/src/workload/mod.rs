@@ -20,6 +20,7 @@ pub mod producer;
 mod racks;
 mod registry;
 pub mod sdk;
+pub mod subscriber;
 pub mod transactor;
 pub mod trimmer;
 pub mod updater;

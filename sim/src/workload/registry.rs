@@ -167,6 +167,8 @@ workloads! {
     hostiles: hostile::HostilePlan,
     /// The client that changes users, ACLs and quotas, and checks that nodes enforce them.
     auditors: auditor::AuditorPlan,
+    /// Members of one consumer group, which change between the classic protocol and that of KIP-848.
+    subscribers: subscriber::SubscriberPlan,
 }
 
 impl Workload {
