@@ -124,7 +124,7 @@ impl Broker {
         let incarnation = crate::codec::hash(&identity.directory.0.0) ^ stream("transactions").next_u64();
         let network = Network::new(now, &config, &identity, recovered, stream("peers"));
         let mut process = Process::new(logger.clone(), identity, keeper, stream("mint"));
-        let replicas = Replicas::new(now, (config.node, logger.clone()), replicas, destroyed, wal, stream("campaign"));
+        let replicas = Replicas::new(now, (&config, logger.clone()), replicas, destroyed, wal, stream("campaign"));
         let mut broker = Self {
             waits: Waits::default(),
             storage: Storage::new(now.monotonic, &config, &replicas, writer, checkpoints, stream("compaction")),

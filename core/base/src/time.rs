@@ -8,6 +8,8 @@ use std::{
     time::Duration,
 };
 
+use crate::limits;
+
 /// Time since an arbitrary start, in nanoseconds; never goes backwards within a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Monotonic(pub u64);
@@ -54,5 +56,26 @@ pub fn earliest(a: Option<Monotonic>, b: Option<Monotonic>) -> Option<Monotonic>
         (Some(a), Some(b)) => Some(a.min(b)),
         (a, None) => a,
         (None, b) => b,
+    }
+}
+
+/// How long a node waits before it suspects a leader or a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timeouts {
+    /// Raft's election timeout, after which followers campaign regardless of the failure detector.
+    pub election: Duration,
+    /// A peer counts as down after this long without an echo of a ping. At most `election`.
+    pub peer_down: Duration,
+}
+
+impl Timeouts {
+    pub const DEFAULT: Self = Self {
+        election: limits::TICK.saturating_mul(limits::ELECTION_TICKS as u32),
+        peer_down: limits::PEER_DOWN_AFTER,
+    };
+
+    /// One Raft tick. Heartbeats and everything else that counts ticks keep their ratio to the election timeout.
+    pub fn tick(self) -> Duration {
+        self.election / limits::ELECTION_TICKS as u32
     }
 }

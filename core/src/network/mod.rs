@@ -60,6 +60,7 @@ impl Network {
         };
         let mut peers = Peers::new(own, recovered, random);
         let addresses: BTreeMap<_, _> = config.peers.iter().map(|peer| (peer.node, peer.address.clone())).collect();
+        peers.set_timeouts(config.timeouts);
         peers.raise_level(identity.level);
         peers.admit_guests(addresses.clone());
         peers.set_peers(now, &addresses);

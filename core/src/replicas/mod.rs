@@ -44,6 +44,7 @@ pub(crate) use self::{
     replica::{ProposalOrigin, Replica},
 };
 use crate::{
+    config::NodeConfig,
     coordinator::Coordinator,
     ids::{GroupId, NodeId, ReplicaId, Term},
     log::{record::WalEvent, wal::Wal},
@@ -89,16 +90,16 @@ impl Deref for Replicas {
 impl Replicas {
     pub(crate) fn new(
         now: Now,
-        (node, logger): (NodeId, Logger),
+        (config, logger): (&NodeConfig, Logger),
         replicas: BTreeMap<GroupId, Replica>,
         destroyed: BTreeSet<(GroupId, ReplicaId)>,
         wal: Wal,
         jitter: Stream,
     ) -> Self {
         Self {
-            node,
+            node: config.node,
             logger,
-            schedule: Schedule::new(now.monotonic, replicas.keys().copied()),
+            schedule: Schedule::new(now.monotonic, config.timeouts.tick(), replicas.keys().copied()),
             replicas,
             creations: Creations::new(destroyed),
             campaigns: Campaigns::new(jitter),

@@ -6,12 +6,14 @@
 //! Invariant: an inactive group hibernates and has no periodic task pending. It becomes active when its hibernation
 //! expires, or when it is advanced for any reason. Groups are visited in id order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Replicas, replica::Replica};
 use crate::{
     ids::{GroupId, NodeId, WriteNumber},
-    limits::TICK,
     time::Monotonic,
 };
 
@@ -25,15 +27,16 @@ pub(crate) struct Schedule {
     writing: BTreeMap<WriteNumber, BTreeSet<GroupId>>,
     /// Groups whose apply is paused until segments are flushed.
     paused: BTreeSet<GroupId>,
+    tick: Duration,
     tick_at: Monotonic,
     ticks: u64,
 }
 
 impl Schedule {
     /// Starts with all `groups` marked.
-    pub(super) fn new(now: Monotonic, groups: impl Iterator<Item = GroupId>) -> Self {
+    pub(super) fn new(now: Monotonic, tick: Duration, groups: impl Iterator<Item = GroupId>) -> Self {
         let (active, expiries, writing, paused) = Default::default();
-        Self { marked: groups.collect(), active, expiries, writing, paused, tick_at: now + TICK, ticks: 0 }
+        Self { marked: groups.collect(), active, expiries, writing, paused, tick, tick_at: now + tick, ticks: 0 }
     }
 
     pub(super) fn mark(&mut self, group: GroupId) {
@@ -78,7 +81,7 @@ impl Schedule {
             return false;
         }
         // After a process pause, tick only once rather than making up for the missed ticks.
-        self.tick_at = now + TICK;
+        self.tick_at = now + self.tick;
         self.ticks += 1;
         while let Some(&(_, group)) = self.expiries.first().filter(|(at, _)| *at <= now) {
             self.expiries.pop_first();
@@ -92,7 +95,7 @@ impl Schedule {
     }
 
     pub(crate) fn has_ticked_at(&self, now: Monotonic) -> bool {
-        self.tick_at == now + TICK
+        self.tick_at == now + self.tick
     }
 
     /// The next tick, or a time in the past if a group is marked.
@@ -177,10 +180,11 @@ impl Replicas {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::TICK;
 
     #[test]
     fn a_node_that_was_paused_ticks_once() {
-        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
         let late = Monotonic(0) + 100 * TICK;
         assert!(schedule.tick(late) && !schedule.tick(late));
         assert_eq!((schedule.ticks(), schedule.next_deadline()), (1, late + TICK));
@@ -188,7 +192,7 @@ mod tests {
 
     #[test]
     fn a_group_is_notified_only_when_its_write_is_durable() {
-        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
         (1..=3).for_each(|number| schedule.await_write(WriteNumber(number), GroupId(number)));
         assert!(schedule.take_durable(WriteNumber(2)).eq([GroupId(1), GroupId(2)]));
         assert_eq!(schedule.take_durable(WriteNumber(2)).next(), None);
@@ -197,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_paused_group_asks_for_no_turn_until_apply_resumes() {
-        let mut schedule = Schedule::new(Monotonic(0), std::iter::empty());
+        let mut schedule = Schedule::new(Monotonic(0), TICK, std::iter::empty());
         schedule.pause_apply(GroupId(4));
         assert_eq!(schedule.next_deadline(), Monotonic(0) + TICK);
         schedule.resume_apply();

@@ -349,7 +349,7 @@ impl FollowerFetch {
                 && replica.group.membership().is_voter(own)
                 && replica.places.node_of(own).is_some()
                 && replica.group.is_history_confirmed()
-                && replica.group.leader_silence() < STALE_AFTER
+                && replica.group.leader_silence(config.timeouts.tick()) < STALE_AFTER
                 && network.is_up(*leader)
                 && cluster.leaders().leader(group).is_none_or(|known| known.term <= replica.group.term())
         })

@@ -339,5 +339,7 @@ settings! {
         build: String = Self::BUILD.to_owned();
         /// Apply panics on a command that contains these bytes. Only simulations and tests of quarantine set it.
         poison: Option<Bytes> = None;
+        /// The timeouts of Raft and of the failure detector. Only experiments in the simulator change them.
+        timeouts: crate::time::Timeouts = crate::time::Timeouts::DEFAULT;
     }
 }

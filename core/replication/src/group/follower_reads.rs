@@ -4,14 +4,14 @@
 
 use std::time::Duration;
 
-use kauri_base::{ids::LogIndex, limits::TICK};
+use kauri_base::ids::LogIndex;
 
 use super::Group;
 
 impl Group {
     /// How long this follower has not heard from its leader. Time in hibernation does not count.
-    pub fn leader_silence(&self) -> Duration {
-        TICK.saturating_mul(u32::try_from(self.node.raft.election_elapsed).unwrap_or(u32::MAX))
+    pub fn leader_silence(&self, tick: Duration) -> Duration {
+        tick.saturating_mul(u32::try_from(self.node.raft.election_elapsed).unwrap_or(u32::MAX))
     }
 
     /// The highest commit index that a leader has sent. Unlike [`Group::commit_index`], it may be beyond this log.

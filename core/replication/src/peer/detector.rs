@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 use kauri_base::{
     ids::{BootNumber, NodeId},
     limits,
-    time::{Monotonic, earliest},
+    time::{Monotonic, Timeouts, earliest},
 };
 
 /// False alarms double a peer's failure timeout. It is halved again each time the peer stays up for this long.
@@ -24,9 +24,6 @@ const PEER_OWN_PAUSE: Duration = Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests;
-
-/// Raft's own election timeout, after which followers campaign regardless of the failure detector.
-pub const ELECTION_TIMEOUT: Duration = limits::TICK.saturating_mul(limits::ELECTION_TICKS as u32);
 
 /// The sender's monotonic clock in nanoseconds. The receiver treats it as opaque and only echoes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -77,6 +74,7 @@ pub enum Verdict {
 #[derive(Debug)]
 pub struct Detector {
     boot: BootNumber,
+    timeouts: Timeouts,
     pairs: BTreeMap<NodeId, Pair>,
     last_turn: Option<Monotonic>,
     verdicts: Vec<Verdict>,
@@ -84,6 +82,7 @@ pub struct Detector {
 
 #[derive(Debug)]
 struct Pair {
+    timeouts: Timeouts,
     state: State,
     boot: Option<BootNumber>,
     /// The newest ping of the peer's present process, and when it came.
@@ -128,15 +127,21 @@ struct Relink {
 impl Detector {
     /// `boot` is our own boot number.
     pub fn new(boot: BootNumber) -> Self {
-        Self { boot, pairs: BTreeMap::new(), last_turn: None, verdicts: Vec::new() }
+        Self { boot, timeouts: Timeouts::DEFAULT, pairs: BTreeMap::new(), last_turn: None, verdicts: Vec::new() }
+    }
+
+    /// Replaces the default timeouts. Call before [`Self::set_peers`].
+    pub fn set_timeouts(&mut self, timeouts: Timeouts) {
+        assert!(self.pairs.is_empty(), "no peer is tracked yet");
+        self.timeouts = timeouts;
     }
 
     /// Tracks exactly these peers from now on. Any others are forgotten, without being reported as down.
     pub fn set_peers(&mut self, now: Monotonic, peers: impl IntoIterator<Item = NodeId>) {
         self.observe(now);
         let mut before = std::mem::take(&mut self.pairs);
-        self.pairs =
-            peers.into_iter().map(|node| (node, before.remove(&node).unwrap_or_else(|| Pair::new(now)))).collect();
+        let new = || Pair::new(now, self.timeouts);
+        self.pairs = peers.into_iter().map(|node| (node, before.remove(&node).unwrap_or_else(new))).collect();
         self.verdicts.retain(|verdict| match verdict {
             Verdict::Up(node) | Verdict::Down(node) => self.pairs.contains_key(node),
         });
@@ -273,8 +278,9 @@ impl Detector {
 }
 
 impl Pair {
-    fn new(now: Monotonic) -> Self {
+    fn new(now: Monotonic, timeouts: Timeouts) -> Self {
         Self {
+            timeouts,
             state: State::Starting,
             boot: None,
             heard: None,
@@ -325,7 +331,8 @@ impl Pair {
             State::Down { since, .. } if pinged < since => false,
             State::Down { since, cause } => {
                 // The same process is back within an election timeout, so this was a false alarm.
-                if cause == Cause::Silence && now.since(since) < ELECTION_TIMEOUT && self.limit() < ELECTION_TIMEOUT {
+                let election = self.timeouts.election;
+                if cause == Cause::Silence && now.since(since) < election && self.limit() < election {
                     self.doublings += 1;
                 }
                 self.come_up(now);
@@ -360,11 +367,11 @@ impl Pair {
     }
 
     fn limit(&self) -> Duration {
-        self.doubled(limits::PEER_DOWN_AFTER)
+        self.doubled(self.timeouts.peer_down)
     }
 
     fn doubled(&self, limit: Duration) -> Duration {
-        limit.saturating_mul(1 << self.doublings).min(ELECTION_TIMEOUT)
+        limit.saturating_mul(1 << self.doublings).min(self.timeouts.election)
     }
 
     /// Halves the timeout for each period without an alarm. Returns whether it shrank.

@@ -25,7 +25,7 @@ use kauri_base::{
     io::{Effects, Input, PeerDial, PeerSend, Urgency},
     limits,
     rng::Stream,
-    time::{Monotonic, Now, Wall, earliest},
+    time::{Monotonic, Now, Timeouts, Wall, earliest},
 };
 use raft::prelude::{Message, MessageType};
 
@@ -243,6 +243,11 @@ impl Peers {
             events: Vec::new(),
             rest: None,
         }
+    }
+
+    /// Replaces the failure detector's default timeouts. Call before any peer is added.
+    pub fn set_timeouts(&mut self, timeouts: Timeouts) {
+        self.detector.set_timeouts(timeouts);
     }
 
     /// The members of the cluster and their addresses (`host:port`) from now on; this node itself may be among them.
