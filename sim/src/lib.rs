@@ -4,6 +4,7 @@
 pub mod check;
 pub mod client;
 pub mod cluster;
+pub mod experiment;
 pub mod failure;
 pub mod fault;
 pub mod history;

@@ -12,7 +12,7 @@ use crate::{
     fault::effect::FaultEffects,
     history::Outcome as SendOutcome,
     panic,
-    plan::{Plan, TimedFault},
+    plan::{Checks, Plan, TimedFault},
     report::trace::Trace,
     time::{Instant, Span},
     world::{World, core::Core, elastic},
@@ -80,12 +80,17 @@ impl Outcome {
 
 /// Runs a plan with the clients of its workload.
 pub fn run<C: Core>(plan: &Plan, clients: Vec<Box<dyn Client>>, logger: Logger, trace: Trace) -> Outcome {
-    let mut world = World::<C>::new(plan.clone(), clients, logger, trace);
+    finish(&mut World::<C>::new(plan.clone(), clients, logger, trace))
+}
+
+/// Runs a world to its verdict. The caller can inspect it afterwards.
+pub fn finish<C: Core>(world: &mut World<C>) -> Outcome {
+    let plan = world.plan.clone();
     let mut healed = false;
     // A client that panics ends this run, and not those of other seeds.
-    let verdict = panic::catch(|| judge(plan, &mut world, &mut healed))
+    let verdict = panic::catch(|| judge(&plan, world, &mut healed))
         .unwrap_or_else(|message| Err(Failure::new("panic", format!("outside of all nodes: {message}"))));
-    Outcome::of(&world, verdict.err(), healed)
+    Outcome::of(world, verdict.err(), healed)
 }
 
 /// Checks that all segments are intact and equal across replicas. Call once repairs have had time to finish.
@@ -133,9 +138,15 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
         segments = check_segments(world, *healed);
     }
     // Check safety before liveness, because a safety failure is more informative.
-    world.look_into_all()?;
-    segments?;
+    plan.checks.inside(world.look_into_all().and(segments))?;
     check::history(world.history(), *healed)?;
+    if plan.checks == Checks::Client {
+        return if world.is_over_budget() {
+            Ok(())
+        } else {
+            check::progress_after_heal::check(&world.clients_wait_for())
+        };
+    }
     if world.is_over_budget() {
         // Damage may legitimately block progress, so skip the liveness checks.
         return check::may_stop::over_budget(&world.stopped());

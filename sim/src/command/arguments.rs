@@ -7,7 +7,7 @@ use std::{
 };
 
 use kauri_sim::{
-    plan::{Plan, Swarm, UnknownKind},
+    plan::{Checks, Plan, Swarm, UnknownKind},
     time::Instant,
 };
 
@@ -53,6 +53,28 @@ impl Media {
     /// The option for a replay command, with a leading space. Empty if it was not given.
     pub(super) fn words(&self) -> String {
         self.media.as_ref().map(|(text, _)| format!(" --media {text}")).unwrap_or_default()
+    }
+}
+
+#[derive(clap::Args)]
+pub(super) struct ChecksOption {
+    /// Which checks judge a run: all, or only those of what clients see [default: as in the plan, or all]
+    #[arg(long, value_name = "all|client", value_parser = checks)]
+    checks: Option<Checks>,
+}
+
+fn checks(text: &str) -> Result<Checks, &'static str> {
+    Checks::ALL.into_iter().find(|checks| checks.name() == text).ok_or("expected all or client")
+}
+
+impl ChecksOption {
+    pub(super) fn apply(&self, plan: Plan) -> Plan {
+        Plan { checks: self.checks.unwrap_or(plan.checks), ..plan }
+    }
+
+    /// The option for a replay command, with a leading space. Empty if it was not given.
+    pub(super) fn words(&self) -> String {
+        self.checks.map(|checks| format!(" --checks {}", checks.name())).unwrap_or_default()
     }
 }
 

@@ -5,6 +5,8 @@
 mod arguments;
 mod bench;
 mod disks;
+mod experiment;
+mod history;
 mod html;
 mod mutants;
 mod mutate;
@@ -30,6 +32,7 @@ Examples:
   kauri-sim run --seeds 0..500 --junit report.xml
   kauri-sim shrink 4711 --out small.plan && kauri-sim html small.plan
   kauri-sim why 3 --record topic-0/0/5
+  kauri-sim experiment sim/experiments/detector.plan --plot outage.svg > runs.csv
   kauri-sim real --seeds 0..6 --nodes 3
   kauri-sim new my-tests && cd my-tests && cargo test
 
@@ -41,6 +44,7 @@ Exit code: 0 if all checks passed, 1 if one failed, 2 if the command line was wr
 #[command(name = "kauri-sim", after_help = AFTER_HELP)]
 enum Cli {
     Run(run::Options),
+    Experiment(experiment::Options),
     Mutants(mutants::Options),
     Mutate(mutate::Options),
     Bench(bench::Options),
@@ -50,6 +54,7 @@ enum Cli {
     Scenario(replay::Scenario),
     Shrink(shrink::Options),
     Trace(trace::Options),
+    History(history::Options),
     Why(why::Options),
     Html(html::Options),
     Disks(disks::Options),
@@ -74,6 +79,7 @@ pub(crate) fn run() -> ExitCode {
             mutation::VARIABLE
         ))),
         Cli::Run(options) => run::run(options),
+        Cli::Experiment(options) => experiment::run(options),
         Cli::Mutants(options) => mutants::run(options),
         Cli::Mutate(options) => mutate::run(options),
         Cli::Bench(options) => bench::run(options),
@@ -83,6 +89,7 @@ pub(crate) fn run() -> ExitCode {
         Cli::Scenario(options) => replay::scenario(options),
         Cli::Shrink(options) => shrink::run(options),
         Cli::Trace(options) => trace::run(options),
+        Cli::History(options) => history::run(options),
         Cli::Why(options) => why::run(options),
         Cli::Html(options) => html::run(options),
         Cli::Disks(options) => disks::run(options),

@@ -10,7 +10,12 @@ use kauri_sim::{
 };
 use slog::{Logger, o};
 
-use super::{Failed, arguments::Media, print::say, source};
+use super::{
+    Failed,
+    arguments::{ChecksOption, Media},
+    print::say,
+    source,
+};
 
 /// The kinds of events that `--trace` prints. `kauri-sim trace` supports all kinds.
 const TRACED: &[Kind] = &[Kind::Process, Kind::Fault, Kind::Client];
@@ -39,6 +44,8 @@ pub(super) struct Scenario {
 
 #[derive(clap::Args)]
 struct Options {
+    #[command(flatten)]
+    checks: ChecksOption,
     /// Print what happens
     #[arg(long)]
     trace: bool,
@@ -51,17 +58,17 @@ struct Options {
 }
 
 pub(super) fn run(Replay { seed, media, options }: Replay) -> Result<(), Failed> {
-    replay(&media.draw(seed), &format!("replay {seed}{}", media.words()), &options)
+    replay(media.draw(seed), &format!("replay {seed}{}", media.words()), &options)
 }
 
 pub(super) fn scenario(Scenario { file, options }: Scenario) -> Result<(), Failed> {
-    replay(&source::read(&file)?, &format!("scenario {file}"), &options)
+    replay(source::read(&file)?, &format!("scenario {file}"), &options)
 }
 
-fn replay(plan: &Plan, words: &str, options: &Options) -> Result<(), Failed> {
+fn replay(plan: Plan, words: &str, options: &Options) -> Result<(), Failed> {
     let trace = if options.trace { Trace::to(TRACED, |at, event| say!("{at} {event}")) } else { Trace::default() };
     let logger = if options.log { trace::printing_logger() } else { Logger::root(slog::Discard, o!()) };
-    let outcome = cluster::run(plan, logger, trace);
+    let outcome = cluster::run(&options.checks.apply(plan), logger, trace);
     if options.json {
         say!("{}", summary::outcome_json(&outcome));
     } else {
@@ -73,7 +80,7 @@ fn replay(plan: &Plan, words: &str, options: &Options) -> Result<(), Failed> {
         }
         say!("hash {:016x}", outcome.digest);
         if let Some(failure) = &outcome.failure {
-            say!("seed {}: {failure}\nreplay: kauri-sim {words}", outcome.seed);
+            say!("seed {}: {failure}\nreplay: kauri-sim {words}{}", outcome.seed, options.checks.words());
         }
     }
     if outcome.failure.is_some() { Err(Failed::Verdict) } else { Ok(()) }

@@ -26,7 +26,7 @@ use kauri_sim::{
 
 use super::{
     Failed,
-    arguments::{self, Jobs, Media},
+    arguments::{self, ChecksOption, Jobs, Media},
     now,
     print::say,
 };
@@ -78,9 +78,18 @@ pub(super) struct Options {
     jobs: Jobs,
     #[command(flatten)]
     media: Media,
+    #[command(flatten)]
+    checks: ChecksOption,
     /// Print JSON, one object per line
     #[arg(long)]
     json: bool,
+}
+
+impl Options {
+    /// The options that determine a seed's plan, for another command, each with a leading space.
+    fn words(&self) -> String {
+        self.media.words() + &self.checks.words()
+    }
 }
 
 pub(super) fn run(options: Options) -> Result<(), Failed> {
@@ -114,12 +123,13 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
     let (verdicts, results) = mpsc::channel();
     let mut summary = Summary::default();
     let mut cases = Vec::new();
-    let mut progress = Progress::new(match options.elastic {
+    let total = match options.elastic {
         // Counting the elastic seeds of a huge range is too slow, so estimate them as a quarter.
         true if options.seeds.end - options.seeds.start > COUNTED_MAX => (options.seeds.end - options.seeds.start) / 4,
         true => options.seeds.clone().filter(|seed| Plan::is_elastic_seed(*seed)).count() as u64,
         false => options.seeds.end - options.seeds.start,
-    });
+    };
+    let mut progress = Progress::new(total, "seeds");
     thread::scope(|scope| {
         for _ in 0..options.jobs.threads(&options.seeds) {
             let verdicts = verdicts.clone();
@@ -163,7 +173,7 @@ fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
     let refused = |why: String| Failed::Usage(format!("--against {}: {why}", program.display()));
     let seed = options.seeds.start;
     let mut command = Command::new(program);
-    command.args(["plan", &seed.to_string()]).args(options.media.words().split_whitespace());
+    command.args(["plan", &seed.to_string()]).args(options.words().split_whitespace());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(|error| refused(format!("it cannot be run: {error}")))?;
     let expected = format!("seed {seed}\n");
@@ -181,20 +191,20 @@ fn check_other_build(program: &Path, options: &Options) -> Result<(), Failed> {
 
 /// The command that reproduces a seed's failure.
 fn replay(seed: u64, failure: &Failure, options: &Options) -> String {
-    let media = options.media.words();
+    let words = options.words();
     if failure.checker != DETERMINISM {
-        return format!("kauri-sim replay {seed}{media}");
+        return format!("kauri-sim replay {seed}{words}");
     }
     // A single run cannot show nondeterminism, so repeat the comparison.
     let twice = if options.twice || seed.is_multiple_of(REPEATED) { " --twice" } else { "" };
     let against = options.against.as_ref().map(|program| format!(" --against {}", program.display()));
     let against = against.unwrap_or_default();
-    format!("kauri-sim run --seeds {seed}..{}{twice}{against}{media}", seed + 1)
+    format!("kauri-sim run --seeds {seed}..{}{twice}{against}{words}", seed + 1)
 }
 
 fn run_seed(seed: u64, options: &Options) -> Verdict {
     let began = now();
-    let plan = options.media.draw(seed);
+    let plan = options.checks.apply(options.media.draw(seed));
     let mut outcome = cluster::run_quietly(&plan);
     let sampled = seed.is_multiple_of(REPEATED);
     let mut repeated = false;
@@ -243,7 +253,7 @@ fn run_in_another_process(outcome: &Outcome, options: &Options) -> Result<(), St
 fn run_in(program: &Path, outcome: &Outcome, options: &Options) -> Result<(), String> {
     let mut command = Command::new(program);
     command.args(["replay", &outcome.seed.to_string(), "--json"]);
-    command.args(options.media.words().split_whitespace());
+    command.args(options.words().split_whitespace());
     let output = command.output().map_err(|error| format!("{} did not run: {error}", program.display()))?;
     let printed = String::from_utf8_lossy(&output.stdout);
     let expected = format!("\"hash\":\"{:016x}\"", outcome.digest);
@@ -264,19 +274,21 @@ fn print_failure(outcome: &Outcome, failure: &Failure, options: &Options) {
 }
 
 /// Shows progress: a line updated in place on a terminal, and periodic lines otherwise.
-struct Progress {
+pub(super) struct Progress {
     total: u64,
+    /// What is counted, in the plural.
+    unit: &'static str,
     began: Instant,
     shown: Option<Instant>,
     is_terminal: bool,
 }
 
 impl Progress {
-    fn new(total: u64) -> Self {
-        Self { total, began: now(), shown: None, is_terminal: std::io::stderr().is_terminal() }
+    pub(super) fn new(total: u64, unit: &'static str) -> Self {
+        Self { total, unit, began: now(), shown: None, is_terminal: std::io::stderr().is_terminal() }
     }
 
-    fn show(&mut self, summary: &Summary) {
+    pub(super) fn show(&mut self, summary: &Summary) {
         let pause = if self.is_terminal { Duration::from_millis(200) } else { Duration::from_secs(20) };
         let elapsed = self.began.elapsed();
         if self.shown.is_some_and(|shown| shown.elapsed() < pause) && summary.seeds < self.total {
@@ -284,8 +296,9 @@ impl Progress {
         }
         self.shown = Some(self.began + elapsed);
         let seconds = elapsed.as_secs_f64().max(0.001);
+        let unit = self.unit;
         let line = format!(
-            "{} of {} seeds, {} failures, {:.0} seeds per minute, {:.0} simulated seconds per second",
+            "{} of {} {unit}, {} failures, {:.0} {unit} per minute, {:.0} simulated seconds per second",
             summary.seeds,
             self.total,
             summary.failures,
@@ -301,8 +314,9 @@ impl Progress {
         drop(std::io::stderr().flush());
     }
 
-    fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         if self.is_terminal {
+            self.shown = None;
             eprint!("\r\x1b[K");
         }
     }

@@ -2,9 +2,15 @@
 
 use std::{fmt, fs::File, io::Read as _};
 
-use kauri_sim::plan::Plan;
+use kauri_sim::{
+    failure::Failure,
+    plan::{Plan, Template},
+};
 
-use super::{Failed, arguments::Media};
+use super::{
+    Failed,
+    arguments::{ChecksOption, Media},
+};
 
 /// The size limit of a plan file: a hundred times the longest generated plan.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -16,26 +22,41 @@ pub(super) struct Source {
     plan: String,
     #[command(flatten)]
     media: Media,
+    #[command(flatten)]
+    checks: ChecksOption,
 }
 
 impl Source {
     pub(super) fn plan(&self) -> Result<Plan, Failed> {
-        match self.plan.parse() {
-            Ok(seed) => Ok(self.media.draw(seed)),
-            Err(_) if self.media.words().is_empty() => read(&self.plan),
-            Err(_) => Err(Failed::Usage("--media is for seeds: a plan says itself what is damaged".to_owned())),
-        }
+        let plan = match self.plan.parse() {
+            Ok(seed) => self.media.draw(seed),
+            Err(_) if self.media.words().is_empty() => read(&self.plan)?,
+            Err(_) => return Err(Failed::Usage("--media is for seeds: a plan says itself what is damaged".to_owned())),
+        };
+        Ok(self.checks.apply(plan))
+    }
+
+    /// Reports the failure of this plan's run, if any, on standard error.
+    pub(super) fn verdict(&self, failure: Option<Failure>) -> Result<(), Failed> {
+        let Some(failure) = failure else { return Ok(()) };
+        eprintln!("{self} fails: {failure}");
+        Err(Failed::Verdict)
     }
 }
 
 /// Formats the source as command-line arguments.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.plan, self.media.words())
+        write!(f, "{}{}{}", self.plan, self.media.words(), self.checks.words())
     }
 }
 
+/// Reads a plan. Each of its parameters has its first value.
 pub(super) fn read(file: &str) -> Result<Plan, Failed> {
+    template(file)?.plan(0, None).map_err(|error| Failed::Usage(format!("{file}: {error}")))
+}
+
+pub(super) fn template(file: &str) -> Result<Template, Failed> {
     let mut text = String::new();
     // Limit the read: a device or pipe may never end.
     let read = File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
@@ -43,5 +64,5 @@ pub(super) fn read(file: &str) -> Result<Plan, Failed> {
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(Failed::Usage(format!("{file} has more than {FILE_BYTES_MAX} bytes: it is no plan")));
     }
-    text.parse().map_err(|error| Failed::Usage(format!("{file}: {error}")))
+    Template::new(&text).map_err(|error| Failed::Usage(format!("{file}: {error}")))
 }

@@ -54,11 +54,5 @@ pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options
         }
     });
     let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), trace);
-    match outcome.failure {
-        None => Ok(()),
-        Some(failure) => {
-            eprintln!("{source} fails: {failure}");
-            Err(Failed::Verdict)
-        }
-    }
+    source.verdict(outcome.failure)
 }

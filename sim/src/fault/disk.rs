@@ -290,7 +290,7 @@ impl<C: Core> World<C> {
         if !self.copies.may_have_lost_state(index) {
             let explanation =
                 format!("node {index} gives its replicas up, but nothing is lost that others cannot repair");
-            return Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now()));
+            self.plan.checks.inside(Err(Failure::new("given_up_only_if_lost", explanation).at(self.schedule.now())))?;
         }
         self.fault_effects.add(FaultEffect::IncarnationBegan);
         self.copies.wiped(index);

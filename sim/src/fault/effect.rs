@@ -18,6 +18,8 @@ named_enum! {
         Loss = "loss",
         /// A connection with bytes in flight was reset.
         Reset = "reset",
+        /// A Raft message was dropped, delayed or duplicated, or it triggered a crash.
+        Message = "message",
         /// A connection closed in the middle of a frame.
         TornFrame = "torn_frame",
         /// A connection timed out with unacknowledged bytes.
@@ -165,6 +167,8 @@ impl Fault {
             Self::Cut { .. } => FaultEffect::Partition,
             Self::Clog { .. } => FaultEffect::Clog,
             Self::Loss { .. } => FaultEffect::Loss,
+            Self::Message { .. } => FaultEffect::Message,
+            Self::ByRole(by_role) => by_role.fault().effect(),
             Self::Reset { .. } => FaultEffect::Reset,
             Self::Poison { .. } => FaultEffect::Held,
             Self::Disaster { .. } => FaultEffect::Disaster,

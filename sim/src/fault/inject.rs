@@ -96,6 +96,14 @@ impl<C: Core> World<C> {
                 }
                 Some(lasting)
             }
+            Fault::Message { count, within, .. } => {
+                self.messages.arm(entry, count, self.schedule.now() + within);
+                None
+            }
+            Fault::ByRole(by_role) => {
+                self.inject_by_role(&by_role);
+                None
+            }
             Fault::Reset { a, b } => {
                 self.network.reset(Site(a), Site(b), &mut self.schedule, &mut self.fault_effects);
                 None
@@ -208,6 +216,8 @@ impl<C: Core> World<C> {
             | Fault::DiskStall { .. }
             | Fault::Clog { .. }
             | Fault::Reset { .. }
+            | Fault::Message { .. }
+            | Fault::ByRole(_)
             | Fault::Disaster { .. }
             | Fault::Restore { .. }
             | Fault::ClockJump { .. } => unreachable!("these end by themselves"),

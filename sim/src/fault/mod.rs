@@ -7,4 +7,6 @@ pub(crate) mod disaster;
 pub(crate) mod disk;
 pub mod effect;
 pub(crate) mod inject;
+pub(crate) mod message;
 pub(crate) mod restore;
+mod role;

@@ -27,6 +27,8 @@ pub enum PlanError {
     Missing(&'static str),
     #[error("\"{line}\" names node or site {site}, which does not exist")]
     NoSuchSite { site: usize, line: String },
+    #[error("\"{line}\" names {group}, which is no partition of the plan's topics")]
+    NoSuchGroup { group: String, line: String },
     #[error("\"{0}\" names a node twice")]
     NodeTwice(String),
     #[error("\"path way={from}>{to}\" is there twice")]
@@ -162,6 +164,10 @@ impl Plan {
             }
             let sites = fault.sites();
             let repeats = |nodes: &[usize]| nodes.iter().collect::<BTreeSet<_>>().len() < nodes.len();
+            if let Some(group) = fault.groups().into_iter().find(|group| !group.is_in(self)) {
+                return Err(PlanError::NoSuchGroup { group: group.to_string(), line: timed.to_string() });
+            }
+            let fault = if let Fault::ByRole(by_role) = fault { by_role.fault() } else { fault };
             let (existing, names_node_twice) = match fault {
                 Fault::Cut { .. } | Fault::Clog { .. } | Fault::Loss { .. } | Fault::Reset { .. } => (all_sites, false),
                 Fault::Restore { copied, started, .. } => (self.nodes.len(), repeats(copied) || repeats(started)),

@@ -145,6 +145,8 @@ impl Plan {
             elastic: None,
             network: draw_network(seed),
             workload: workload(seed, nodes),
+            behaviour: super::Behaviour::default(),
+            checks: super::Checks::All,
             budget: DiskBudget::default(),
             rare: RareSites::default(),
             chaos: CHAOS,
@@ -207,6 +209,8 @@ fn draw_configuration(seed: u64) -> Configuration {
         security: false,
         racks: 0,
         default_timeouts: false,
+        election_timeout: Configuration::ELECTION_TIMEOUT,
+        peer_down_after: Configuration::PEER_DOWN_AFTER,
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, fmt};
 
 use super::{
-    DiskFault, Operation,
+    ByRole, DiskFault, GroupName, MessageAction, MessageKind, Operation,
     limits::{CLOCK_MILLISECONDS, DISK_BYTES_MAX, FACTORS},
     line::{named_enum, plan_entries},
 };
@@ -83,6 +83,17 @@ plan_entries! {
         Loss = "loss" { ways: Vec<(usize, usize)>, loss: Chance as "ppm", lasting: Span as "for" },
         /// All connections between two sites are reset.
         Reset = "reset" { a: usize, b: usize },
+        /// Acts on the `count`-th Raft message that matches and arrives `within` this time.
+        Message = "message" {
+            message: MessageKind as "type",
+            group: Option<GroupName>,
+            from: Option<usize>,
+            to: Option<usize>,
+            count: u32 [1..=u32::MAX] = Implied(1),
+            action: MessageAction,
+            lasting: Span as "for" = Implied(Span::ZERO),
+            within: Span,
+        },
         /// Some nodes restart with a build that cannot apply any producer's `number`-th record, and later with a fixed
         /// build.
         Poison = "poison" { nodes: Vec<usize>, number: u32, lasting: Span as "for" },
@@ -102,6 +113,8 @@ plan_entries! {
         Disk { node: usize, fault: DiskFault },
         /// The operator of an elastic cluster sends a request.
         Operator(Operation),
+        /// A fault whose nodes are chosen when it begins.
+        ByRole(ByRole),
     }
 }
 
@@ -111,6 +124,8 @@ impl Fault {
         match self {
             Self::Crash { down, .. } | Self::Shutdown { down, .. } => *down,
             Self::Aimed { down, within, .. } => *down + *within,
+            Self::Message { lasting, within, .. } => *lasting + *within,
+            Self::ByRole(by_role) => by_role.fault().lasting(),
             Self::Pause { lasting, .. }
             | Self::SlowNode { lasting, .. }
             | Self::SlowDisk { lasting, .. }
@@ -134,18 +149,27 @@ impl Fault {
         matches!(self, Self::Disaster { .. } | Self::Restore { .. })
     }
 
-    /// The nodes and clients that the fault affects.
+    /// The nodes and clients that the fault names by number.
     pub fn sites(&self) -> Vec<usize> {
         let sites = RefCell::new(Vec::new());
-        self.renumbered(|site| {
+        self.renumbered(&|site| {
             sites.borrow_mut().push(site);
             Some(site)
         });
         sites.into_inner()
     }
 
+    /// The Raft groups that the fault names.
+    pub(super) fn groups(&self) -> Vec<&GroupName> {
+        match self {
+            Self::Message { group, .. } => group.iter().collect(),
+            Self::ByRole(by_role) => by_role.groups().chain(by_role.fault().groups()).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// The same fault with renumbered sites. `None` if it has no target left.
-    pub(super) fn renumbered(&self, number: impl Fn(usize) -> Option<usize>) -> Option<Self> {
+    pub(super) fn renumbered(&self, number: &dyn Fn(usize) -> Option<usize>) -> Option<Self> {
         let mut fault = self.clone();
         let all = |sites: &mut Vec<usize>| {
             *sites = sites.iter().filter_map(|site| number(*site)).collect();
@@ -171,6 +195,16 @@ impl Fault {
                 !ways.is_empty()
             }
             Self::Operator(operation) => operation.nodes_mut().is_none_or(all),
+            Self::ByRole(by_role) => {
+                *by_role = by_role.renumbered(number)?;
+                true
+            }
+            Self::Message { from, to, .. } => {
+                for node in [from, to].into_iter().flatten() {
+                    *node = number(*node)?;
+                }
+                true
+            }
             Self::Reset { a, b } => {
                 (*a, *b) = (number(*a)?, number(*b)?);
                 true

@@ -16,15 +16,27 @@ pub enum LineError {
     #[error("\"{0}\" is missing")]
     Missing(&'static str),
     #[error("\"{0}\" has no place here")]
-    Unknown(String),
+    Extra(String),
+    #[error("\"{word}\" is unknown here; known: {known}")]
+    Unknown { word: String, known: String },
     #[error("\"{0}\" is there twice")]
     Twice(String),
     #[error("the value \"{value}\" of \"{key}\" cannot be read")]
     Value { key: &'static str, value: String },
-    #[error("a line begins with \"{0}\", which means nothing")]
-    Kind(String),
+    #[error("{0}")]
+    Refused(&'static str),
     #[error("the line ends too early")]
     Short,
+}
+
+impl LineError {
+    pub(crate) fn unknown<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
+        let known: Vec<&str> = known.into_iter().collect();
+        Self::Unknown {
+            word: word.to_owned(),
+            known: if known.is_empty() { "none".to_owned() } else { known.join(", ") },
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -66,10 +78,14 @@ impl<'a> Pairs<'a> {
         }
     }
 
-    /// Reads the last field, and rejects any remaining pairs.
+    /// Reads the line as one field. An unknown key is reported first, because it may be a missing one, misspelt.
     pub(super) fn end_with<T: Field>(mut self, key: &'static str) -> Result<T, LineError> {
-        let value = T::read(&mut self, key)?;
-        self.pairs.keys().next().map_or(Ok(value), |key| Err(LineError::Unknown((*key).to_owned())))
+        let mut known = Vec::new();
+        T::keys(self.word, key, &mut known);
+        match self.pairs.keys().find(|key| !known.iter().any(|known| known == *key)) {
+            Some(key) => Err(LineError::unknown(key, known)),
+            None => T::read(&mut self, key),
+        }
     }
 
     /// Reads the whole line as a declared struct or enum.
@@ -95,6 +111,11 @@ pub(crate) trait Value: Sized {
 
     fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
 
+    /// The words or forms that a value may have, for error messages. Empty for numbers and names.
+    fn words() -> Vec<&'static str> {
+        Vec::new()
+    }
+
     /// Checks the limits that hold for every value of this type.
     fn check(&self, _key: &str) -> Result<(), OutOfRange> {
         Ok(())
@@ -107,6 +128,14 @@ pub(crate) trait Field {
     where
         Self: Sized;
 
+    /// Collects the keys that [`Field::read`] takes from a line whose keyword is `word`.
+    fn keys(_word: &str, key: &'static str, keys: &mut Vec<&'static str>)
+    where
+        Self: Sized,
+    {
+        keys.push(key);
+    }
+
     /// Writes each pair with a space before it.
     fn write(&self, key: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result;
 
@@ -114,7 +143,10 @@ pub(crate) trait Field {
 }
 
 pub(super) fn parse_value<T: Value>(key: &'static str, text: &str) -> Result<T, LineError> {
-    T::parse(text).ok_or_else(|| LineError::Value { key, value: text.to_owned() })
+    T::parse(text).ok_or_else(|| match T::words() {
+        words if words.is_empty() => LineError::Value { key, value: text.to_owned() },
+        words => LineError::unknown(&format!("{key}={text}"), words),
+    })
 }
 
 impl<T: Value> Field for T {
@@ -157,7 +189,7 @@ macro_rules! first {
 macro_rules! impl_field {
     ($type:ident, $word:ident, $(
         if $is_meant:expr => ($($form:tt)*) {
-            $($field:ident $(as $key:literal)? $([$range:expr])? $(= $missing:ident($value:expr))?,)*
+            $($field:ident: $field_type:ty $(as $key:literal)? $([$range:expr])? $(= $missing:ident($value:expr))?,)*
         }
     )*) => {
         const _: () = {
@@ -175,7 +207,13 @@ macro_rules! impl_field {
                         )*
                         return Ok($($form)*);
                     })*
-                    Err(LineError::Kind($word.to_owned()))
+                    Err(LineError::Extra($word.to_owned()))
+                }
+
+                fn keys($word: &str, _: &'static str, keys: &mut Vec<&'static str>) {
+                    $(if $is_meant {
+                        $(<$field_type as Field>::keys($word, first!($($key,)? stringify!($field)), keys);)*
+                    })*
                 }
 
                 fn write(&self, _: &str, f: &mut Formatter<'_>) -> Written {
@@ -217,7 +255,7 @@ macro_rules! plan_line {
         }
 
         $crate::plan::line::impl_field!($name, word, if true => (Self { $($field),* }) {
-            $($field $(as $key)? $([$range])? $(= $missing($value))?,)*
+            $($field: $type $(as $key)? $([$range])? $(= $missing($value))?,)*
         });
     };
 }
@@ -265,11 +303,13 @@ macro_rules! plan_entries {
 
         $crate::plan::line::impl_field!($name, word,
             $(if word == $word => (Self::$variant $({ $($field),* })?) {
-                $($($field $(as $key)? $([$range])? $(= $missing($value))?,)*)?
+                $($($field: $type $(as $key)? $([$range])? $(= $missing($value))?,)*)?
             })*
             $($(
-                $(if <$only>::NAMES.contains(&word) => (Self::$nested(only)) { only, })?
-                $(if <$inner_type>::NAMES.contains(&word) => (Self::$nested { $outer, $inner }) { $outer, $inner, })?
+                $(if <$only>::NAMES.contains(&word) => (Self::$nested(only)) { only: $only, })?
+                $(if <$inner_type>::NAMES.contains(&word) => (Self::$nested { $outer, $inner }) {
+                    $outer: $outer_type, $inner: $inner_type,
+                })?
             )*)?
         );
     };
@@ -301,6 +341,10 @@ macro_rules! named_enum {
 
             fn print(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
                 f.write_str(self.name())
+            }
+
+            fn words() -> Vec<&'static str> {
+                Self::ALL.map(Self::name).into()
             }
         }
     };

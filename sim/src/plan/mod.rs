@@ -3,6 +3,7 @@
 //! Invariant: a plan and its seed fully determine a run, and a plan round-trips through its text. Each fault is one
 //! entry that both begins and ends it, so any entry can be removed on its own.
 
+mod behaviour;
 mod check;
 mod clocks;
 mod disaster;
@@ -15,9 +16,13 @@ mod fault;
 pub(crate) mod limits;
 pub(crate) mod line;
 mod media;
+mod message;
+mod rate;
+mod role;
 mod services;
 pub mod shrink;
 mod smaller;
+mod template;
 mod text;
 mod value;
 
@@ -25,6 +30,7 @@ use kauri_core::{
     limits::{PREFERRED_LEADER_AFTER_MAX, REPLICAS_MAX, SEGMENT_BYTES_MAX},
     marks::RareSites,
     resources::Resources,
+    time::Timeouts,
 };
 
 use self::{
@@ -32,6 +38,7 @@ use self::{
     line::{named_enum, plan_line},
 };
 use crate::{
+    failure::Failure,
     time::Span,
     workload::Workload,
     world::{
@@ -40,12 +47,16 @@ use crate::{
     },
 };
 
+pub use behaviour::Behaviour;
 pub use check::PlanError;
 pub use disk_fault::{DiskFault, Place};
 pub use elastic::{Elastic, Operation, PartitionChoice};
 pub use fault::{CrashKind, Fault, Moment, TimedFault};
 pub use line::{LineError, OutOfRange};
 pub use media::{DiskBudget, MediaKind, Swarm, UnknownKind};
+pub use message::{MessageAction, MessageKind};
+pub use role::{ByRole, GroupName, Role};
+pub use template::{Parameter, Template};
 
 /// All inputs that determine a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +67,8 @@ pub struct Plan {
     pub elastic: Option<Elastic>,
     pub network: NetworkPlan,
     pub workload: Workload,
+    pub behaviour: Behaviour,
+    pub checks: Checks,
     pub budget: DiskBudget,
     /// Rarely taken branches of the core that this run enables.
     pub rare: RareSites,
@@ -124,10 +137,33 @@ plan_line! {
         pub security: bool = Implied(false),
         /// The number of racks, assigned to nodes round-robin; 0 for none. Consumers fetch from their own rack.
         pub racks: usize = Implied(0),
+        /// Raft's election timeout. The interval of heartbeats is a fifth of it.
+        pub election_timeout: Span [Span::milliseconds(500)..=Span::seconds(10)] = Implied(Self::ELECTION_TIMEOUT),
+        /// The failure detector's timeout. It must exceed the interval of pings.
+        pub peer_down_after: Span [Span::milliseconds(150)..=election_timeout] = Implied(Self::PEER_DOWN_AFTER),
+    }
+}
+
+named_enum! {
+    /// Which properties decide whether a run fails.
+    pub enum Checks {
+        All = "all",
+        /// Only the history of the clients, and their progress after the chaos.
+        Client = "client",
+    }
+}
+
+impl Checks {
+    /// Filters the result of a check that looks into nodes or disks.
+    pub(crate) fn inside(self, result: Result<(), Failure>) -> Result<(), Failure> {
+        if self == Self::All { result } else { Ok(()) }
     }
 }
 
 impl Configuration {
+    const ELECTION_TIMEOUT: Span = Span(Timeouts::DEFAULT.election.as_nanos() as u64);
+    const PEER_DOWN_AFTER: Span = Span(Timeouts::DEFAULT.peer_down.as_nanos() as u64);
+
     pub fn rack_of(&self, node: usize) -> Option<String> {
         node.checked_rem(self.racks).map(|rack| format!("rack-{rack}"))
     }
@@ -153,8 +189,8 @@ pub struct NetworkPlan {
 
 impl NetworkPlan {
     /// Whether two late messages in a row can make a healthy node count as down. Delays continue after the chaos.
-    pub(crate) fn may_silence_nodes(&self) -> bool {
-        let silence = kauri_core::limits::PEER_DOWN_AFTER - kauri_core::limits::PING_INTERVAL;
+    pub(crate) fn may_silence_nodes(&self, down_after: Span) -> bool {
+        let silence = std::time::Duration::from_nanos(down_after.0) - kauri_core::limits::PING_INTERVAL;
         let is_long = |delay: Delay| match delay {
             Delay::HeavyTail { most: late, .. } | Delay::Bimodal { slow: late, .. } => {
                 2 * u128::from(late.0) >= silence.as_nanos()

@@ -53,7 +53,7 @@ impl Plan {
     pub fn without_topic(&self, topic: usize) -> Option<Self> {
         let mut plan = self.clone();
         plan.workload.topics.remove(topic);
-        (!plan.workload.topics.is_empty()).then_some(plan)
+        (!plan.workload.topics.is_empty()).then(|| plan.without_faults_of_missing_groups())
     }
 
     /// A copy in which `topic` has one partition. `None` if it already has only one.
@@ -62,7 +62,11 @@ impl Plan {
         let topic = &mut plan.workload.topics[topic];
         topic.first = 1;
         let partitions = std::mem::replace(&mut topic.partitions, 1);
-        (partitions > 1).then_some(plan)
+        (partitions > 1).then(|| plan.without_faults_of_missing_groups())
+    }
+
+    fn without_faults_of_missing_groups(&self) -> Self {
+        self.with_faults(|place| self.faults[place].fault.groups().iter().all(|group| group.is_in(self)))
     }
 
     fn without_site(&self, site: usize) -> Option<Self> {
@@ -71,7 +75,7 @@ impl Plan {
         plan.faults = self
             .faults
             .iter()
-            .filter_map(|TimedFault { at, fault }| Some(TimedFault { at: *at, fault: fault.renumbered(renumbered)? }))
+            .filter_map(|TimedFault { at, fault }| Some(TimedFault { at: *at, fault: fault.renumbered(&renumbered)? }))
             .collect();
         plan.network.delays = self
             .network
@@ -94,7 +98,7 @@ mod tests {
         assert_eq!(plan.to_string().parse().as_ref(), Ok(plan));
         let sites = plan.sites();
         for TimedFault { fault, .. } in &plan.faults {
-            assert!(fault.renumbered(|site| (site < sites).then_some(site)).as_ref() == Some(fault), "{fault}");
+            assert!(fault.renumbered(&|site| (site < sites).then_some(site)).as_ref() == Some(fault), "{fault}");
         }
         assert!(plan.network.delays.iter().all(|path| path.way.0.max(path.way.1) < sites));
         let nodes = plan.nodes.len() as u32;

@@ -5,14 +5,37 @@ use std::{fmt, str::FromStr};
 use kauri_core::marks::RareSites;
 
 use super::{
-    Configuration, DiskBudget, Elastic, NetworkPlan, NodePlan, Plan, PlanError, SlowPath, TimedFault,
+    Behaviour, Checks, Configuration, DiskBudget, Elastic, NetworkPlan, NodePlan, Plan, PlanError, SlowPath,
+    TimedFault,
     line::{Field, LineError, Pairs, parse_value},
+    rate::Rate,
+    role,
 };
 use crate::{
     time::Span,
     workload::Workload,
     world::network::{PathQuality, SocketLimits},
 };
+
+/// The first words of all lines but those of clients.
+const WORDS: [&str; 16] = [
+    "seed",
+    "chaos",
+    "heal",
+    "checks",
+    "configuration",
+    "elastic",
+    "network",
+    "sockets",
+    "path",
+    "node",
+    "topic",
+    "clients",
+    "budget",
+    "rare",
+    "at",
+    "during",
+];
 
 impl Plan {
     /// The declared lines before the faults, each with its first word and, if it can repeat, its number.
@@ -25,6 +48,9 @@ impl Plan {
         lines.extend((0..).zip(&self.nodes).map(|(number, line)| ("node", Some(number), line as _)));
         lines.extend((0..).zip(&self.workload.topics).map(|(number, line)| ("topic", Some(number), line as _)));
         lines.extend(self.workload.lines().map(|(kind, number, line)| (kind.word, Some(number), line as _)));
+        if self.behaviour != Behaviour::default() {
+            lines.push(("clients", None, &self.behaviour));
+        }
         lines.push(("budget", None, &self.budget));
         lines
     }
@@ -33,6 +59,9 @@ impl Plan {
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed {}\nchaos {}\nheal {}", self.seed, self.chaos, self.heal)?;
+        if self.checks != Checks::All {
+            writeln!(f, "checks {}", self.checks.name())?;
+        }
         for (word, _, line) in self.lines() {
             f.write_str(word)?;
             line.write("", f)?;
@@ -61,6 +90,9 @@ struct Parts {
     budget: Option<DiskBudget>,
     rare: Option<RareSites>,
     faults: Vec<TimedFault>,
+    rates: Vec<Rate>,
+    behaviour: Option<Behaviour>,
+    checks: Option<Checks>,
 }
 
 impl Parts {
@@ -69,13 +101,25 @@ impl Parts {
             ["seed", value] => once(&mut self.seed, "seed", parse_value("seed", value)?),
             ["chaos", value] => once(&mut self.chaos, "chaos", parse_value("chaos", value)?),
             ["heal", value] => once(&mut self.heal, "heal", parse_value("heal", value)?),
-            ["seed" | "chaos" | "heal", _, extra, ..] => Err(LineError::Unknown(extra.to_owned())),
+            ["checks", value] => once(&mut self.checks, "checks", parse_value("checks", value)?),
+            ["seed" | "chaos" | "heal" | "checks", _, extra, ..] => Err(LineError::Extra(extra.to_owned())),
             ["at", at, word, ref rest @ ..] => {
-                self.faults.push(TimedFault { at: parse_value("at", at)?, fault: Pairs::split(word, rest)?.parse()? });
+                self.faults.push(TimedFault { at: parse_value("at", at)?, fault: role::parse_fault(word, rest)? });
                 Ok(())
             }
-            [] | ["seed" | "chaos" | "heal" | "at", ..] => Err(LineError::Short),
-            [word, ref rest @ ..] => self.pairs(Pairs::split(word, rest)?),
+            ["during", window, rate, word, ref rest @ ..] => {
+                self.rates.push(Rate::parse(window, rate, role::parse_fault(word, rest)?)?);
+                Ok(())
+            }
+            [] | ["seed" | "chaos" | "heal" | "checks" | "at" | "during", ..] => Err(LineError::Short),
+            [word, ref rest @ ..] => {
+                let known = WORDS.into_iter().chain(self.workload.kinds().map(|(kind, _)| kind.word));
+                let known: Vec<&str> = known.collect();
+                if !known.contains(&word) {
+                    return Err(LineError::unknown(word, known));
+                }
+                self.pairs(Pairs::split(word, rest)?)
+            }
         }
     }
 
@@ -86,6 +130,7 @@ impl Parts {
             "elastic" => once(&mut self.elastic, word, pairs.parse()?)?,
             "network" => once(&mut self.quality, word, pairs.parse()?)?,
             "sockets" => once(&mut self.sockets, word, pairs.parse()?)?,
+            "clients" => once(&mut self.behaviour, word, pairs.parse()?)?,
             "budget" => once(&mut self.budget, word, pairs.parse()?)?,
             "rare" => once(&mut self.rare, word, pairs.end_with("sites")?)?,
             "path" => self.delays.push(pairs.parse()?),
@@ -108,7 +153,7 @@ fn once<T>(part: &mut Option<T>, name: &str, value: T) -> Result<(), LineError> 
 impl FromStr for Plan {
     type Err = PlanError;
 
-    /// Reads what `Display` wrote. Empty lines and lines that begin with `#` are skipped.
+    /// Reads what `Display` wrote, and draws the faults of rates. Empty lines and `#` comments are skipped.
     fn from_str(text: &str) -> Result<Self, PlanError> {
         let mut parts = Parts::default();
         for (number, line) in text.lines().enumerate() {
@@ -133,7 +178,12 @@ impl FromStr for Plan {
             chaos: parts.chaos.ok_or(PlanError::Missing("chaos"))?,
             heal: parts.heal.ok_or(PlanError::Missing("heal"))?,
             faults: parts.faults,
+            behaviour: parts.behaviour.unwrap_or_default(),
+            checks: parts.checks.unwrap_or(Checks::All),
         };
+        for (number, rate) in parts.rates.iter().enumerate() {
+            plan.faults.extend(rate.draw(plan.seed, number));
+        }
         plan.faults.sort_by_key(|fault| fault.at);
         plan.check()?;
         Ok(plan)

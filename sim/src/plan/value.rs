@@ -27,7 +27,21 @@ macro_rules! standard_values {
     )*};
 }
 
-standard_values!(bool, u32, u64, usize, i64, String);
+standard_values!(u32, u64, usize, i64, String);
+
+impl Value for bool {
+    fn parse(text: &str) -> Option<Self> {
+        text.parse().ok()
+    }
+
+    fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+
+    fn words() -> Vec<&'static str> {
+        vec!["true", "false"]
+    }
+}
 
 impl Value for Span {
     fn parse(text: &str) -> Option<Self> {
@@ -40,6 +54,10 @@ impl Value for Span {
 
     fn check(&self, key: &str) -> Result<(), OutOfRange> {
         within(key, self, Self::ZERO..=TIME_MAX)
+    }
+
+    fn words() -> Vec<&'static str> {
+        vec!["times such as 250us, 10ms or 3s"]
     }
 }
 
@@ -78,6 +96,10 @@ impl Value for Delay {
             }
         }
     }
+
+    fn words() -> Vec<&'static str> {
+        vec!["constant:TIME", "exponential:LEAST:MEAN", "heavy-tail:LEAST:MOST", "bimodal:FAST:SLOW:PPM"]
+    }
 }
 
 impl Value for BalanceMode {
@@ -88,6 +110,10 @@ impl Value for BalanceMode {
     fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
+
+    fn words() -> Vec<&'static str> {
+        [Self::Auto, Self::Suggest, Self::Off].map(Self::name).into()
+    }
 }
 
 impl Value for RareSites {
@@ -97,6 +123,10 @@ impl Value for RareSites {
 
     fn print(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
+    }
+
+    fn words() -> Vec<&'static str> {
+        Rare::ALL.iter().map(|site| site.name()).collect()
     }
 }
 
@@ -144,5 +174,9 @@ impl<T: Value> Value for Vec<T> {
 
     fn check(&self, key: &str) -> Result<(), OutOfRange> {
         self.iter().try_for_each(|value| value.check(key))
+    }
+
+    fn words() -> Vec<&'static str> {
+        T::words()
     }
 }

@@ -225,6 +225,8 @@ impl Nemesis {
             | Fault::Restore { .. }
             | Fault::LowDisk { .. }
             | Fault::Operator(_)
+            | Fault::Message { .. }
+            | Fault::ByRole(_)
             | Fault::ClockJump { .. } => false,
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a report never changes a run or its hash.
 
+pub mod jepsen;
 pub mod junit;
 pub(crate) mod observer;
 pub mod page;

@@ -118,7 +118,7 @@ macro_rules! workloads {
                 $(if pairs.word == $line::kind().word {
                     return pairs.parse().map(|line| self.$field.push(line));
                 })*
-                Err(LineError::Kind(pairs.word.to_owned()))
+                Err(LineError::Extra(pairs.word.to_owned()))
             }
 
             pub(crate) fn draw(&mut self, seed: u64, shared: &mut Rng, is_wanted: impl Fn(WorkloadKind) -> bool) {

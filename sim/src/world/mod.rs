@@ -31,7 +31,10 @@ use crate::{
     check::inside::InternalChecks,
     client::{Client, ClientEffects, ClientInput},
     failure::Failure,
-    fault::{budget::DamageBudget, disaster::DisasterRecovery, effect::FaultEffects, restore::Restore},
+    fault::{
+        budget::DamageBudget, disaster::DisasterRecovery, effect::FaultEffects, message::MessageFaults,
+        restore::Restore,
+    },
     history::History,
     plan::{Fault, Plan, TimedFault},
     report::{
@@ -97,6 +100,10 @@ pub(crate) enum Event {
         entry: usize,
         way: usize,
     },
+    /// The message that the fault at index `entry` delayed or duplicated arrives.
+    HeldMessage {
+        entry: usize,
+    },
     /// Tries to inject the plan's fault at index `entry`, a disaster that may lose acknowledged records.
     Disaster {
         entry: usize,
@@ -143,6 +150,7 @@ pub struct World<C> {
     pub(crate) builds: Builds,
     /// The indexes of the active faults that must be ended explicitly.
     pub(crate) in_force: BTreeSet<usize>,
+    pub(crate) messages: MessageFaults,
     pub(crate) trace: Trace,
     pub(crate) watch: TraceState,
     pub(crate) logger: Logger,
@@ -212,6 +220,7 @@ impl<C: Core> World<C> {
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
             in_force: BTreeSet::new(),
+            messages: MessageFaults::default(),
             plan,
             schedule,
             turn_alarms,
@@ -312,16 +321,17 @@ impl<C: Core> World<C> {
             Event::FaultBegins { entry } => self.fault_begins(entry),
             Event::FaultEnds { entry } => self.fault_ends(entry),
             Event::Unclog { entry, way } => self.unclog(entry, way),
+            Event::HeldMessage { entry } => self.deliver_held_message(entry),
             Event::Disaster { entry } => self.disaster(entry)?,
             Event::DisasterRecovery => self.aftermath(),
             Event::Restore { entry } => self.advance_restore(entry)?,
             Event::DiskReport => {
                 self.report_disks();
-                self.look_at_followers().map_err(|failure| failure.at(self.schedule.now()))?;
+                self.plan.checks.inside(self.look_at_followers()).map_err(|failure| failure.at(self.schedule.now()))?;
             }
             Event::Heal => self.heal(),
             Event::Audit => {
-                self.audit()?;
+                self.plan.checks.inside(self.audit())?;
                 self.schedule.after(AUDIT, Event::Audit);
             }
         }
@@ -400,7 +410,12 @@ impl<C: Core> World<C> {
             },
             Arrival::Down { socket, .. } => process.forget(socket),
         };
-        if let Some(input) = input {
+        if let Some(mut input) = input {
+            if let Input::LinkFrame { link, frame } = &mut input
+                && self.messages.are_armed()
+            {
+                *frame = self.intercept(index, *link, frame.clone());
+            }
             if let Input::LinkFrame { frame, .. } = &input {
                 self.watch_frame(index, frame);
             }

@@ -257,7 +257,7 @@ impl<C> Process<C> {
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// The number of partitions of each coordinator topic.
-const COORDINATOR_PARTITIONS: i32 = 2;
+pub(crate) const COORDINATOR_PARTITIONS: i32 = 2;
 
 /// The id of the node at `index`. Ids start at 1, to expose an id that was left at its default of zero.
 pub(crate) fn node_id(index: usize) -> NodeId {
@@ -304,6 +304,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         security,
         racks: _,
         default_timeouts,
+        election_timeout,
+        peer_down_after,
     } = plan.configuration;
     let mut configuration = NodeConfig::new(node_id(index), peers, listeners[0].advertised.clone(), 0);
     configuration.listeners = listeners.into();
@@ -318,6 +320,8 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
     configuration.checkpoint_tail_bytes = checkpoint_tail_bytes;
     configuration.segment_bytes = segment_bytes;
     configuration.preferred_leader_after = std::time::Duration::from_nanos(preferred_leader_after.0);
+    configuration.timeouts.election = std::time::Duration::from_nanos(election_timeout.0);
+    configuration.timeouts.peer_down = std::time::Duration::from_nanos(peer_down_after.0);
     configuration.scrub_interval = SCRUB_INTERVAL;
     configuration.balance = plan.elastic.map_or(BalanceMode::Off, |elastic| elastic.balance);
     if let Some(elastic) = plan.elastic {

@@ -15,7 +15,7 @@ use crate::{
     failure::Failure,
     fault::effect::FaultEffect,
     panic,
-    plan::CrashKind,
+    plan::{Checks, CrashKind},
     report::trace::{self, Kind},
     time::{Instant, Span},
     world::{
@@ -113,9 +113,22 @@ impl<C: Core> World<C> {
         let node = &mut self.nodes[index];
         let Some(process) = node.process.as_mut().filter(|_| node.starts == start) else { return Ok(()) };
         let job = process.jobs.remove(&job).expect("a job ends once");
-        let failure = |message| Failure::new("panic", format!("node {index}: {message}")).at(self.schedule.now());
-        let input = panic::catch(|| job.run()).map_err(failure)?;
-        self.input(index, input);
+        match panic::catch(|| job.run()) {
+            Ok(input) => self.input(index, input),
+            Err(message) => self.ended_wrongly(index, Failure::new("panic", format!("node {index}: {message}")))?,
+        }
+        Ok(())
+    }
+
+    /// Fails the run. If only clients judge, restarts the process instead: to them it has just crashed.
+    fn ended_wrongly(&mut self, index: usize, failure: Failure) -> Result<(), Failure> {
+        let now = self.schedule.now();
+        if self.plan.checks == Checks::All {
+            return Err(failure.at(now));
+        }
+        self.trace.event(now, Kind::Process, || trace::Event::Exited { node: index, why: failure.to_string() });
+        self.kill_exited(index, RESTART);
+        self.deliver();
         Ok(())
     }
 
@@ -163,20 +176,23 @@ impl<C: Core> World<C> {
             Ok(deadline) => process.deadline = deadline,
             Err(message) => {
                 self.effects = Effects::default();
-                return Err(Failure::new("panic", format!("node {index}: {message}")).at(now));
+                return self.ended_wrongly(index, Failure::new("panic", format!("node {index}: {message}")));
             }
         }
         let (left, deadline) = (process.inbox.len(), process.deadline);
+        let checks = self.plan.checks;
         if urgency == Urgency::Now {
             let is_idle_turn = taken == 0 && effects.is_empty();
-            self.inside.rests_when_idle.turn(index, now, is_idle_turn).map_err(|failure| failure.at(now))?;
-            self.follow_moves(index).map_err(|failure| failure.at(now))?;
+            checks
+                .inside(self.inside.rests_when_idle.turn(index, now, is_idle_turn))
+                .map_err(|failure| failure.at(now))?;
+            checks.inside(self.follow_moves(index)).map_err(|failure| failure.at(now))?;
             self.carry_out(index)?;
-            self.audit_switch(index)?;
+            checks.inside(self.audit_switch(index))?;
             self.watch_replicas(index);
         }
         if heard_fatal {
-            self.must_have_ended(index, start)?;
+            checks.inside(self.must_have_ended(index, start))?;
         }
         if left > 0 {
             self.schedule_turn(index, now + cost);
@@ -189,8 +205,8 @@ impl<C: Core> World<C> {
         if self.nodes[index].process.is_some() && since >= SHALLOW_CHECK_INTERVAL {
             self.nodes[index].viewed_at = now;
             let deep = now.0 / DEEP_CHECK_INTERVAL.0 != (now.0 - since.0) / DEEP_CHECK_INTERVAL.0;
-            self.look(index, if deep { Depth::Deep } else { Depth::Shallow })?;
-            self.look_at_rollout(index).map_err(|failure| failure.at(now))?;
+            checks.inside(self.look(index, if deep { Depth::Deep } else { Depth::Shallow }))?;
+            checks.inside(self.look_at_rollout(index)).map_err(|failure| failure.at(now))?;
         }
         Ok(())
     }
@@ -235,7 +251,7 @@ impl<C: Core> World<C> {
             let writes_wal = !effects.wal.is_empty();
             node.queue.submit(effects.wal.drain(..), effects.disk.drain(..));
             if writes_wal {
-                self.check_level_saved(index)?;
+                self.plan.checks.inside(self.check_level_saved(index))?;
                 self.watch_votes(index);
             }
             self.start_operations(index);
@@ -266,7 +282,7 @@ impl<C: Core> World<C> {
             let socket = self.network.dial(Site(index), Site(peer), Port::Peers, &mut self.schedule);
             self.nodes[index].process.as_mut().expect("runs").add_link(dial.link, socket);
         }
-        self.check_acknowledged(index, &effects.peer_sends)?;
+        self.plan.checks.inside(self.check_acknowledged(index, &effects.peer_sends))?;
         self.watch_sends(&effects.peer_sends);
         let process = self.nodes[index].process.as_mut().expect("runs");
         for send in effects.peer_sends.drain(..) {
@@ -354,7 +370,10 @@ impl<C: Core> World<C> {
             }
             // No injected fault explains any other exit.
             Exit::Stopped | Exit::DiskFailed { .. } | Exit::Damaged { .. } | Exit::Refused(_) | Exit::Restart(_) => {
-                Err(Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")).at(now))
+                self.ended_wrongly(
+                    index,
+                    Failure::new("unexpected_exit", format!("node {index} ended by itself: {exit}")),
+                )
             }
         }
     }

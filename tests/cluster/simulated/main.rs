@@ -1,6 +1,7 @@
 //! Tests that run the simulator. They are one program, so that shared code is compiled and linked once.
 
 mod every_boundary;
+mod experiments;
 mod history;
 mod own;
 mod own_workload;

@@ -396,6 +396,8 @@ fn every_fault_kind_has_an_effect_in_some_seed() {
         // The toy core sends too little to fill a buffer or a window.
         FaultEffect::BufferFull,
         FaultEffect::CreditExhausted,
+        // Only hand-written plans aim at messages.
+        FaultEffect::Message,
         // The toy core writes single sectors to a preallocated file.
         FaultEffect::Reordered,
         FaultEffect::TornWrite,

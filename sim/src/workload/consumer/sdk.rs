@@ -34,6 +34,7 @@ pub(crate) struct Reader {
     heals: bool,
     /// Whether fetching is paused. Pauses test node restarts while no request is in flight.
     rests: bool,
+    may_rest: bool,
     /// When the consumer next pauses or resumes.
     turns_at: Instant,
     rng: Rng,
@@ -79,6 +80,7 @@ impl Reader {
             again,
             heals: false,
             rests: false,
+            may_rest: plan.behaviour.consumers_pause.unwrap_or(true),
             turns_at: Instant::default() + rng.exponential(BETWEEN_RESTS),
             rng,
             number: u32::try_from(number).expect("few consumers"),
@@ -91,7 +93,7 @@ impl Reader {
     }
 
     fn toggle_pause(&mut self, at: Instant) {
-        self.rests = !self.rests && !self.heals;
+        self.rests = self.may_rest && !self.rests && !self.heals;
         self.turns_at = at + self.rng.exponential(if self.rests { REST } else { BETWEEN_RESTS });
         for partition in self.partitions.all() {
             let (topic, index) = self.partitions.name(partition);

@@ -231,7 +231,8 @@ impl PipelinedProducer {
             value_bytes: usize::try_from(value_bytes).expect("small").max(Value::BYTES),
             backoff,
             restarts: *rng.pick(&[Chance::NEVER, Chance::percent(2), Chance::percent(10)]),
-            leaders_move: plan.rare.contains(Rare::LeadershipMoves) || plan.network.may_silence_nodes(),
+            leaders_move: plan.rare.contains(Rare::LeadershipMoves)
+                || plan.network.may_silence_nodes(plan.configuration.peer_down_after),
             // Sequence numbers need Produce version 3, and topic ids need Metadata version 10.
             produce_version: version(&mut rng, ProduceRequest::API).clamp(3, PRODUCE_BY_NAME),
             metadata_version: version(&mut rng, MetadataRequest::API).max(10),

@@ -50,7 +50,7 @@ impl<T> Kafka<T> {
         Self {
             nodes: plan.nodes.len(),
             routes: Routes::new(&partitions),
-            wire: Wire::new(&name, timeout),
+            wire: Wire::new(&name, plan.behaviour.request_timeout.unwrap_or(timeout)),
             metadata_version,
             name,
             partitions,

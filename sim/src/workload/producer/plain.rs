@@ -131,7 +131,8 @@ impl Writer {
         // After a disaster or producer expiry, a partition may not know the producer, and accepts any sequence number.
         let may_be_unknown = plan.configuration.producers_expire.is_some()
             || plan.faults.iter().any(|fault| fault.fault.loses_records());
-        let overtakes = *rng.pick(&[Chance::NEVER, Chance::percent(20)]);
+        let behaviour = plan.behaviour;
+        let overtakes = behaviour.overtakes.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::percent(20)]));
         Self {
             number: u32::try_from(number).expect("few producers"),
             process: 0,
@@ -141,8 +142,8 @@ impl Writer {
             makes_up: makes_up(plan, number),
             rounds: 0,
             value_bytes: value_bytes.max(Value::BYTES),
-            crash: *rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
-            gives_up: *rng.pick(&[Chance::NEVER, Chance::percent(30)]),
+            crash: behaviour.restarts.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)])),
+            gives_up: behaviour.gives_up.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::percent(30)])),
             produce_version: version(&mut rng, ProduceRequest::API).max(oldest),
             identity_version: version(&mut rng, InitProducerIdRequest::API),
             overtakes: if may_be_unknown { Chance::NEVER } else { overtakes },

@@ -70,7 +70,7 @@ impl Writer {
             Compression::Snappy,
             Compression::Gzip,
         ];
-        let config = ProducerConfig {
+        let drawn = ProducerConfig {
             compression: *rng.pick(&compressions),
             linger: duration(*rng.pick(&[Span::ZERO, Span::milliseconds(5), Span::milliseconds(100)])),
             batch_bytes: *rng.pick(&[500, 4 << 10, 128 << 10]),
@@ -82,6 +82,13 @@ impl Writer {
             // Real brokers would create the topic with their defaults before the plan's admin client does.
             create_topics: false,
             ..ProducerConfig::default()
+        };
+        let behaviour = plan.behaviour;
+        let config = ProducerConfig {
+            linger: behaviour.linger.map_or(drawn.linger, duration),
+            in_flight_max: behaviour.in_flight.unwrap_or(drawn.in_flight_max),
+            delivery_timeout: behaviour.delivery_timeout.map_or(drawn.delivery_timeout, duration),
+            ..drawn
         };
         let name = format!("producer-{number}");
         let clusters = ClusterConfigs::of(plan);
@@ -100,7 +107,7 @@ impl Writer {
             makes_up: makes_up(plan, number),
             rounds: 0,
             value: vec![0; producer.value_bytes.max(Value::BYTES)],
-            crash: *rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)]),
+            crash: behaviour.restarts.unwrap_or(*rng.pick(&[Chance::NEVER, Chance::NEVER, Chance(2_000)])),
             sends: BTreeMap::new(),
             healing: None,
             next_record_at: Instant::default() + Span::seconds(1),

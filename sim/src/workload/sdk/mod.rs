@@ -15,7 +15,7 @@ use kauri_client::{
 
 use crate::{
     client::{ClientEffects, ClientInput, ClientSocket, host},
-    plan::Plan,
+    plan::{Behaviour, Plan},
     rng::Rng,
     time::{Instant, Span},
 };
@@ -52,14 +52,29 @@ pub fn now(at: Instant) -> Now {
 pub(super) struct ClusterConfigs {
     nodes: usize,
     default_timeouts: bool,
+    behaviour: Behaviour,
 }
 
 impl ClusterConfigs {
     pub(super) fn of(plan: &Plan) -> Self {
-        Self { nodes: plan.nodes.len(), default_timeouts: plan.configuration.default_timeouts }
+        Self {
+            nodes: plan.nodes.len(),
+            default_timeouts: plan.configuration.default_timeouts,
+            behaviour: plan.behaviour,
+        }
     }
 
     pub(super) fn draw(self, rng: &mut Rng, name: &str) -> ClusterConfig {
+        let drawn = self.draw_all(rng, name);
+        ClusterConfig {
+            request_timeout: self.behaviour.request_timeout.map_or(drawn.request_timeout, duration),
+            connect_timeout: self.behaviour.connect_timeout.map_or(drawn.connect_timeout, duration),
+            metadata_age_max: self.behaviour.metadata_age.map_or(drawn.metadata_age_max, duration),
+            ..drawn
+        }
+    }
+
+    fn draw_all(self, rng: &mut Rng, name: &str) -> ClusterConfig {
         let mut nodes: Vec<usize> = (0..self.nodes).collect();
         rng.shuffle(&mut nodes);
         let defaults = ClusterConfig::new(nodes.into_iter().map(|node| (host(node), PORT)).collect(), name);

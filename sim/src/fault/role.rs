@@ -1,0 +1,72 @@
+//! Finds the nodes that have the roles of a fault, at the moment when it begins.
+//!
+//! Invariant: if a role is vacant, nothing is injected, and the trace says so. Random choices depend only on the seed,
+//! the time and the candidates, so removing one fault does not change them for others.
+
+use kauri_core::ids::GroupId;
+
+use crate::{
+    plan::{ByRole, GroupName, Role},
+    rng::Rng,
+    world::{
+        World,
+        core::{Core, GroupView},
+    },
+};
+
+impl<C: Core> World<C> {
+    /// The Raft group with this name, if a running node knows it.
+    pub fn group(&self, name: &GroupName) -> Option<GroupId> {
+        let GroupName::Partition { topic, index } = name else { return Some(GroupId::METADATA) };
+        let mut known = self.nodes.iter().filter_map(|node| node.process.as_ref()).flat_map(|it| it.core.partitions());
+        known.find(|known| known.0 == *topic && known.1 == *index).map(|(_, _, group)| group)
+    }
+
+    /// The running replicas of a group, with their nodes.
+    fn replicas(&self, name: &GroupName) -> Vec<(usize, GroupView)> {
+        let group = self.group(name);
+        let replica = |node| self.view(node)?.groups.into_iter().find(|replica| Some(replica.group) == group);
+        (0..self.nodes.len()).filter_map(|node| Some((node, replica(node)?))).collect()
+    }
+
+    /// The running node that leads a group in the highest term.
+    pub fn leader(&self, name: &GroupName) -> Option<usize> {
+        let leaders = self.replicas(name).into_iter().filter(|(_, replica)| replica.is_leader);
+        leaders.max_by_key(|(_, replica)| replica.term).map(|(node, _)| node)
+    }
+
+    pub(crate) fn inject_by_role(&mut self, fault: &ByRole) {
+        let roles = fault.roles();
+        let mut rng = Rng::new(self.plan.seed, "roles", 0, self.now().0 as usize);
+        let (mut nodes, mut named) = (vec![0; roles.len()], fault.sites());
+        let unnamed = |named: &[usize]| (0..self.nodes.len()).filter(|node| !named.contains(node)).collect::<Vec<_>>();
+        // `other` and `others` depend on the rest, so they come last.
+        let mut order: Vec<usize> = (0..roles.len()).collect();
+        order.sort_by_key(|place| (roles[*place] == Role::Others, roles[*place] == Role::Other));
+        let mut faults = Vec::new();
+        for place in order {
+            let candidates: Vec<usize> = match &roles[place] {
+                Role::Leader(group) => self.leader(group).into_iter().collect(),
+                Role::Follower(group) => {
+                    let followers = self.replicas(group).into_iter().filter(|(_, replica)| !replica.is_leader);
+                    followers.map(|(node, _)| node).collect()
+                }
+                Role::Any => unnamed(&[]),
+                Role::Other | Role::Others => unnamed(&named),
+            };
+            if candidates.is_empty() {
+                return self.note(None, || format!("skipped: no node is {}", roles[place]));
+            }
+            let chosen = if roles[place] == Role::Others { candidates } else { vec![*rng.pick(&candidates)] };
+            faults.clear();
+            for node in chosen {
+                nodes[place] = node;
+                named.push(node);
+                faults.push(fault.with_nodes(&nodes));
+            }
+        }
+        for fault in faults {
+            self.inject(fault);
+        }
+    }
+}
