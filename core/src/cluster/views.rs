@@ -164,6 +164,13 @@ impl Cluster {
             .filter(|node| self.is_live(*node) && network.can_lead(*node))
     }
 
+    /// The node to which a call for the group's leader goes now. It may be this one.
+    pub(crate) fn callee(&self, network: &Network, replicas: &Replicas, group: GroupId) -> Option<NodeId> {
+        self.leader_of(replicas, group)
+            .map(|known| known.node)
+            .filter(|node| *node == self.node || network.is_up(*node))
+    }
+
     /// The newest known leader, from gossip or from this node's own replica.
     pub fn leader_of(&self, replicas: &Replicas, group: GroupId) -> Option<KnownLeader> {
         let gossip = self.leaders.leader(group).map(|known| KnownLeader {

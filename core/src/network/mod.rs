@@ -2,6 +2,7 @@
 //!
 //! [`Network`] owns the peers and the messages queued for a link. It decodes no message and calls no other component.
 
+mod calls;
 mod closed_links;
 mod outbox;
 mod peer_messages;
@@ -11,7 +12,10 @@ use std::{collections::BTreeMap, ops::Deref};
 use bytes::Bytes;
 use slog::{Logger, warn};
 
-pub(crate) use self::peer_messages::{Decoded, PeerMessage};
+pub(crate) use self::{
+    calls::{Calls, Message},
+    peer_messages::{Decoded, PeerMessage},
+};
 use self::{closed_links::ClosedLinks, outbox::Outbox};
 use crate::{
     config::{NodeConfig, advertised_hash},

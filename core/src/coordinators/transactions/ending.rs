@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kauri_protocol::ErrorCode;
 use slog::warn;
 
-use super::{calls::Purpose, messages::Request};
+use super::messages::{Purpose, Request};
 use crate::{
     coordinator::{
         group::{

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::ErrorCode;
 
-use super::{calls::Purpose, messages::Request};
+use super::messages::{Purpose, Request};
 use crate::{
     command::TransactionTag,
     coordinator::{

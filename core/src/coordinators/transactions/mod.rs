@@ -1,13 +1,12 @@
 //! Connects transaction coordinators with the partitions and group coordinators that transactions write to.
 //!
 //! A participant's leader asks the coordinator for the transaction's number before its first write ([`joining`]). The
-//! coordinator's leader sends markers until every participant has applied one ([`ending`]). Both use [`calls`], also
+//! coordinator's leader sends markers until every participant has applied one ([`ending`]). Both use [`Calls`], also
 //! within one node. [`late_requests`] keeps out requests from connections that a producer has left.
 //!
 //! Invariant: nothing here is durable or decides anything. A call may be lost, repeated or late, and a new leader
 //! starts again from the replicated state.
 
-mod calls;
 mod ending;
 pub(super) mod joining;
 mod late_requests;
@@ -19,11 +18,10 @@ use bytes::Bytes;
 use kauri_protocol::ErrorCode;
 
 use self::{
-    calls::{Calls, Purpose},
     ending::Endings,
     joining::Joins,
     late_requests::ProducerConnections,
-    messages::{Message, Request},
+    messages::{Purpose, Request},
 };
 use super::{Coordinators, Host};
 use crate::{
@@ -33,14 +31,14 @@ use crate::{
         transaction::{Action, Reply, TRANSACTIONS_TOPIC, TransactionsState},
     },
     ids::{GroupId, LeaderEpoch, NodeId},
-    network::{Decoded, Network, PeerMessage},
+    network::{Calls, Decoded, Message, Network, PeerMessage},
     time::{Monotonic, Now, earliest},
 };
 
 /// This node's in-memory state for calls between transaction coordinators and participants.
 #[derive(Debug)]
 pub(crate) struct Transactions {
-    calls: Calls,
+    calls: Calls<Request, Reply, Purpose>,
     joins: Joins,
     endings: Endings,
     connections: ProducerConnections,
@@ -93,8 +91,7 @@ impl Transactions {
 
 impl Coordinators {
     pub(crate) fn on_messages(&mut self, from: NodeId, bytes: &Bytes) -> Decoded {
-        messages::decode(bytes)?.into_iter().for_each(|message| self.transactions.calls.receive(from, message));
-        Ok(())
+        self.transactions.calls.receive_frame(from, bytes)
     }
 
     pub(crate) fn advance_transactions(&mut self, host: &mut Host<'_>, now: Now) {
@@ -115,7 +112,10 @@ impl Coordinators {
                     }
                 }
                 Message::Response { call, result } => {
-                    if let Some(purpose) = self.transactions.calls.finish(now.monotonic, call, result) {
+                    let retries = |request: &Request| {
+                        result.is_err_and(|error| matches!(request, Request::Marker(_)) || error.is_retriable())
+                    };
+                    if let Some(purpose) = self.transactions.calls.finish(now.monotonic, call, retries) {
                         self.call_ended(host, now, purpose, result);
                     }
                 }
@@ -159,8 +159,7 @@ impl Coordinators {
                     self.call_ended(host, now, purpose, result);
                 }
                 None => {
-                    let leader = host.cluster.leader_of(host.replicas, group).map(|leader| leader.node);
-                    let leader = leader.filter(|node| *node == host.config.node || host.network.is_up(*node));
+                    let leader = host.cluster.callee(host.network, host.replicas, group);
                     self.transactions.calls.attempt(now.monotonic, call, leader);
                 }
             }
