@@ -33,7 +33,8 @@ use crate::{
     },
     requests::{Clients, Decompression, FetchSessions, FollowerFetch, ResponseBudget, Security},
     rng::Stream,
-    storage::{self, CheckpointStart, LogWriter, Storage, StorageEvent},
+    share_groups::{Lookup, ShareGroups},
+    storage::{self, CheckpointStart, LogWriter, Storage, StorageEvent, TimeQuery},
     time::{Monotonic, Now, earliest},
     waits::{Event, Waits},
 };
@@ -69,6 +70,7 @@ pub struct Broker {
     pub(crate) leadership: Leadership,
     pub(crate) controller: Controller,
     pub(crate) coordinators: Coordinators,
+    pub(crate) share_groups: ShareGroups,
     pub repair: Repair,
     pub(crate) clients: Clients,
     pub(crate) security: Security,
@@ -103,6 +105,9 @@ macro_rules! host {
     ($broker:ident, coordinators) => {
         host!($broker, coordinators reads [config, logger, network] calls [waits, replicas, cluster])
     };
+    ($broker:ident, share_groups) => {
+        host!($broker, share_groups reads [logger, network, cluster] calls [waits, replicas])
+    };
     ($broker:ident, repair) => {
         host!($broker, repair reads [config, logger] calls [ids, waits, network, process, replicas, storage, cluster])
     };
@@ -133,6 +138,7 @@ impl Broker {
             traffic: Traffic::default(),
             controller: Controller::default(),
             coordinators: Coordinators::new(now, &config, incarnation),
+            share_groups: ShareGroups::new(config.node, incarnation),
             repair: Repair::default(),
             clients: Clients::default(),
             security: Security::new(&config, boot, logger.clone()),
@@ -239,7 +245,11 @@ impl Broker {
             self.cluster.step_down_without_majority(&mut self.replicas, now);
             self.replicas.campaign_where_due(&self.network, &self.process, now);
             self.coordinators.advance_transactions(host!(self, coordinators), now);
+            for (group, confirmations) in self.share_groups.take_confirmations() {
+                self.coordinators.confirm_share_orders(host!(self, coordinators), group, confirmations);
+            }
             self.coordinators.poll(host!(self, coordinators), now);
+            self.advance_share_groups(now);
             self.advance_groups(now);
             self.repair.advance_quarantines(host!(self, repair), effects);
             if let Some(id) = self.repair.take_diverged(&mut self.process) {
@@ -255,7 +265,8 @@ impl Broker {
             if self.process.is_distrusted() {
                 return;
             }
-            if !self.replicas.has_work() && !self.network.has_events() && !self.coordinators.transactions().has_work() {
+            let has_calls = self.coordinators.transactions().has_work() || self.share_groups.has_work(now.monotonic);
+            if !self.replicas.has_work() && !self.network.has_events() && !has_calls {
                 break;
             }
         }
@@ -292,6 +303,7 @@ impl Broker {
         self.leadership.advance_shutdown(host!(self, leadership), now);
         self.replicas.broadcast_disk_status(&mut self.network, now);
         self.coordinators.flush_messages(&mut self.network, now);
+        self.share_groups.flush_messages(&mut self.network, now);
         self.follower_fetch.flush_reports(&mut self.network, &mut self.replicas, now);
         self.network.peers_mut().set_durable(self.replicas.wal().durable());
         self.network.poll(now, self.replicas.wal().queued_bytes(), effects);
@@ -312,6 +324,7 @@ impl Broker {
             self.storage.next_deadline(),
             self.cluster.next_deadline(),
             self.coordinators.next_deadline(),
+            self.share_groups.next_deadline(),
             self.repair.next_deadline(&self.replicas, &self.storage),
         ];
         // Leftover work needs another turn at once.
@@ -428,6 +441,7 @@ impl Broker {
             EntryRequest => self.repair.on_entry_request(host!(self, repair), from, bytes)?,
             EntryResponse => self.repair.on_entry_response(host!(self, repair), from, bytes)?,
             Transactions => self.coordinators.on_messages(from, bytes)?,
+            ShareGroups => self.share_groups.on_messages(from, bytes)?,
             FollowerReports => self.follower_fetch.on_reports(&mut self.replicas, now, from, bytes)?,
             CompactedRequest => self.with_storage(|storage, host| storage.on_copy_request(host, now, from, bytes))?,
             CompactedResponse => self.with_storage(|storage, host| storage.on_copy_response(host, now, from, bytes))?,
@@ -466,6 +480,9 @@ impl Broker {
     fn route_storage_events(&mut self) {
         for event in self.storage.take_events() {
             match event {
+                StorageEvent::Read(waiter, outcome) if ShareGroups::awaits_read(waiter) => {
+                    self.share_groups.on_read(waiter, outcome);
+                }
                 StorageEvent::Read(Waiter { request, part }, outcome) => {
                     self.waits.notify(request, Event::Read { part, outcome });
                 }
@@ -487,6 +504,20 @@ impl Broker {
                 // Run another turn, so that snapshot transfers that waited for memory resume.
                 StorageEvent::MemoryFreed => self.needs_another_turn = true,
             }
+        }
+    }
+
+    fn advance_share_groups(&mut self, now: Now) {
+        for (coordinator, order) in self.coordinators.take_share_orders() {
+            self.share_groups.order(&self.replicas, now, coordinator, order);
+        }
+        self.share_groups.poll(host!(self, share_groups), now);
+        for (waiter, partition, lookup) in self.share_groups.take_reads() {
+            let outcome = self.with_storage(|storage, host| match lookup {
+                Lookup::Records(read) => storage.read(host, partition, read, waiter).outcome(),
+                Lookup::Since(time) => storage.search(host, partition, TimeQuery::AtLeast(time), waiter).outcome(),
+            });
+            outcome.into_iter().for_each(|outcome| self.share_groups.on_read(waiter, outcome));
         }
     }
 
@@ -534,6 +565,7 @@ impl Broker {
                 self.cluster.announce_leader(host!(self, cluster), now, id);
                 self.waits.wake(id);
                 self.coordinators.begin_coordinating(host!(self, coordinators), now, id);
+                self.share_groups.begin_leading(&self.replicas, now, id);
             }
             for (token, _) in out.reads_ready.drain(..) {
                 self.finish_read(id, token, true);
@@ -620,6 +652,14 @@ impl Broker {
                             let event = Event::Appended { part: waiter.part, outcome: response.response };
                             self.waits.notify(waiter.request, event);
                         }
+                        Some(ProposalOrigin::ShareGroups(number)) => {
+                            self.share_groups.on_applied(
+                                host!(self, share_groups),
+                                now,
+                                number,
+                                response.response.map(drop),
+                            );
+                        }
                         Some(ProposalOrigin::Marker { node, call }) => {
                             self.coordinators.on_marker_result(node, call, Ok(()));
                         }
@@ -636,6 +676,7 @@ impl Broker {
         self.leadership.forget_offers(id);
         self.waits.wake(id);
         self.coordinators.resign(&mut self.waits, id);
+        self.share_groups.resign(&mut self.waits, id);
         // A new leader is announced when it serves.
         if change.role != Role::Leader {
             self.repair.stop_sending(id);
@@ -664,6 +705,7 @@ impl Broker {
             ProposalOrigin::Call(call) => self.cluster.on_call_result(call, result),
             ProposalOrigin::Liveness(node) => self.cluster.liveness_settled(node),
             ProposalOrigin::Coordinator(ticket) => self.coordinators.on_proposal_failed(&mut self.waits, ticket),
+            ProposalOrigin::ShareGroups(number) => self.share_groups.on_proposal_failed(&mut self.waits, number),
             ProposalOrigin::Marker { node, call } => {
                 self.coordinators.on_marker_result(node, call, Err(ErrorCode::NotLeaderOrFollower));
             }
@@ -718,6 +760,7 @@ impl Broker {
             self.cluster.withdraw_leader(id, replica.group.term());
         }
         self.coordinators.resign(&mut self.waits, id);
+        self.share_groups.resign(&mut self.waits, id);
         self.leadership.forget_offers(id);
         self.repair.forget(id);
         self.storage.remove(id, replica, write);
@@ -814,6 +857,7 @@ impl Broker {
         self.response_budget.remove(request);
         self.cluster.controller_client_mut().forget(request);
         self.coordinators.forget(request);
+        self.share_groups.end_read(&mut self.waits, request);
         self.security.forget(request);
     }
 
@@ -861,6 +905,7 @@ impl Broker {
         self.leadership.assert_invariants(&self.replicas);
         self.controller.assert_invariants(&self.replicas);
         self.coordinators.assert_invariants(&self.replicas);
+        self.share_groups.assert_invariants(&self.replicas);
         self.repair.assert_invariants(&self.replicas);
     }
 

@@ -22,6 +22,7 @@ mod replicas;
 mod requests;
 pub mod session;
 pub mod shard;
+mod share_groups;
 mod startup;
 pub mod status;
 mod storage;

@@ -482,6 +482,7 @@ fn settle(
 fn forget(requests: &mut BTreeMap<RequestId, Started>, broker: &mut Broker, connection: ConnectionId) {
     broker.coordinators.producer_connection_closed(connection);
     broker.decompression.connection_closed(connection);
+    broker.share_groups.sessions_mut().connection_closed(connection);
     let first = RequestId { connection, sequence: 0 };
     let last = RequestId { connection, sequence: u64::MAX };
     let gone: Vec<RequestId> = requests.range(first..=last).map(|(id, _)| *id).collect();

@@ -107,6 +107,8 @@ pub const GROUPS_BYTES_HARD_MAX: usize = 2 * GROUPS_BYTES_MAX;
 pub const GROUP_MEMBERS_BYTES_MAX: usize = GROUPS_BYTES_MAX / 2;
 /// A consumer group with a longer name gets no metrics, because every sample would repeat the name.
 pub const GROUP_LABEL_BYTES_MAX: usize = 512;
+/// The longest name of a share group or of its member. Every partition of the group repeats the group's name.
+pub const SHARE_NAME_BYTES_MAX: usize = 1024;
 /// Kafka's offset.metadata.max.bytes: the largest metadata string of a committed offset.
 pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
 /// Largest segment: offsets and positions within one are kept in 32 bits.

@@ -8,7 +8,7 @@ use kauri_protocol::{
     messages::{
         ApiVersionsRequest, ApiVersionsResponse,
         api_versions::{ApiVersion, FinalizedFeatureKey, SupportedFeatureKey},
-        update_features::{GROUP_VERSION, KAURI_VERSION, TRANSACTION_VERSION},
+        update_features::{GROUP_VERSION, KAURI_VERSION, SHARE_VERSION, TRANSACTION_VERSION},
     },
     wire::Str,
 };
@@ -17,7 +17,7 @@ use super::{Progress, RequestContext, respond, respond_in_version};
 use crate::{broker::Broker, ids::FeatureLevel, metadata::node, session::Reply, time::Now};
 
 /// Kafka's features that are always on, with their levels.
-pub(super) const FIXED_FEATURES: &[(&str, u8)] = &[(GROUP_VERSION, 1)];
+pub(super) const FIXED_FEATURES: &[(&str, u8)] = &[(GROUP_VERSION, 1), (SHARE_VERSION, 2)];
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ApiVersionsRequest) -> Progress {
     Progress::Done(answer(context, request, Some(broker)))

@@ -17,7 +17,7 @@ use super::{Operation, Progress, RequestContext, Resource, access, done, groups,
 use crate::{
     broker::Broker,
     coordinator::group::{
-        any_group::{Group, Kind},
+        any_group::{Group, GroupType},
         managed::{
             ManagedGroup,
             member::{Member, Partitions},
@@ -48,15 +48,10 @@ impl Described for DescribedConsumerGroup {
     }
 
     fn new(broker: &Broker, context: &RequestContext, group_id: Str, known: Option<&Group>, operations: i32) -> Self {
-        let Some(Kind::Consumer(group)) = known.map(Group::kind) else {
-            let error = if group_id.is_empty() { ErrorCode::InvalidGroupId } else { ErrorCode::GroupIdNotFound };
-            return Self { error_message: Some(groups::why_not_found(known)), ..Self::refused(group_id, error) };
+        let group = match visible(broker, context, (&group_id, GroupType::Consumer), known) {
+            Ok(group) => group,
+            Err((error, why)) => return Self { error_message: Some(why), ..Self::refused(group_id, error) },
         };
-        let access = access(broker, context);
-        if !group.topics().values().all(|topic| access.may(Operation::Describe, Resource::Topic, &topic.name)) {
-            let error_message = Some(Str::from_static("the group reads topics that this user may not describe"));
-            return Self { error_message, ..Self::refused(group_id, ErrorCode::TopicAuthorizationFailed) };
-        }
         Self {
             group_id,
             group_state: Str::from_static(group.state_name()),
@@ -72,6 +67,25 @@ impl Described for DescribedConsumerGroup {
     fn respond(context: &RequestContext, groups: Vec<Self>) -> Progress {
         done(context, &ConsumerGroupDescribeResponse { groups, ..Default::default() })
     }
+}
+
+/// The members of a group of this type, if the client may describe all of their topics.
+pub(super) fn visible<'a>(
+    broker: &Broker,
+    context: &RequestContext,
+    (name, group_type): (&str, GroupType),
+    known: Option<&'a Group>,
+) -> Result<&'a ManagedGroup, (ErrorCode, Str)> {
+    let Some(group) = known.filter(|known| known.group_type() == group_type).and_then(Group::managed) else {
+        let error = if name.is_empty() { ErrorCode::InvalidGroupId } else { ErrorCode::GroupIdNotFound };
+        return Err((error, groups::why_not_found(known)));
+    };
+    let access = access(broker, context);
+    if !group.topics().values().all(|topic| access.may(Operation::Describe, Resource::Topic, &topic.name)) {
+        let why = Str::from_static("the group reads topics that this user may not describe");
+        return Err((ErrorCode::TopicAuthorizationFailed, why));
+    }
+    Ok(group)
 }
 
 fn describe(group: &ManagedGroup, id: &MemberId, member: &Member) -> ConsumerGroupMember {

@@ -1,4 +1,4 @@
-//! DeleteGroups: deletes empty consumer groups and their committed offsets.
+//! DeleteGroups: deletes empty groups, with their committed offsets or delivery states.
 
 use kauri_protocol::{
     error::ErrorCode,
@@ -6,13 +6,18 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
+use super::{
+    Operation, Progress, RequestContext, access, done, groups, share_group_offsets::CHANGE_WAIT, views, wait, waits_for,
+};
 use crate::{
     broker::Broker,
-    coordinator::group::{
-        commands::{Action, DeleteGroup},
-        names::GroupName,
-        state::GroupsState,
+    coordinator::{
+        AnyReply,
+        group::{
+            commands::{Action, DeleteGroup},
+            names::GroupName,
+            state::GroupsState,
+        },
     },
     time::Now,
 };
@@ -23,7 +28,14 @@ struct Pending {
     open: usize,
 }
 
-pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: DeleteGroupsRequest) -> Progress {
+waits_for! {
+    enum Event {
+        Coordinator { part: u32, outcome: Result<AnyReply, ErrorCode> },
+        Deadline,
+    }
+}
+
+pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: DeleteGroupsRequest) -> Progress {
     let mut open = 0;
     let results = request.groups_names.into_iter().zip(0..).map(|(group_id, part)| {
         let error_code = match access(broker, context)
@@ -32,13 +44,15 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         {
             Ok(()) => {
                 open += 1;
-                ErrorCode::None
+                ErrorCode::RequestTimedOut
             }
             Err(error) => error,
         };
         DeletableGroupResult { group_id, error_code, error_message: None }
     });
     let response = DeleteGroupsResponse { results: results.collect(), ..Default::default() };
+    // A share group is deleted only when the leaders of its partitions have responded.
+    broker.waits.set_deadline(context.id, now.monotonic + CHANGE_WAIT);
     respond_if_complete(context, Pending { response, open })
 }
 
@@ -49,8 +63,8 @@ fn delete(broker: &mut Broker, context: &RequestContext, group: &Str, part: u32)
     Ok(())
 }
 
-fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: GroupEvent) -> Progress {
-    let GroupEvent { part, outcome } = event;
+fn resume(_: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
+    let Event::Coordinator { part, outcome } = event else { return done(context, &pending.response) };
     pending.open -= 1;
     pending.response.results[part as usize].error_code = outcome.err().unwrap_or(ErrorCode::None);
     respond_if_complete(context, pending)

@@ -105,15 +105,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
             target.last_sent = error.map(|error| Failure { error, leader: LeaderIdAndEpoch::default() });
         }
     }
-    // The wait must not outlast the login, or it would return records that were written after a token has expired.
-    let login_ends = context.client.login.session.as_ref().and_then(|session| session.until);
-    let max_wait = Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or(0))
-        .min(login_ends.map_or(Duration::MAX, |until| until.since(now.monotonic)));
-    // Limit the response to one second of quota, or the next fetch could be throttled beyond the client's timeout.
-    let quota = broker
-        .security
-        .quota(&broker.cluster, &context.client, QuotaKey::ConsumerBytes)
-        .map_or(usize::MAX, |rate| rate as usize);
+    let (max_wait, bytes_max) = views::fetch_limits(broker, now, context, request.max_wait_ms, request.max_bytes);
     let mut pending = Pending {
         session,
         targets,
@@ -122,7 +114,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, mut
         rack: (1..=NODE_TEXT_BYTES_MAX).contains(&request.rack_id.len()).then(|| request.rack_id.detached()),
         held_bytes: 0,
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
-        bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX).min(quota),
+        bytes_max,
         read_committed: request.isolation_level == 1,
         aborted: AbortedTransactions::default(),
         deadline: now.monotonic + max_wait,

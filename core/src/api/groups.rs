@@ -133,7 +133,6 @@ pub(super) fn instance(id: Option<&Str>) -> Option<InstanceId> {
 /// The group coordinator's reply to a command.
 #[derive(Debug)]
 pub(super) struct GroupEvent {
-    pub(super) part: u32,
     pub(super) outcome: Result<GroupReply, ErrorCode>,
 }
 
@@ -141,8 +140,8 @@ impl TryFrom<Event> for GroupEvent {
     type Error = Event;
 
     fn try_from(event: Event) -> Result<Self, Event> {
-        let Event::Coordinator { part, outcome } = event else { return Err(event) };
-        Ok(Self { part, outcome: outcome.map(AnyReply::of::<GroupsState>) })
+        let Event::Coordinator { outcome, .. } = event else { return Err(event) };
+        Ok(Self { outcome: outcome.map(AnyReply::of::<GroupsState>) })
     }
 }
 

@@ -108,6 +108,11 @@ struct Settings {
 fn settings(broker: &Broker, group: &str, group_type: GroupType) -> Settings {
     let config = broker.image().group_config(group);
     match group_type {
+        GroupType::Share => Settings {
+            session_timeout: config.share_session_timeout(),
+            interval: config.share_heartbeat_interval(),
+            members_max: broker.config.share_group_members_max,
+        },
         GroupType::Classic | GroupType::Consumer => Settings {
             session_timeout: config.consumer_session_timeout(),
             interval: config.consumer_heartbeat_interval(),
@@ -176,7 +181,7 @@ fn submit(
     }
     heartbeat.topic_ids = topic_ids(broker, &pending);
     groups::submit(broker, context, pending.partition, &pending.group, Action::Heartbeat(heartbeat), 0);
-    wait(pending, |broker, now, context, pending, GroupEvent { outcome, .. }| match outcome {
+    wait(pending, |broker, now, context, pending, GroupEvent { outcome }| match outcome {
         Ok(GroupReply::Member(reply)) => answer(broker, now, context, &pending, reply),
         Err(ErrorCode::GroupIdNotFound) => {
             let why = "the group has another type, and cannot be converted: use another group id";

@@ -36,7 +36,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
         return finish(context, results, ErrorCode::None);
     }
     match commit(broker, now, context, &request, topics) {
-        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome, .. }| {
+        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome }| {
             finish(context, results, outcome.err().unwrap_or(ErrorCode::None))
         }),
         Err(error) => finish(context, results, error),

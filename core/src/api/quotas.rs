@@ -67,7 +67,7 @@ pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestCon
 pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, api: ApiKey) -> Option<Monotonic> {
     let key = match api {
         ApiKey::Produce => QuotaKey::ProducerBytes,
-        ApiKey::Fetch => QuotaKey::ConsumerBytes,
+        ApiKey::Fetch | ApiKey::ShareFetch => QuotaKey::ConsumerBytes,
         _ => return None,
     };
     broker.security.in_debt_until(&broker.cluster, now.monotonic, client, key)

@@ -57,7 +57,7 @@ pub(super) fn start(
         return finish(context, results, ErrorCode::None);
     }
     match commit(broker, now, context, &request, positions) {
-        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome, .. }| {
+        Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome }| {
             finish(context, results, outcome.err().unwrap_or(ErrorCode::None))
         }),
         Err(error) => finish(context, results, error),

@@ -1,6 +1,6 @@
 //! Views of partitions and nodes for handlers, combined from several components.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use kauri_protocol::error::ErrorCode;
 
@@ -9,12 +9,15 @@ use crate::{
     cluster::{Refusal, View},
     coordinator::{self, Coordinator},
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex, RequestId, TopicId},
+    limits::FETCH_BYTES_MAX,
     metadata::{
         NodeIntent,
         outage::{Facts, Outage},
+        security::QuotaKey,
     },
     partition::PartitionState,
     requests::{Position, Room, Route},
+    session::RequestContext,
     time::Now,
 };
 
@@ -116,6 +119,26 @@ pub(super) fn stored_partitions(broker: &Broker) -> impl Iterator<Item = (&str, 
         let (topic, index) = broker.cluster.image().topic_of_group(*id)?;
         Some((topic.name.as_str(), index, replica.partition().map_or(0, |partition| partition.log.kept_bytes())))
     })
+}
+
+/// How long a fetch may wait, and how many bytes of records it may return.
+pub(super) fn fetch_limits(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    max_wait_ms: i32,
+    max_bytes: i32,
+) -> (Duration, usize) {
+    // The wait must not outlast the login, or it would return records that were written after a token has expired.
+    let login_ends = context.client.login.session.as_ref().and_then(|session| session.until);
+    let max_wait = Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0))
+        .min(login_ends.map_or(Duration::MAX, |until| until.since(now.monotonic)));
+    // Limit the response to one second of quota, or the next fetch could be throttled beyond the client's timeout.
+    let quota = broker
+        .security
+        .quota(&broker.cluster, &context.client, QuotaKey::ConsumerBytes)
+        .map_or(usize::MAX, |rate| rate as usize);
+    (max_wait, usize::try_from(max_bytes).unwrap_or(0).min(FETCH_BYTES_MAX).min(quota))
 }
 
 /// The memory available for a response now.

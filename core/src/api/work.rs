@@ -28,8 +28,9 @@ pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration 
     let base = match context.api {
         Produce | Fetch | ListOffsets | Heartbeat | OffsetCommit | FindCoordinator | ApiVersions
         | AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn => REQUEST,
+        ApiKey::ShareFetch | ApiKey::ShareAcknowledge => REQUEST,
         // Only a heartbeat that lists topics or partitions may take long.
-        ConsumerGroupHeartbeat if elements == 0 => REQUEST,
+        ConsumerGroupHeartbeat | ApiKey::ShareGroupHeartbeat if elements == 0 => REQUEST,
         _ => SEARCH,
     };
     base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
@@ -42,5 +43,9 @@ pub(super) fn of_partitions(count: usize) -> Duration {
 
 /// The cost of encoding a response. Zero for a fetch, which does not copy its records.
 pub(crate) fn of_response(api: ApiKey, bytes: usize) -> Duration {
-    if api == ApiKey::Fetch { Duration::ZERO } else { Duration::from_nanos(bytes as u64 * RESPONSE_BYTE_NANOS) }
+    if matches!(api, ApiKey::Fetch | ApiKey::ShareFetch) {
+        Duration::ZERO
+    } else {
+        Duration::from_nanos(bytes as u64 * RESPONSE_BYTE_NANOS)
+    }
 }

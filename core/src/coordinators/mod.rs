@@ -3,6 +3,7 @@
 //! Invariant: [`Coordinators`] owns nothing durable, and leads only groups whose replica on this node serves.
 
 mod producer_expiry;
+mod share_orders;
 mod transactions;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::{
     coordinator::{
         AnyOutput, AnyReply, Coordinator, LeaderContext,
         batch::ENTRY_KIND,
+        group::share::Order,
         runtime::{Caller, Runtime, Ticket},
         transaction::Reply,
     },
@@ -32,6 +34,7 @@ pub(crate) struct Coordinators {
     runtime: Runtime,
     transactions: Transactions,
     producer_expiry: ProducerExpiry,
+    share_orders: Vec<(GroupId, Order)>,
 }
 
 /// The parts of the node that [`Coordinators`] may read and call.
@@ -56,6 +59,7 @@ impl Coordinators {
     pub(crate) fn new(now: Now, config: &NodeConfig, incarnation: u64) -> Self {
         Self {
             runtime: Runtime::default(),
+            share_orders: Vec::new(),
             transactions: Transactions::new(config.node, incarnation),
             producer_expiry: ProducerExpiry::new(now.monotonic, config.producer_id_expiration_check),
         }
@@ -119,6 +123,7 @@ impl Coordinators {
         let state_of = |id| host.replicas[&id].machine.coordinator().expect("the runtime leads coordinators only");
         let entries = self.runtime.poll(&context, state_of);
         self.queue_entries(host, entries);
+        self.collect_share_orders();
     }
 
     fn wake_coordinator_requests(&mut self, waits: &mut Waits) {

@@ -44,6 +44,7 @@ peer_messages! {
     SegmentResponse = 41,
     Verification = 44,
     Transactions = 48,
+    ShareGroups = 52,
     FollowerReports = 56,
     Verdict = 60,
 }

@@ -67,6 +67,8 @@ pub struct Replicas {
     early_votes: EarlyVotes,
     proposed_bytes: ProposedBytes,
     last_read_token: u64,
+    /// Leader transfers that wait for share groups to drain, with their targets.
+    wanted_transfers: BTreeMap<GroupId, ReplicaId>,
     wal: Wal,
     wal_events: Vec<WalEvent>,
     backpressure: Backpressure,
@@ -106,6 +108,7 @@ impl Replicas {
             early_votes: EarlyVotes::default(),
             proposed_bytes: ProposedBytes::default(),
             last_read_token: 0,
+            wanted_transfers: BTreeMap::new(),
             backpressure: Backpressure::new(now.monotonic, wal.is_full()),
             wal,
             wal_events: Vec::new(),

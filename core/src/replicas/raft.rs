@@ -1,6 +1,10 @@
 //! Drives the Raft groups: ticks, messages, writes, commits.
 
-use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use slog::{debug, info};
 
@@ -248,8 +252,29 @@ impl Replicas {
         self.change(id, |group| group.fetched_partly(first, payloads));
     }
 
+    /// Starts a planned transfer. A partition with share groups is drained first: see [`Self::take_wanted_transfers`].
     /// Returns false if this replica does not lead, or `to` is not another voter.
     pub(crate) fn transfer_leader(&mut self, id: GroupId, to: ReplicaId) -> bool {
+        let Some(replica) = self.replicas.get(&id) else { return false };
+        let has_shares = replica.partition().is_some_and(|partition| !partition.state.shares().is_empty());
+        if has_shares
+            && replica.is_serving()
+            && to != replica.group.replica()
+            && replica.group.membership().is_voter(to)
+        {
+            self.wanted_transfers.insert(id, to);
+            self.schedule.mark(id);
+            return true;
+        }
+        self.transfer_drained(id, to)
+    }
+
+    /// The transfers that were asked for since the last call. The caller ends each with [`Self::transfer_drained`].
+    pub(crate) fn take_wanted_transfers(&mut self) -> BTreeMap<GroupId, ReplicaId> {
+        std::mem::take(&mut self.wanted_transfers)
+    }
+
+    pub(crate) fn transfer_drained(&mut self, id: GroupId, to: ReplicaId) -> bool {
         self.change(id, |group| group.transfer_leader(to).is_ok()) == Some(true)
     }
 

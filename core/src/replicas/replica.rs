@@ -90,6 +90,8 @@ pub(crate) enum ProposalOrigin {
         node: NodeId,
         call: u64,
     },
+    /// Commands or dead letters of share groups, by the number that their owner gave them.
+    ShareGroups(u64),
     /// A call that another node forwarded to us.
     Forwarded {
         node: NodeId,
@@ -97,9 +99,10 @@ pub(crate) enum ProposalOrigin {
     },
 }
 
-/// Whether the proposal is a producer's record batch.
+/// Whether the proposal is a record batch.
 fn is_batch(proposal: &Proposal) -> bool {
-    matches!(proposal.owner, ProposalOrigin::Produce(_)) && PartitionCommand::is_batch(proposal.kind)
+    matches!(proposal.owner, ProposalOrigin::Produce(_) | ProposalOrigin::ShareGroups(_))
+        && PartitionCommand::is_batch(proposal.kind)
 }
 
 impl Replica {

@@ -171,6 +171,7 @@ impl Replicas {
                 | ProposalOrigin::Liveness(_)
                 | ProposalOrigin::Forwarded { .. }
                 | ProposalOrigin::Marker { .. }
+                | ProposalOrigin::ShareGroups(_)
                 | ProposalOrigin::Coordinator(_) => true,
             });
             self.proposed_bytes.report(*group, replica.proposed_bytes());

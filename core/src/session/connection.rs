@@ -300,7 +300,10 @@ impl Connection {
         let frame_bytes = frame.len();
         match parse(now, id, &mut self.client, frame) {
             Ok(request) => {
-                let is_long_poll = matches!(request.context.api, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup);
+                let is_long_poll = matches!(
+                    request.context.api,
+                    ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup
+                );
                 self.started.push_back(Slot { frame_bytes, is_long_poll, reply: None });
                 if matches!((self.budget_of)(request.context.api), Budget::Records | Budget::Login) {
                     self.alone = Some(id.sequence);

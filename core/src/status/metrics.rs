@@ -27,6 +27,7 @@ pub(crate) fn measure(broker: &Broker, now: Now, families: &mut Vec<Family>) {
     measure_partitions(broker, now, families);
     measure_replicas(broker, families);
     measure_groups(broker, families);
+    measure_share_groups(broker, families);
     measure_transactions(broker, now, families);
     measure_storage(broker, now, families);
     broker.controller.measure_moves(&broker.config, &broker.network, &broker.replicas, &broker.cluster, now, families);
@@ -182,6 +183,51 @@ fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
                 f64::from(untold),
             ),
         ]);
+}
+
+fn measure_share_groups(broker: &Broker, families: &mut Vec<Family>) {
+    let mut by_partition = [
+        ("kauri_share_group_start_offset", "Offset before which a share group has finished all records."),
+        ("kauri_share_group_lag", "Records of a partition that a share group has not finished."),
+        ("kauri_share_group_locked_records", "Records of a partition that members of a share group are working on."),
+        ("kauri_share_group_pending_dead_letters", "Dead letters of a share group that are not in their topic yet."),
+    ]
+    .map(|(name, help)| Family::new(Gauge, name, help));
+    let (mut told, mut pending) = (0, 0);
+    for (id, replica) in broker.replicas.iter().filter(|(_, replica)| replica.is_serving()) {
+        let (Some(partition), Some((topic, index))) = (replica.partition(), broker.image().topic_of_group(*id)) else {
+            continue;
+        };
+        for (group, state) in partition.state.shares().iter() {
+            pending += state.letters().offsets();
+            if told >= GROUP_SAMPLES_MAX || group.as_str().len() > GROUP_LABEL_BYTES_MAX {
+                continue;
+            }
+            told += by_partition.len();
+            let (lag, locked) =
+                (state.lag(partition.state.next_offset()), broker.share_groups.locked(&(*id, group.clone())));
+            let values = [state.start().0.unsigned_abs(), lag, locked, state.letters().offsets()];
+            for (family, value) in by_partition.iter_mut().zip(values) {
+                let labels =
+                    [("group", group.to_string()), ("topic", topic.name.to_string()), ("partition", index.to_string())];
+                family.add(labels.map(|(name, value)| (name, Cow::Owned(value))), value as f64);
+            }
+        }
+    }
+    families.extend(by_partition);
+    families.extend([
+        gauge(
+            "kauri_pending_dead_letters",
+            "Dead letters of all partitions led here that are not in their topics yet.",
+            pending,
+        ),
+        counter(
+            "kauri_dead_letters_total",
+            "Dead letters of partitions led here that were stored.",
+            broker.share_groups.stored_letters(),
+        ),
+        gauge("kauri_share_sessions", "Share sessions on this node.", broker.share_groups.sessions().len()),
+    ]);
 }
 
 fn measure_transactions(broker: &Broker, now: Now, families: &mut Vec<Family>) {

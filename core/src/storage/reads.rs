@@ -62,6 +62,29 @@ pub(crate) enum SearchStart {
     Failed(ErrorCode),
 }
 
+impl ReadStart {
+    /// The outcome that a disk read would have had; `None` if one has started.
+    pub(crate) fn outcome(self) -> Option<ReadOutcome> {
+        match self {
+            Self::Ready(batches) => Some(ReadOutcome::Records(batches)),
+            Self::Waiting { .. } => None,
+            Self::Empty | Self::OutOfRange => Some(ReadOutcome::Records(Batches::default())),
+            Self::Failed(error) => Some(ReadOutcome::Failed(error)),
+        }
+    }
+}
+
+impl SearchStart {
+    /// As [`ReadStart::outcome`].
+    pub(crate) fn outcome(self) -> Option<ReadOutcome> {
+        match self {
+            Self::Found(found) => Some(ReadOutcome::Found(found)),
+            Self::Waiting => None,
+            Self::Failed(error) => Some(ReadOutcome::Failed(error)),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     open: BTreeMap<OperationId, Purpose>,

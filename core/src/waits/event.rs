@@ -56,6 +56,16 @@ pub(crate) enum Event {
         part: u32,
         result: Result<(), ErrorCode>,
     },
+    /// A partition has applied the acknowledgements of a share consumer, or will not as far as this node knows.
+    Settled {
+        part: u32,
+        result: Result<(), ErrorCode>,
+    },
+    /// The offsets of a share group in a partition; `None` if it has no state there.
+    ShareOffsets {
+        part: u32,
+        result: Result<Option<ShareOffsets>, ErrorCode>,
+    },
     /// A watched partition's high watermark or leader has changed.
     Woken,
     Deadline,
@@ -66,6 +76,15 @@ pub(crate) enum ReadOutcome {
     Records(Batches),
     Found(Option<Found>),
     Failed(ErrorCode),
+}
+
+record! {
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub(crate) struct ShareOffsets {
+        pub(crate) start: Offset,
+        pub(crate) lag: u64,
+        pub(crate) leader_epoch: LeaderEpoch,
+    }
 }
 
 /// A record found by its time.

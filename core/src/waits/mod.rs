@@ -11,7 +11,7 @@ mod watch;
 
 use std::collections::VecDeque;
 
-pub(crate) use self::event::{ControllerError, Event, Found, ReadOutcome};
+pub(crate) use self::event::{ControllerError, Event, Found, ReadOutcome, ShareOffsets};
 use self::{deadlines::Deadlines, watch::Watch};
 use crate::{
     ids::{GroupId, RequestId},
@@ -42,6 +42,11 @@ impl Waits {
     /// Signals a new high watermark or leader. The group's watchers get one [`Event::Woken`] at the next poll.
     pub(crate) fn wake(&mut self, group: GroupId) {
         self.watch.wake(group);
+    }
+
+    /// Wakes one request, if it watches anything.
+    pub(crate) fn wake_request(&mut self, request: RequestId) {
+        self.watch.wake_request(request);
     }
 
     pub(crate) fn wake_all(&mut self) {

@@ -39,6 +39,10 @@ impl Watch {
         }
     }
 
+    pub(super) fn wake_request(&mut self, request: RequestId) {
+        self.woken.extend(self.by_request.contains_key(&request).then_some(request));
+    }
+
     pub(super) fn wake_all(&mut self) {
         self.woken.extend(self.by_request.keys());
     }

@@ -40,6 +40,7 @@ mod restored_disks;
 mod restores;
 mod retention;
 mod segment_repair;
+mod share_groups;
 mod shares;
 mod slowdown;
 mod topics;

@@ -209,6 +209,7 @@ pub(super) fn frames() -> Vec<Bytes> {
     }
     frames_of_moves(&mut frames);
     frames_of_tools(&mut frames);
+    frames_of_share_groups(&mut frames);
     frames_of_transactions(&mut frames);
     all(&describe_producers_request(&[-1, 0, 0, 9]), &mut frames);
     for count in [i32::MIN, -1, 0, 1, 2, i32::MAX] {
@@ -373,6 +374,21 @@ fn trickling_reader_does_not_block_other_clients() {
         world.run_for(std::time::Duration::from_secs(1));
     }
     assert!(world.has_response(other) && world.clients[&slow].closed);
+}
+
+fn frames_of_share_groups(frames: &mut Vec<Bytes>) {
+    use kauri_protocol::{messages::ShareGroupDescribeRequest, wire::Uuid};
+
+    use super::share_groups as request;
+    for number in [0, 1, -1, i32::MAX] {
+        all(&request::alter_request("workers", number.into()), frames);
+        all(&request::heartbeat_request("workers", "m", number), frames);
+        all(&request::fetch_request(Uuid::ZERO, "m", number, number), frames);
+        all(&request::acknowledge_request(Uuid::ZERO, "m", number, &[(0, i64::MAX, 1)]), frames);
+    }
+    all(&ShareGroupDescribeRequest { group_ids: vec!["workers".into(), "".into()], ..Default::default() }, frames);
+    all(&request::offsets_request(), frames);
+    all(&request::delete_offsets_request(), frames);
 }
 
 fn frames_of_transactions(frames: &mut Vec<Bytes>) {

@@ -36,7 +36,7 @@ impl Traffic {
             let interval = self.at(now.wall.0);
             interval.produced_bytes += bytes_in;
             interval.produce_times.record(time);
-        } else if api == ApiKey::Fetch {
+        } else if matches!(api, ApiKey::Fetch | ApiKey::ShareFetch) {
             self.at(now.wall.0).fetched_bytes += bytes_out;
         }
     }

@@ -9,6 +9,7 @@ mod compactions;
 mod epochs;
 mod producers;
 mod refused;
+pub mod share;
 mod state;
 mod validate;
 mod write_times;

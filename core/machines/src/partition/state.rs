@@ -15,7 +15,11 @@ use kauri_protocol::{
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
-use super::{Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, WriteTimes, aborted::marker_batch};
+use super::{
+    Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, WriteTimes,
+    aborted::marker_batch,
+    share::{ShareCommand, ShareStates, Span},
+};
 use crate::{
     metadata::TopicConfigs,
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
@@ -41,6 +45,8 @@ record! {
         Compact(Compaction) = 5,
         /// Writes a marker if the transaction is open here. `page_rows` is the page size of the [`AbortedIndex`].
         EndTransaction { marker: Marker, page_rows: u16 } = 6,
+        /// Changes the delivery states of share groups. It takes no offset.
+        Share(Vec<ShareCommand>) = 7,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -76,6 +82,7 @@ pub struct PartitionState {
     first_unstable: Option<Offset>,
     aborted: AbortedIndex,
     write_times: WriteTimes,
+    shares: ShareStates,
 }
 
 /// The payload of this command is the producer's batch itself, without a length before it.
@@ -160,6 +167,10 @@ impl PartitionState {
 
     pub fn aborted(&self) -> &AbortedIndex {
         &self.aborted
+    }
+
+    pub fn shares(&self) -> &ShareStates {
+        &self.shares
     }
 
     pub fn write_times(&self) -> &WriteTimes {
@@ -383,6 +394,7 @@ impl StateMachine for PartitionState {
                 self.epochs.forget_before(self.log_start);
                 self.aborted.forget_before(self.log_start);
                 self.write_times.forget_before(self.log_start);
+                self.shares.follow_log_start(self.log_start);
                 let (base_offset, log_start_offset) = (self.log_start, self.log_start);
                 out.respond(entry, Ok(AppendOutcome { base_offset, log_append_time: None, log_start_offset }));
             }
@@ -395,6 +407,13 @@ impl StateMachine for PartitionState {
                     // Do not trim up to `until`: each replica needs those aborted transactions to compact its own log.
                     self.aborted.forget_before(self.compactions.newest().tombstones);
                 }
+            }
+            PartitionCommand::Share(commands) => {
+                let log = Span::new(self.log_start, self.next_offset);
+                commands.into_iter().for_each(|command| self.shares.apply(command, log));
+                let outcome =
+                    AppendOutcome { base_offset: log.end, log_append_time: None, log_start_offset: log.start };
+                out.respond(entry, Ok(outcome));
             }
             PartitionCommand::EndTransaction { marker, page_rows } => {
                 let base_offset = self.next_offset;
@@ -419,6 +438,7 @@ impl StateMachine for PartitionState {
         self.transactions.encode(out);
         self.aborted.encode(out);
         self.write_times.encode(out);
+        self.shares.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -434,6 +454,7 @@ impl StateMachine for PartitionState {
             first_unstable: None,
             aborted: from.read()?,
             write_times: from.read()?,
+            shares: from.read()?,
         };
         state.find_first_unstable();
         let ends = [state.log_start, state.compactions.newest().until, state.last_stable_offset()];

@@ -47,3 +47,5 @@ pub const KAURI_VERSION: &str = "kauri.version";
 pub const TRANSACTION_VERSION: &str = "transaction.version";
 /// The feature that enables consumer groups whose coordinator assigns (KIP-848).
 pub const GROUP_VERSION: &str = "group.version";
+/// The feature that enables share groups (KIP-932), and from level 2 on their dead letters (KIP-1191).
+pub const SHARE_VERSION: &str = "share.version";

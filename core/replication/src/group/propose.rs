@@ -55,11 +55,16 @@ impl Group {
         self.membership.is_voter(self.replica) && self.check_proposal(std::iter::empty()).is_ok()
     }
 
+    /// Whether a leadership transfer is running.
+    pub fn is_transferring(&self) -> bool {
+        self.node.raft.lead_transferee.is_some()
+    }
+
     fn check_proposal(&self, sizes: impl Iterator<Item = usize>) -> Result<(), ProposeError> {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
-        if self.node.raft.lead_transferee.is_some() {
+        if self.is_transferring() {
             return Err(ProposeError::Transferring);
         }
         let mut bytes = self.unapplied_bytes();

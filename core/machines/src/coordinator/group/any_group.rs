@@ -17,6 +17,7 @@ use super::{
     names::{InstanceId, MemberId},
     offsets::{Committed, Offsets},
     reply::{Refusal, Replies, Waiter},
+    share::{SHARE, ShareGroup},
     subscription::CONSUMER,
 };
 
@@ -37,12 +38,15 @@ record! {
         Classic(ClassicGroup) = 0,
         /// A consumer group of KIP-848. It may have classic members too.
         Consumer(ManagedGroup) = 1,
+        /// It never changes its type, and has no committed offsets.
+        Share(ShareGroup) = 2,
     }
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
     pub enum GroupType {
         Classic = 0,
         Consumer = 1,
+        Share = 2,
     }
 }
 
@@ -71,6 +75,7 @@ impl GroupType {
         match self {
             Self::Classic => "classic",
             Self::Consumer => "consumer",
+            Self::Share => "share",
         }
     }
 }
@@ -84,6 +89,7 @@ impl Group {
         match self.kind {
             Kind::Classic(_) => GroupType::Classic,
             Kind::Consumer(_) => GroupType::Consumer,
+            Kind::Share(_) => GroupType::Share,
         }
     }
 
@@ -95,15 +101,23 @@ impl Group {
     pub fn managed(&self) -> Option<&ManagedGroup> {
         match &self.kind {
             Kind::Classic(_) => None,
-            Kind::Consumer(group) => Some(group),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => Some(group),
         }
     }
 
     pub(super) fn managed_mut(&mut self) -> Option<&mut ManagedGroup> {
         match &mut self.kind {
             Kind::Classic(_) => None,
-            Kind::Consumer(group) => Some(group),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => Some(group),
         }
+    }
+
+    pub fn share(&self) -> Option<&ShareGroup> {
+        if let Kind::Share(group) = &self.kind { Some(group) } else { None }
+    }
+
+    pub(super) fn share_mut(&mut self) -> Option<&mut ShareGroup> {
+        if let Kind::Share(group) = &mut self.kind { Some(group) } else { None }
     }
 
     pub fn offsets(&self) -> &Offsets {
@@ -114,7 +128,7 @@ impl Group {
     pub fn state_name(&self) -> &'static str {
         match &self.kind {
             Kind::Classic(group) => group.phase.name(),
-            Kind::Consumer(group) => group.state_name(),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.state_name(),
         }
     }
 
@@ -122,6 +136,7 @@ impl Group {
         match &self.kind {
             Kind::Classic(group) => &group.protocol_type,
             Kind::Consumer(_) => CONSUMER,
+            Kind::Share(_) => SHARE,
         }
     }
 
@@ -129,21 +144,23 @@ impl Group {
     pub fn epoch(&self) -> i32 {
         match &self.kind {
             Kind::Classic(group) => group.generation,
-            Kind::Consumer(group) => group.epoch(),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.epoch(),
         }
     }
 
     pub fn member_count(&self) -> usize {
         match &self.kind {
             Kind::Classic(group) => group.members.len(),
-            Kind::Consumer(group) => group.members().len(),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.members().len(),
         }
     }
 
     pub fn profile(&self, member: &MemberId) -> Option<&Profile> {
         match &self.kind {
             Kind::Classic(group) => group.members.get(member).map(|member| &member.profile),
-            Kind::Consumer(group) => group.members().get(member).map(|member| &member.settings.profile),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => {
+                group.members().get(member).map(|member| &member.settings.profile)
+            }
         }
     }
 
@@ -151,7 +168,7 @@ impl Group {
     pub fn static_member(&self, instance: &InstanceId) -> Option<&MemberId> {
         match &self.kind {
             Kind::Classic(group) => group.static_member(instance),
-            Kind::Consumer(group) => group.static_member(instance),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.static_member(instance),
         }
     }
 
@@ -159,7 +176,9 @@ impl Group {
     pub fn has_room_for(&self, member: &MemberId, members_max: u32) -> bool {
         match &self.kind {
             Kind::Classic(group) => group.has_room_for(member, members_max),
-            Kind::Consumer(_) => self.profile(member).is_some() || self.member_count() < members_max as usize,
+            Kind::Consumer(_) | Kind::Share(_) => {
+                self.profile(member).is_some() || self.member_count() < members_max as usize
+            }
         }
     }
 
@@ -167,6 +186,7 @@ impl Group {
     pub fn heartbeat(&self, generation: i32, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
         match &self.kind {
             Kind::Classic(group) => group.heartbeat(generation, member, instance),
+            Kind::Share(_) => Err(Refusal::UnknownMember),
             Kind::Consumer(group) => {
                 let member = group.classic_member(generation, member, instance)?;
                 if group.must_rejoin(member) { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
@@ -178,20 +198,20 @@ impl Group {
     pub(super) fn topics_read(&self) -> Option<BTreeSet<&str>> {
         match &self.kind {
             Kind::Classic(group) => group.topics_read(),
-            Kind::Consumer(group) => group.topics_read(),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.topics_read(),
         }
     }
 
     pub(super) fn is_unused(&self) -> bool {
-        self.member_count() == 0 && self.offsets.is_empty()
+        self.member_count() == 0 && self.offsets.is_empty() && self.share().is_none_or(ShareGroup::is_unused)
     }
 
     /// A value that changes when a member joins or changes its subscription.
     pub(super) fn expected_state(&self) -> ExpectedState {
         let phase = match &self.kind {
             Kind::Classic(group) => group.phase,
-            Kind::Consumer(_) if self.member_count() == 0 => Phase::Empty,
-            Kind::Consumer(_) => Phase::Stable,
+            Kind::Consumer(_) | Kind::Share(_) if self.member_count() == 0 => Phase::Empty,
+            Kind::Consumer(_) | Kind::Share(_) => Phase::Stable,
         };
         ExpectedState { phase, generation: self.epoch() }
     }
@@ -238,7 +258,9 @@ impl Group {
     pub(super) fn check_member(&self, member: &MemberId, instance: Option<&InstanceId>) -> Result<(), Refusal> {
         match &self.kind {
             Kind::Classic(group) => group.check_member(member, instance),
-            Kind::Consumer(group) => group.check_member(member, instance).map(drop),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => {
+                group.check_member(member, instance).map(drop)
+            }
         }
     }
 
@@ -250,7 +272,7 @@ impl Group {
     pub(super) fn remove(&mut self, member: &MemberId, out: &mut Replies) {
         match &mut self.kind {
             Kind::Classic(group) => group.remove(member, out),
-            Kind::Consumer(group) => group.remove(member, out),
+            Kind::Consumer(group) | Kind::Share(ShareGroup { members: group, .. }) => group.remove(member, out),
         }
     }
 
@@ -268,6 +290,7 @@ impl Group {
         let members = match &self.kind {
             Kind::Classic(group) => group.bytes(),
             Kind::Consumer(group) => group.bytes(),
+            Kind::Share(group) => group.bytes(),
         };
         1 + members + 4 + 8 + self.owner.map_or(0, |_| 9)
     }

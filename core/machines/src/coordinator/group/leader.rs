@@ -9,6 +9,7 @@ use super::{
     commands::{Action, GroupCommand},
     managed::targets::Targets,
     reply::{GroupReply, Refusal},
+    share::{Order, orders::Orders},
     state::{GroupsState, WatchGroup},
     timers::Timers,
 };
@@ -35,7 +36,15 @@ impl Coordinator for GroupsState {
 pub struct GroupsLeader {
     pub timers: Timers,
     targets: Targets,
+    orders: Orders,
     expire_offsets_at: Monotonic,
+}
+
+impl GroupsLeader {
+    /// What the partitions of share groups have to be asked since the last call.
+    pub fn take_orders(&mut self) -> Vec<Order> {
+        self.orders.take()
+    }
 }
 
 impl Leader<GroupsState> for GroupsLeader {
@@ -43,6 +52,7 @@ impl Leader<GroupsState> for GroupsLeader {
         Self {
             timers: Timers::new(term, context.config.group_initial_delay),
             targets: Targets::default(),
+            orders: Orders::default(),
             expire_offsets_at: context.first_expiry_check(),
         }
     }
@@ -50,15 +60,18 @@ impl Leader<GroupsState> for GroupsLeader {
     fn handle(&mut self, now: Monotonic, WatchGroup(group): WatchGroup) {
         self.timers.changed(now, &group);
         self.targets.changed(now, &group);
+        self.orders.changed(now, &group);
     }
 
     fn on_topics_changed(&mut self, now: Monotonic) {
         self.targets.topics_changed(now);
+        self.orders.topics_changed(now);
     }
 
     fn poll(&mut self, context: &LeaderContext<'_>, state: &GroupsState) -> Vec<GroupCommand> {
         let LeaderContext { now, agreed_wall, config, image, .. } = *context;
         let mut due = Vec::new();
+        self.orders.poll(context, state, &mut due);
         self.targets.poll(context, state, &mut due);
         self.timers.poll(now.monotonic, state, &mut due);
         // Keep the remaining space of a full disk for urgent commands.
@@ -72,6 +85,9 @@ impl Leader<GroupsState> for GroupsLeader {
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
-        earliest(earliest(self.timers.next_deadline(), self.targets.next_deadline()), Some(self.expire_offsets_at))
+        earliest(
+            earliest(self.timers.next_deadline(), self.targets.next_deadline()),
+            earliest(self.orders.next_deadline(), Some(self.expire_offsets_at)),
+        )
     }
 }

@@ -1,7 +1,8 @@
 //! The group coordinator, for consumers, Kafka Connect and Kafka Streams.
 //!
 //! Owns committed offsets and groups of every type: [`classic`] ones, whose members assign the partitions (KIP-62,
-//! KIP-345, KIP-394, KIP-814), and [`managed`] ones, where the coordinator does (KIP-848). Every change is a replicated
+//! KIP-345, KIP-394, KIP-814), and [`managed`] ones, where the coordinator does (KIP-848, and
+//! [`share`] groups). Every change is a replicated
 //! command, so a failover needs no rebalance. A heartbeat that changes nothing writes nothing.
 //!
 //! The state has no timers. The Raft leader runs them and proposes [`ExpireMember`](commands::ExpireMember),
@@ -20,6 +21,7 @@ pub mod names;
 pub mod offsets;
 pub mod pending_offsets;
 pub mod reply;
+pub mod share;
 pub mod state;
 mod subscription;
 #[cfg(test)]

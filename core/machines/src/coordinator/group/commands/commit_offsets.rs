@@ -68,6 +68,7 @@ impl CommitOffsets {
     pub(super) fn check_member(&self, group: &Group, member: &MemberId) -> Result<(), Refusal> {
         match &group.kind {
             Kind::Classic(group) => group.check_generation(self.generation, member, self.instance.as_ref()),
+            Kind::Share(_) => Err(Refusal::OtherType),
             Kind::Consumer(group) => group.check_commit(member, self.generation, &self.topics),
         }
     }

@@ -22,6 +22,7 @@ use crate::coordinator::group::{
     member::Profile,
     names::{GroupName, InstanceId, MemberId},
     reply::{GroupReply, Membership, Refusal, Replies},
+    share::ShareGroup,
     state::GroupsState,
 };
 
@@ -179,6 +180,7 @@ impl Heartbeat {
             }
             group.kind = match self.group_type {
                 GroupType::Classic | GroupType::Consumer => Kind::Consumer(converted),
+                GroupType::Share => Kind::Share(ShareGroup::new(converted)),
             };
         }
         let group = group.managed_mut().expect("the group is of this type");
@@ -200,10 +202,13 @@ impl Heartbeat {
     /// The members of a group that this heartbeat creates or converts; `None` if the group has the right type.
     fn convert(&self, known: Option<&Group>, index: LogIndex) -> Result<Option<ManagedGroup>, Refusal> {
         match (known.map(Group::kind), self.group_type) {
-            (Some(Kind::Consumer(_)), GroupType::Consumer) => Ok(None),
-            (_, GroupType::Classic) => Err(Refusal::OtherType),
+            (Some(Kind::Consumer(_)), GroupType::Consumer) | (Some(Kind::Share(_)), GroupType::Share) => Ok(None),
+            (_, GroupType::Classic) | (Some(Kind::Share(_)), _) | (Some(_), GroupType::Share) => {
+                Err(Refusal::OtherType)
+            }
             // The group has expired or was downgraded. Clients rejoin after this error, and give up after `OtherType`.
-            (None | Some(Kind::Classic(_)), GroupType::Consumer) if !self.is_join() => Err(Refusal::UnknownMember),
+            (None | Some(Kind::Classic(_)), _) if !self.is_join() => Err(Refusal::UnknownMember),
+            (None, GroupType::Share) => Ok(Some(ManagedGroup::new(false, 1, index))),
             (None, GroupType::Consumer) => Ok(Some(ManagedGroup::new(true, 1, index))),
             (Some(Kind::Classic(classic)), GroupType::Consumer) => {
                 migration::upgrade(classic, &self.topic_ids, index).map(Some)

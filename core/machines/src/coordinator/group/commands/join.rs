@@ -43,6 +43,7 @@ impl Join {
     pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
         let mut classic = match &mut group.kind {
             Kind::Classic(classic) => return self.join_classic(classic, at, out),
+            Kind::Share(_) => return Err(Refusal::InconsistentProtocol),
             Kind::Consumer(managed) if managed.members().is_empty() => {
                 ClassicGroup { generation: managed.epoch(), ..ClassicGroup::default() }
             }

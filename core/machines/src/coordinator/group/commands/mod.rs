@@ -15,6 +15,7 @@ mod join;
 mod leave;
 mod record_silence;
 mod set_target;
+mod share;
 mod sync;
 mod transaction;
 
@@ -36,6 +37,7 @@ use kauri_base::{
 pub use leave::{Leave, Leaving};
 pub use record_silence::RecordSilence;
 pub use set_target::{AnswerJoins, SetTarget};
+pub use share::ShareChange;
 pub use sync::Sync;
 pub use transaction::CommitInTransaction;
 
@@ -69,6 +71,7 @@ record! {
         Heartbeat(Heartbeat) = 15,
         SetTarget(SetTarget) = 16,
         AnswerJoins(AnswerJoins) = 17,
+        Share(ShareChange) = 24,
         CommitOffsets(CommitOffsets) = 7,
         DeleteOffsets(DeleteOffsets) = 8,
         ExpireOffsets(ExpireOffsets) = 9,
@@ -129,6 +132,11 @@ impl GroupCommand {
         let bytes = state.size_of(&group, only_offsets);
         let members_before = state.get(&group).map(Group::member_count);
         let verdict = match self.action {
+            Action::CommitOffsets(_) | Action::CommitInTransaction(_) | Action::DeleteOffsets(_)
+                if state.get(&group).is_some_and(|group| group.share().is_some()) =>
+            {
+                Err(Refusal::OtherType)
+            }
             Action::CommitOffsets(ref commit) | Action::CommitInTransaction(CommitInTransaction { ref commit, .. })
                 if !state.may_grow(&group, at.user, 1) && commit.enlarges(state.get(&group)) =>
             {
@@ -145,7 +153,8 @@ impl GroupCommand {
                 transaction::end(state, marker, at.now);
                 return at.waiter.answer(Ok(GroupReply::Done), out);
             }
-            Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group),
+            Action::DeleteGroup(DeleteGroup) => delete_group::apply(state, &group, at, out),
+            Action::Share(action) => action.apply(state, &group, at, out),
             Action::ExpireOffsets(action) => action.apply(state, &group),
             Action::CompleteJoin(action) => on_classic(state, &group, |group| action.apply(group, out)),
             Action::Sync(action) => on_group(state, &group, |group| action.apply(group, at, out)),

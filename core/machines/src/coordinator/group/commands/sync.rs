@@ -29,6 +29,7 @@ impl Sync {
     pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
         match &mut group.kind {
             Kind::Classic(group) => self.sync_classic(group, at, out),
+            Kind::Share(_) => Err(Refusal::UnknownMember),
             Kind::Consumer(group) => {
                 let mut assigned =
                     group.assigned(group.classic_member(self.generation, &self.member, self.instance.as_ref())?);

@@ -365,6 +365,18 @@ impl ManagedGroup {
         }
     }
 
+    /// Removes the members whose joins are held and who subscribe to a topic that has no room for the group.
+    pub(super) fn refuse_joins(&mut self, topic: &str, out: &mut Replies) {
+        let held = self.members.iter().filter(|(_, member)| member.settings.subscription.names.contains(topic));
+        let held: Vec<_> = held.filter_map(|(id, member)| Some((id.clone(), member.held_join?))).collect();
+        for (id, held) in held {
+            held.waiter.answer(Err(Refusal::GroupFull), out);
+            let member = Member { held_join: None, ..self.take(&id) };
+            self.put(id.clone(), member);
+            self.remove(&id, out);
+        }
+    }
+
     pub(super) fn record_silence(&mut self, id: &MemberId, silent_ms: u32) {
         if let Some(member) = self.members.get_mut(id) {
             member.silent_ms = silent_ms;

@@ -30,6 +30,7 @@ use crate::{
             any_group::{Group, Kind},
             commands::{Action, GroupCommand, SetTarget},
             names::GroupName,
+            share,
             state::GroupsState,
             timers::REPEAT,
         },
@@ -46,6 +47,8 @@ const ELEMENT_NANOS: usize = 300;
 const METADATA_RETRY: Duration = Duration::from_millis(100);
 /// How long it waits for that. It never happens if `kauri recover` has discarded the end of the metadata log.
 const METADATA_WAIT: Duration = Duration::from_secs(10);
+/// How long a share group's target waits for its partitions, so that the response to the first join has all of them.
+const INITIALIZATION_WAIT: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Default)]
 pub(in crate::coordinator::group) struct Targets {
@@ -69,6 +72,8 @@ struct Watched {
     not_before: Monotonic,
     /// Since when this node's metadata is older than the target's.
     lags_since: Option<Monotonic>,
+    /// Since when a share group has subscribed to partitions that are not initialized.
+    unready_since: Option<Monotonic>,
 }
 
 impl Targets {
@@ -152,7 +157,10 @@ impl Targets {
             }
         }
         let in_flight = watched.proposed.filter(|(base, _)| *base == header.base).map(|(_, at)| at + REPEAT);
-        let due = watched.not_before.max(in_flight.unwrap_or_default());
+        let is_unready = group.share().is_some_and(|share| !share.unready_topics(context.image).is_empty());
+        watched.unready_since = is_unready.then(|| watched.unready_since.unwrap_or(now));
+        let initialized = watched.unready_since.map(|since| since + INITIALIZATION_WAIT);
+        let due = watched.not_before.max(in_flight.max(initialized).unwrap_or_default());
         if now < due {
             self.due.insert((due, name.clone()));
             return None;
@@ -222,6 +230,7 @@ fn assignment_interval(image: &MetadataImage, name: &GroupName, group: &Group) -
     let config = image.group_config(name.as_str());
     match group.kind() {
         Kind::Classic(_) | Kind::Consumer(_) => config.consumer_assignment_interval(),
+        Kind::Share(_) => config.share_assignment_interval(),
     }
 }
 
@@ -229,12 +238,14 @@ fn assignment_interval(image: &MetadataImage, name: &GroupName, group: &Group) -
 fn assignable(group: &Group, topic: &Topic) -> u32 {
     match group.kind() {
         Kind::Classic(_) | Kind::Consumer(_) => topic.partitions.len() as u32,
+        Kind::Share(share) => share.assignable(topic.id),
     }
 }
 
 fn assign(group: &Group, input: &Input<'_>) -> Vec<Partitions> {
     match group.kind() {
         Kind::Classic(_) | Kind::Consumer(_) => members(group).assignor().assign(input),
+        Kind::Share(share) => share::assignor::assign(input, |partition| share.is_ready(partition)),
     }
 }
 

@@ -1,0 +1,15 @@
+//! What share groups (KIP-932) have done with the records of one partition.
+//!
+//! [`ShareStates`] is replicated with the partition. [`Locks`] is the leader's memory of who holds which record. Both
+//! work on ranges of offsets, never on single records. See docs/design/share-groups.md.
+
+mod locks;
+mod ranges;
+mod state;
+
+pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Settings};
+pub use ranges::{Ranges, Span};
+pub use state::{
+    Cause, Change, Changes, Letter, ShareAction, ShareCommand, ShareState, ShareStates, Start, StateChange, StateEpoch,
+    StateReply,
+};

@@ -1,0 +1,237 @@
+//! Locks, attempts and dead letters, across failovers and planned transfers.
+
+use std::time::Duration;
+
+use kauri_core::{
+    ids::{GroupId, NodeId},
+    io::Input,
+};
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::{
+        FindCoordinatorRequest, ShareAcknowledgeRequest, ShareFetchRequest,
+        share_acknowledge::{
+            ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_REJECT as REJECT, ACKNOWLEDGE_RELEASE as RELEASE,
+        },
+    },
+    records::{Batches, Record},
+};
+
+use super::{Session, acquired, queue, start_and_lag, write};
+use crate::{
+    client::{self, GROUP, batch_of_bytes, only_data, only_part},
+    dynamic_configs, transactions,
+    world::World,
+};
+
+const LETTERS: &str = "dlq.story";
+const WITH_LETTERS: [(&str, &str); 2] =
+    [("errors.deadletterqueue.topic.name", LETTERS), ("errors.deadletterqueue.copy.record.enable", "true")];
+
+#[test]
+fn failover_redelivers_what_was_in_flight_and_costs_no_attempt() {
+    let mut world = queue(3, &[], &[10]);
+    let mut session = Session::new(&mut world);
+    assert_eq!(session.fetch(&mut world, 1), [(0, 9, 1)]);
+    assert_eq!(session.acknowledge(&mut world, &[(0, 1, ACCEPT), (4, 5, ACCEPT), (7, 7, RELEASE)]), ErrorCode::None);
+    world.kill(world.leader(GROUP).unwrap());
+    assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(2, 3, 1), (6, 6, 1), (7, 7, 2), (8, 9, 1)]);
+}
+
+#[test]
+fn delivery_state_survives_a_checkpoint_and_a_restart() {
+    let mut world = queue(1, &[], &[6]);
+    let mut session = Session::new(&mut world);
+    session.fetch(&mut world, 500);
+    session.acknowledge(&mut world, &[(0, 0, ACCEPT), (1, 2, RELEASE), (3, 4, ACCEPT)]);
+    world.input(NodeId(1), Input::Shutdown);
+    world.run_until("the node has stopped", |world| world.nodes[&NodeId(1)].shard.is_none());
+    world.start(NodeId(1));
+    world.run_until_formed();
+    assert_eq!(start_and_lag(&mut world), (1, 3));
+    assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(1, 2, 2), (5, 5, 1)]);
+}
+
+#[test]
+fn isolated_leader_confirms_no_acknowledgement() {
+    let mut world = queue(3, &[], &[3]);
+    let mut session = Session::new(&mut world);
+    session.fetch(&mut world, 500);
+    world.isolate(world.leader(GROUP).unwrap());
+    assert_eq!(session.acknowledge(&mut world, &[(0, 2, ACCEPT)]), ErrorCode::NotLeaderOrFollower);
+}
+
+#[test]
+fn planned_transfer_waits_for_acknowledgements_and_redelivers_nothing() {
+    let mut world = queue(3, &[], &[5]);
+    let (leader, mut session) = (world.leader(GROUP).unwrap(), Session::new(&mut world));
+    assert_eq!(session.fetch(&mut world, 500), [(0, 4, 1)]);
+    world.send(session.connection, &session.next_fetch(500, 30_000), 2);
+    world.run_for(Duration::from_millis(100));
+    world.input(leader, Input::Shutdown);
+    world.run_for(Duration::from_millis(100));
+    assert_eq!(acquired(&world.answer::<ShareFetchRequest>(session.connection).expect("the fetch has ended")), []);
+    write(&mut world, 2);
+    assert_eq!(session.fetch(&mut world, 500), [], "nothing more is acquired");
+    world.run_for(Duration::from_secs(1));
+    session.send(&mut world, &[(0, 4, ACCEPT)]);
+    let waited = world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|it| it != leader));
+    assert!(waited < Duration::from_millis(200), "{waited:?}");
+    let confirmed = world.answer::<ShareAcknowledgeRequest>(session.connection).expect("it was sent before the exit");
+    assert_eq!(confirmed.responses[0].partitions[0].error_code, ErrorCode::None);
+    assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(5, 6, 1)]);
+}
+
+#[test]
+fn planned_transfer_does_not_wait_for_ever() {
+    let mut world = queue(3, &[], &[5]);
+    let leader = world.leader(GROUP).unwrap();
+    Session::new(&mut world).fetch(&mut world, 500);
+    world.input(leader, Input::Shutdown);
+    let waited = world.run_until("another node leads", |world| world.leader(GROUP).is_some_and(|it| it != leader));
+    assert!((2_000..2_200).contains(&waited.as_millis()), "{waited:?}");
+    assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(0, 4, 1)]);
+}
+
+#[test]
+fn unacknowledged_record_does_not_stall_its_partition() {
+    let mut world = queue(1, &[("share.partition.max.record.locks", "100")], &[50; 6]);
+    let mut session = Session::new(&mut world);
+    assert_eq!(session.fetch(&mut world, 500), [(0, 99, 1)]);
+    assert_eq!(session.fetch(&mut world, 500), [], "the limit of locks holds");
+    session.acknowledge(&mut world, &[(1, 99, ACCEPT)]);
+    for first in [100, 200] {
+        assert_eq!(session.fetch(&mut world, 500), [(first, first + 99, 1)]);
+        session.acknowledge(&mut world, &[(first, first + 99, ACCEPT)]);
+    }
+    assert_eq!(start_and_lag(&mut world), (0, 1));
+    assert_eq!(Session::new(&mut world).wait_for(&mut world, 500, 40_000), [(0, 0, 2)], "its lock expires");
+}
+
+#[test]
+fn backoff_doubles_and_a_new_leader_restarts_it() {
+    let mut world = queue(3, &[("kauri.share.backoff.ms", "2000"), ("kauri.share.backoff.max.ms", "5000")], &[1]);
+    let mut session = Session::new(&mut world);
+    session.fetch(&mut world, 1);
+    for (count, seconds) in [(2, 2), (3, 4), (4, 5)] {
+        session.acknowledge(&mut world, &[(0, 0, RELEASE)]);
+        let released = world.now;
+        assert_eq!(session.wait_for(&mut world, 1, 30_000), [(0, 0, count)]);
+        assert_eq!(world.now.since(released), Duration::from_secs(seconds));
+    }
+    session.acknowledge(&mut world, &[(0, 0, RELEASE)]);
+    world.kill(world.leader(GROUP).unwrap());
+    let mut session = Session::new(&mut world);
+    assert_eq!(session.wait_for(&mut world, 1, 4_900), []);
+    assert_eq!(session.wait_for(&mut world, 1, 200), [(0, 0, 5)]);
+}
+
+#[test]
+fn fetch_waits_for_its_minimum_of_bytes() {
+    let mut world = queue(1, &[], &[1]);
+    let mut session = Session::new(&mut world);
+    let (request, asked) = (ShareFetchRequest { min_bytes: 1 << 20, ..session.next_fetch(500, 700) }, world.now);
+    assert_eq!(acquired(&world.call(session.connection, &request, 2)), [(0, 0, 1)]);
+    assert_eq!(world.now.since(asked), Duration::from_millis(700));
+}
+
+#[test]
+fn members_that_read_from_disk_at_once_get_different_records() {
+    let mut world = queue(1, &[], &[]);
+    let connection = world.connect(NodeId(1));
+    for fill in 0..40 {
+        assert_eq!(world.produce(connection, batch_of_bytes(200_000, fill)).error_code, ErrorCode::None);
+    }
+    world.run_for(client::A_WHILE);
+    let mut sessions: Vec<Session> = (0..4).map(|_| Session::new(&mut world)).collect();
+    world.nodes.get_mut(&NodeId(1)).unwrap().disk_stalled = true;
+    for session in &mut sessions {
+        world.send(session.connection, &session.next_fetch(5, 10_000), 2);
+    }
+    world.settle();
+    assert!(sessions.iter().all(|session| !world.has_response(session.connection)), "the records are on disk");
+    world.nodes.get_mut(&NodeId(1)).unwrap().disk_stalled = false;
+    let mut all: Vec<_> =
+        sessions.iter().flat_map(|it| acquired(&world.wait::<ShareFetchRequest>(it.connection))).collect();
+    all.sort_unstable();
+    assert_eq!(all, [(0, 4, 1), (5, 9, 1), (10, 14, 1), (15, 19, 1)]);
+}
+
+#[test]
+fn broker_settles_markers_and_aborted_records() {
+    let mut world = queue(1, &[("share.isolation.level", "read_committed")], &[1]);
+    let connection = world.connect(NodeId(1));
+    world.call(connection, &FindCoordinatorRequest { key: "t".into(), key_type: 1, ..Default::default() }, 3);
+    let started = world.call(connection, &transactions::init(30_000), 4);
+    let (mut producer, mut session) = ((started.producer_id, started.producer_epoch), Session::new(&mut world));
+    assert_eq!(session.fetch(&mut world, 500), [(0, 0, 1)]);
+    for is_commit in [false, true, false] {
+        let written = world.call(connection, &transactions::produce(producer, 0, "in"), 12);
+        assert_eq!(only_part(written).error_code, ErrorCode::None);
+        let ended = world.call(connection, &transactions::end(producer, is_commit), 5);
+        producer = (ended.producer_id, ended.producer_epoch);
+    }
+    world.call(connection, &transactions::produce(producer, 0, "open"), 12);
+    write(&mut world, 1);
+    assert_eq!(session.fetch(&mut world, 500), [(3, 3, 1)]);
+    session.acknowledge(&mut world, &[(0, 0, ACCEPT), (3, 3, ACCEPT)]);
+    assert_eq!(start_and_lag(&mut world), (7, 2));
+}
+
+/// Creates the dead letter topic, and waits until all letters are in it.
+fn letters(world: &mut World, bytes_max: &str) -> Vec<Record> {
+    let node = world.run_until_led(GroupId::METADATA);
+    let factor = i16::try_from(world.nodes.len()).unwrap();
+    assert_eq!(world.create_topics(node, &[LETTERS], 1, factor).topics[0].error_code, ErrorCode::None);
+    for (key, value) in [("max.message.bytes", bytes_max), ("errors.deadletterqueue.group.enable", "true")] {
+        assert_eq!(dynamic_configs::alter(world, (2, LETTERS), key, Some(value)), ErrorCode::None);
+    }
+    let leader = world.run_until_led(GROUP);
+    world.run_until("no letter is pending", |world| world.metric(leader, "kauri_pending_dead_letters") == 0);
+    let (leader, mut request) = (world.run_until_led(GroupId(3)), client::fetch_request(0, 0, 0));
+    request.topics[0].topic = LETTERS.into();
+    let connection = world.connect(leader);
+    let bytes = only_data(world.call(connection, &request, 12)).records.unwrap().to_bytes();
+    Batches::new(bytes).flat_map(|batch| batch.unwrap().records(usize::MAX).unwrap()).map(Result::unwrap).collect()
+}
+
+/// The offset that a letter names, and the length of its value.
+fn summary(letter: &Record) -> (i64, Option<usize>) {
+    let offset = letter.headers.iter().find(|header| header.key == "__dlq.errors.offset").unwrap().value.unwrap();
+    (str::from_utf8(&offset).unwrap().parse().unwrap(), letter.value.as_ref().map(|value| value.len()))
+}
+
+#[test]
+fn dead_letters_wait_for_their_topic_across_a_failover() {
+    let mut world = queue(3, &[WITH_LETTERS[0], WITH_LETTERS[1], ("share.delivery.count.limit", "2")], &[3]);
+    let mut session = Session::new(&mut world);
+    session.fetch(&mut world, 500);
+    session.acknowledge(&mut world, &[(0, 0, REJECT), (1, 1, ACCEPT), (2, 2, RELEASE)]);
+    assert_eq!(session.fetch(&mut world, 500), [(2, 2, 2)]);
+    world.close(session.connection);
+    world.run_for(Duration::from_secs(10));
+    let leader = world.leader(GROUP).unwrap();
+    assert_eq!((start_and_lag(&mut world), world.metric(leader, "kauri_pending_dead_letters")), ((0, 2), 2));
+    world.kill(leader);
+    world.run_until_led(GROUP);
+    world.start(leader);
+    world.run_until_formed();
+    assert_eq!(letters(&mut world, "100000").iter().map(summary).collect::<Vec<_>>(), [(0, Some(3)), (2, Some(3))]);
+    assert_eq!(start_and_lag(&mut world), (3, 0));
+}
+
+#[test]
+fn deleted_and_oversized_records_get_letters_with_only_the_error_headers() {
+    let mut world = queue(1, &WITH_LETTERS, &[1]);
+    let (connection, mut session) = (world.connect(NodeId(1)), Session::new(&mut world));
+    for bytes in [5_000, 500] {
+        world.produce(connection, batch_of_bytes(bytes, 7));
+    }
+    assert_eq!(session.fetch(&mut world, 500), [(0, 2, 1)]);
+    assert_eq!(world.delete_records(connection, 1), Ok(1));
+    assert_eq!(session.acknowledge(&mut world, &[(0, 2, REJECT)]), ErrorCode::None);
+    assert_eq!(start_and_lag(&mut world), (1, 2));
+    let letters = letters(&mut world, "2000");
+    assert_eq!(letters.iter().map(summary).collect::<Vec<_>>(), [(0, None), (1, None), (2, Some(500))]);
+    assert!(letters.iter().all(|letter| letter.headers.len() == 6));
+}
