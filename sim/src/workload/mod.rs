@@ -17,6 +17,7 @@ pub mod pipelined;
 mod plain;
 pub mod probe;
 pub mod producer;
+pub mod queue;
 mod racks;
 mod registry;
 pub mod sdk;

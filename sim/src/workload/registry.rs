@@ -169,6 +169,8 @@ workloads! {
     auditors: auditor::AuditorPlan,
     /// Members of one consumer group, which change between the classic protocol and that of KIP-848.
     subscribers: subscriber::SubscriberPlan,
+    /// Share groups, each with a topic, a producer and several members.
+    queues: queue::QueuePlan,
 }
 
 impl Workload {
