@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kauri_base::{
-    ids::{GroupId, LogIndex},
+    ids::{FileSequence, GroupId, LogIndex},
     io::FileName,
+    limits::CHECKPOINTS_KEPT,
 };
 use kauri_protocol::crc;
 
@@ -89,6 +90,12 @@ pub fn check(key: WalKey, done: &CheckpointDone, bytes: &Bytes) -> CheckpointFil
         found.findings.push(finding(at.min(bytes.len()), what));
     }
     found
+}
+
+/// The oldest WAL file that recovery may replay. `checkpoints` must be in order. Older checkpoints than the kept ones
+/// stay only for their entries or await removal, and the WAL after them may be released.
+pub fn wal_base(checkpoints: &[CheckpointFile]) -> Option<FileSequence> {
+    checkpoints.iter().rev().filter_map(|found| found.from).take(CHECKPOINTS_KEPT).map(|from| from.file).min()
 }
 
 impl CheckpointFile {

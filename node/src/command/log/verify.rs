@@ -97,7 +97,7 @@ fn check(node: &NodeDirectory, checked: &mut Checked, progress: &Progress) -> Re
             checkpoints.push(checkpoint::check(key, record, &read(node, name, checked, progress)?));
         }
     }
-    let base = checkpoints.iter().filter_map(|found| found.from).map(|from| from.file).min();
+    let base = checkpoint::wal_base(&checkpoints);
     let newest = checkpoints.pop();
     let mut findings = damage(&wal, base, newest.as_ref());
     findings.extend(checkpoints.into_iter().flat_map(|found| found.findings));
