@@ -13,7 +13,7 @@ use crate::{
     api::{self, Pending, Progress, table::AfterDisconnect},
     broker::Broker,
     config::NodeConfig,
-    ids::{ConnectionId, LinkId, OperationId, RequestId},
+    ids::{ConnectionId, GroupId, LinkId, OperationId, RequestId},
     io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
     limits,
     metadata::MetadataImage,
@@ -24,7 +24,7 @@ use crate::{
     },
     session::{Reply, RequestContext, Sessions},
     startup::Startup,
-    status::{self, AwaitedMarker, Depth, Inspection, NotReady, PlacementCounts, Readiness},
+    status::{self, AwaitedMarker, Depth, Inspection, MachineState, NotReady, PlacementCounts, Readiness},
     time::{Monotonic, Now, earliest},
 };
 
@@ -424,6 +424,14 @@ impl Shard {
         match &self.phase {
             Phase::Running(broker) => Some(broker.image()),
             Phase::Starting(_) | Phase::Over(_) => None,
+        }
+    }
+
+    /// The state machines of the replicas that are not quarantined, for the simulator's checks.
+    pub fn states(&self) -> Vec<(GroupId, MachineState<'_>)> {
+        match &self.phase {
+            Phase::Running(broker) => status::states(broker),
+            Phase::Starting(_) | Phase::Over(_) => Vec::new(),
         }
     }
 

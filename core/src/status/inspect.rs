@@ -3,11 +3,15 @@
 use crate::{
     broker::Broker,
     controller::LoadInspection,
+    coordinator::AnyState,
     ids::{
         BootNumber, CheckpointNumber, DirectoryId, FeatureLevel, GroupId, LogIndex, NodeId, Offset, PartitionIndex,
         ReplicaId, Term, TopicId,
     },
     log::segment::Content,
+    metadata::MetadataState,
+    partition::PartitionState,
+    replicas::Machine,
     replication::group::{Membership, Role},
     storage::{RepairCounts, ScrubCounts},
 };
@@ -124,6 +128,24 @@ pub struct GroupInspection {
     pub compacted_until: Offset,
     /// Equal on replicas with the same next offset. Set only at [`Depth::Deep`].
     pub content: Option<Content>,
+}
+
+/// The replicated state of one replica.
+#[derive(Clone, Copy, Debug)]
+pub enum MachineState<'a> {
+    Metadata(&'a MetadataState),
+    Partition(&'a PartitionState),
+    Coordinator(&'a dyn AnyState),
+}
+
+pub(crate) fn states(broker: &Broker) -> Vec<(GroupId, MachineState<'_>)> {
+    let replicas = broker.replicas.iter().filter(|(_, replica)| replica.hold.is_none());
+    let states = replicas.map(|(group, replica)| match &replica.machine {
+        Machine::Metadata(state) => (*group, MachineState::Metadata(state)),
+        Machine::Partition(partition) => (*group, MachineState::Partition(&partition.state)),
+        Machine::Coordinator(state) => (*group, MachineState::Coordinator(&**state)),
+    });
+    states.collect()
 }
 
 pub(crate) fn placement_counts(broker: &Broker) -> PlacementCounts {

@@ -10,12 +10,12 @@ mod metrics;
 pub use self::{
     awaited_markers::AwaitedMarker,
     health::readiness::NotReady,
-    inspect::{Depth, GroupInspection, Inspection, Outstanding, PlacementCounts},
+    inspect::{Depth, GroupInspection, Inspection, MachineState, Outstanding, PlacementCounts},
 };
 pub(crate) use self::{
     awaited_markers::awaited_markers,
     health::{readiness::Readiness, reports::describe_replicas},
-    inspect::{inspect, placement_counts},
+    inspect::{inspect, placement_counts, states},
     metrics::measure,
 };
 pub use crate::{
