@@ -9,7 +9,7 @@ use kauri_core::{
     metadata::{MetadataImage, Topic},
     replication::group::{Membership, Role},
     shard::Shard,
-    status::{self, GroupInspection, Inspection, NotReady, PlacementCounts},
+    status::{self, GroupInspection, Inspection, MachineState, NotReady, PlacementCounts},
     time::{Monotonic, Now},
 };
 use slog::Logger;
@@ -116,6 +116,10 @@ impl Core for Shard {
 
     fn image(&self) -> Option<&MetadataImage> {
         Self::image(self)
+    }
+
+    fn states(&self) -> Vec<(GroupId, MachineState<'_>)> {
+        Self::states(self)
     }
 
     fn placement_counts(&self) -> PlacementCounts {

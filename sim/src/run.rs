@@ -6,7 +6,7 @@ use kauri_core::marks::{self, Marks};
 use slog::Logger;
 
 use crate::{
-    check,
+    check::{self, nothing_left_over::Leftovers},
     client::Client,
     failure::Failure,
     fault::effect::FaultEffects,
@@ -124,6 +124,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
         world.run_until(until)?;
     }
     *healed = world.have_clients_healed();
+    let mut leftovers = Leftovers::of(world);
     if *healed {
         let floor = Instant::default() + check::floor::SIMULATED;
         until = (until + SETTLE).max(floor);
@@ -132,7 +133,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     let mut segments = check_segments(world, *healed);
     // Allow more time for segment repairs: replicas with damage in the same chunk wait up to ten seconds per attempt
     // for each other, and consumers may not have read the newest records yet.
-    while *healed && (segments.is_err() || !is_quiet(world)) && has_time(world) {
+    while *healed && (leftovers.remain(world) || segments.is_err() || !is_quiet(world)) && has_time(world) {
         until = until + HEAL_STEP;
         world.run_until(until)?;
         segments = check_segments(world, *healed);
@@ -157,6 +158,7 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     world.is_refilled()?;
     if plan.heal > Span::ZERO {
         world.are_all_ready()?;
+        leftovers.check(world)?;
     }
     if plan.is_full() {
         check::floor::check(world.now().since(Instant::default()), world.history().written())?;

@@ -7,9 +7,13 @@ use std::collections::BTreeMap;
 use kauri_core::ids::{GroupId, LogIndex};
 
 use crate::{
-    check::inside::{applied_is_durable, committed_is_durable, log_matching},
+    check::{
+        inside::{applied_is_durable, committed_is_durable, log_matching},
+        verifier_is_right,
+    },
     failure::Failure,
     fault::budget::DurableBytes,
+    rng::Rng,
     world::{
         World,
         core::{Core, Depth, NodeView},
@@ -19,6 +23,8 @@ use crate::{
 
 /// How many of each group's newest committed entries are checked for durability.
 const AUDITED_ENTRIES: u64 = 16;
+/// The verifier reads whole files, so only one in this many audits runs it.
+const AUDITS_PER_VERIFICATION: u64 = 4;
 
 /// The highest commit index of a group on any running node.
 struct Committed {
@@ -62,7 +68,19 @@ impl<C: Core> World<C> {
         let verdict = verdict
             .and_then(|()| committed_is_durable::check(found.chain(of_moving)))
             .and_then(|()| applied_is_durable::check(applied));
-        verdict.map_err(|failure| failure.at(self.schedule.now()))
+        verdict.and_then(|()| self.take_samples()).map_err(|failure| failure.at(self.schedule.now()))
+    }
+
+    /// Judges random decisions about the newest metadata, and sometimes runs the offline verifier on one disk.
+    fn take_samples(&mut self) -> Result<(), Failure> {
+        let rng = &mut Rng::new(self.plan.seed, "audit", (self.now().0 / 1_000_000) as usize, 0);
+        let Some(image) = self.newest_image().cloned() else { return Ok(()) };
+        self.inside.metadata_rules.check(&image, rng)?;
+        let node = rng.index(self.nodes.len());
+        if rng.below(AUDITS_PER_VERIFICATION) == 0 && self.is_unharmed(node) {
+            verifier_is_right::check(node, self.disk(node), rng)?;
+        }
+        Ok(())
     }
 
     /// Checks that a newly installed snapshot is durable. Call after each turn.

@@ -28,6 +28,7 @@ pub mod list_offsets_linearizable;
 pub mod may_stop;
 pub mod never_refused;
 pub mod never_sent;
+pub mod nothing_left_over;
 pub mod offsets_dense;
 pub mod one_owner;
 pub mod order;
@@ -39,6 +40,7 @@ pub mod recovered_keeps_best_copy;
 pub mod refilled;
 pub mod removed_replica_stops;
 pub mod segments_verify;
+pub mod verifier_is_right;
 
 pub use log::Log;
 

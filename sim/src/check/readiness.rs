@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl<C: Core> World<C> {
-    fn newest_image(&self) -> Option<&MetadataImage> {
+    pub(super) fn newest_image(&self) -> Option<&MetadataImage> {
         let images = self.nodes.iter().filter_map(|node| node.process.as_ref()?.core.image());
         images.max_by_key(|image| image.version())
     }

@@ -41,6 +41,9 @@ impl<C: Core> World<C> {
     pub(crate) fn disk_fault_begins(&mut self, entry: usize, node: usize, fault: DiskFault) -> Option<Span> {
         let now = self.schedule.now();
         let name = fault.name();
+        if !matches!(fault, DiskFault::SyncError { .. } | DiskFault::Broken { .. } | DiskFault::Full { .. }) {
+            self.nodes[node].is_harmed = true;
+        }
         self.update_keepers();
         let rng = |draw| Rng::new(draw, name, node, 0);
         let spends = match &fault {
@@ -363,6 +366,11 @@ impl<C: Core> World<C> {
     pub(crate) fn repairable(&self) -> impl Iterator<Item = usize> + '_ {
         let runs = |node: &usize| self.nodes[*node].process.is_some();
         (0..self.nodes.len()).filter(runs).filter(|node| !self.copies.has_damage_beyond_segments(*node))
+    }
+
+    /// Whether no fault has yet tried to change or lose data that the node had synced.
+    pub(crate) fn is_unharmed(&self, node: usize) -> bool {
+        !self.nodes[node].is_harmed && !self.aftermath.has_happened
     }
 
     pub(crate) fn is_over_budget(&self) -> bool {

@@ -7,6 +7,7 @@ pub(crate) mod disaster;
 pub(crate) mod disk;
 pub mod effect;
 pub(crate) mod inject;
+mod intruder;
 pub(crate) mod message;
 pub(crate) mod restore;
 mod role;

@@ -75,6 +75,7 @@ impl Plan {
         }
         plan.rare = draw_rare(seed);
         plan.configuration.racks = *Rng::new(seed, "plan racks", 0, 0).pick(&[0, 0, 0, 2, 3, 5]);
+        plan.configuration.intruder = Rng::new(seed, "plan intruder", 0, 0).below(3) == 0;
         let may_fill_disks = !is_peaceful && swarm.media.contains(&MediaKind::FullDisk);
         Workload::tune(&mut plan, Tuning { slowness: draw_slowness(seed), may_fill_disks });
         plan.draw_default_timeouts();
@@ -109,6 +110,8 @@ impl Plan {
         plan.workload.draw(seed, shared, |kind| !kind.drawn_before_faults);
         // Real nodes run without security.
         plan.workload.auditors.clear();
+        // The cluster may be shared, so leave its configuration alone.
+        plan.workload.configurers.clear();
         // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
         // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));
@@ -208,6 +211,7 @@ fn draw_configuration(seed: u64) -> Configuration {
         offsets_expire: None,
         security: false,
         racks: 0,
+        intruder: false,
         default_timeouts: false,
         election_timeout: Configuration::ELECTION_TIMEOUT,
         peer_down_after: Configuration::PEER_DOWN_AFTER,

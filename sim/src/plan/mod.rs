@@ -137,6 +137,8 @@ plan_line! {
         pub security: bool = Implied(false),
         /// The number of racks, assigned to nodes round-robin; 0 for none. Consumers fetch from their own rack.
         pub racks: usize = Implied(0),
+        /// During the chaos, nodes also get forged peer frames, which they must refuse.
+        pub intruder: bool = Implied(false),
         /// Raft's election timeout. The interval of heartbeats is a fifth of it.
         pub election_timeout: Span [Span::milliseconds(500)..=Span::seconds(10)] = Implied(Self::ELECTION_TIMEOUT),
         /// The failure detector's timeout. It must exceed the interval of pings.

@@ -53,7 +53,7 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload { keepers, trimmers, hostiles, .. } = &mut plan.workload;
+        let Workload { keepers, trimmers, hostiles, configurers, .. } = &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
         trimmers.iter_mut().for_each(|trimmer| trimmer.dated = Dated::Never);
         let mut left_out = Vec::new();
@@ -64,6 +64,10 @@ impl ExternalCluster {
         // Never send hostile traffic to an external cluster.
         if !std::mem::take(hostiles).is_empty() {
             left_out.push("hostile");
+        }
+        // Nor change its configuration.
+        if !std::mem::take(configurers).is_empty() {
+            left_out.push("configurer");
         }
         Ok(left_out)
     }

@@ -7,6 +7,7 @@
 mod admin;
 pub mod auditor;
 pub mod committer;
+pub mod configurer;
 pub mod consumer;
 pub mod hostile;
 pub mod keeper;

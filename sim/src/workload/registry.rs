@@ -171,6 +171,8 @@ workloads! {
     subscribers: subscriber::SubscriberPlan,
     /// Share groups, each with a topic, a producer and several members.
     queues: queue::QueuePlan,
+    /// The client that changes configurations, and sends administrative requests that must be refused.
+    configurers: configurer::ConfigurerPlan,
 }
 
 impl Workload {

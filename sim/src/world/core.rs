@@ -9,7 +9,7 @@ use kauri_core::{
     ids::{GroupId, LogIndex, Offset, ReplicaId, Term},
     io::{Effects, Input, Urgency},
     metadata::MetadataImage,
-    status::{AwaitedMarker, Inspection, NotReady, PlacementCounts},
+    status::{AwaitedMarker, Inspection, MachineState, NotReady, PlacementCounts},
     time::{Monotonic, Now},
 };
 use slog::Logger;
@@ -36,6 +36,10 @@ pub trait Core: Sized {
     /// The metadata that the node has applied.
     fn image(&self) -> Option<&MetadataImage> {
         None
+    }
+    /// The state machines of the node's replicas.
+    fn states(&self) -> Vec<(GroupId, MachineState<'_>)> {
+        Vec::new()
     }
     /// Counters that change whenever [`Core::placement`] does, cheap enough to read after every turn.
     fn placement_counts(&self) -> PlacementCounts {

@@ -146,6 +146,8 @@ pub struct World<C> {
     pub(crate) lost: BTreeSet<(GroupId, ReplicaId)>,
     pub(crate) aftermath: DisasterRecovery,
     pub(crate) restore: Restore,
+    /// The random stream of forged peer frames.
+    pub(crate) intruder: crate::rng::Rng,
     pub(crate) elasticity: Elasticity,
     pub(crate) builds: Builds,
     /// The indexes of the active faults that must be ended explicitly.
@@ -217,6 +219,7 @@ impl<C: Core> World<C> {
             lost: BTreeSet::new(),
             aftermath: DisasterRecovery::default(),
             restore: Restore::default(),
+            intruder: crate::rng::Rng::new(plan.seed, "intruder", 0, 0),
             elasticity: Elasticity::new(plan.nodes.len()),
             builds: Builds::new(plan.nodes.len()),
             in_force: BTreeSet::new(),
@@ -416,10 +419,15 @@ impl<C: Core> World<C> {
             {
                 *frame = self.intercept(index, *link, frame.clone());
             }
-            if let Input::LinkFrame { frame, .. } = &input {
+            let mut overheard = None;
+            if let Input::LinkFrame { link, frame } = &input {
                 self.watch_frame(index, frame);
+                overheard = self.plan.configuration.intruder.then(|| (*link, frame.clone()));
             }
             self.input(index, input);
+            if let Some((link, frame)) = overheard {
+                self.intrude(index, link, frame);
+            }
         }
     }
 

@@ -74,6 +74,8 @@ pub(crate) struct Node<C> {
     pub(crate) copies: BTreeMap<usize, Disk>,
     /// The message of the last process exit that the disk caused. Cleared when the node serves again.
     pub(crate) disk_exit: Option<String>,
+    /// Whether a fault has tried to change or lose synced data of this machine.
+    pub(crate) is_harmed: bool,
     /// The downtime that follows a requested shutdown.
     pub(crate) stopping: Option<Span>,
     rng: Rng,
@@ -99,6 +101,8 @@ pub(crate) struct Process<C> {
     pub(crate) deadline: Option<Monotonic>,
     pub(crate) owners: BTreeMap<Socket, SocketOwner>,
     pub(crate) links: BTreeMap<LinkId, Socket>,
+    /// The open links of the intruder, which have no socket, each with the polls that it has survived.
+    pub(crate) forged_links: BTreeMap<LinkId, u32>,
     pub(crate) connections: BTreeMap<ConnectionId, Socket>,
     /// The results of password verifications that are still in progress.
     pub(crate) verified: BTreeMap<RequestId, Verified>,
@@ -136,6 +140,7 @@ impl<C> Node<C> {
             aim: None,
             copies: BTreeMap::new(),
             disk_exit: None,
+            is_harmed: false,
             stopping: None,
             rng: Rng::new(plan.seed, "turns", index, 0),
             crashes: Rng::new(plan.seed, "crashes", index, 0),
@@ -172,6 +177,7 @@ impl<C> Node<C> {
             deadline: Some(Monotonic::default()),
             owners: BTreeMap::new(),
             links: BTreeMap::new(),
+            forged_links: BTreeMap::new(),
             connections: BTreeMap::new(),
             verified: BTreeMap::new(),
             jobs: BTreeMap::new(),
@@ -222,6 +228,13 @@ impl<C> Process<C> {
         let link = LinkId(self.next_accepted_link);
         self.next_accepted_link += 1;
         self.add_link(link, socket);
+        link
+    }
+
+    pub(crate) fn accept_forged_link(&mut self) -> LinkId {
+        let link = LinkId(self.next_accepted_link);
+        self.next_accepted_link += 1;
+        self.forged_links.insert(link, 0);
         link
     }
 
@@ -303,6 +316,7 @@ fn configuration(plan: &Plan, index: usize) -> NodeConfig {
         offsets_expire,
         security,
         racks: _,
+        intruder: _,
         default_timeouts,
         election_timeout,
         peer_down_after,

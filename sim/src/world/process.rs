@@ -11,6 +11,7 @@ use kauri_core::{
 
 use super::{Event, World};
 use crate::{
+    check::inside::image_restores_state,
     client,
     failure::Failure,
     fault::effect::FaultEffect,
@@ -21,6 +22,7 @@ use crate::{
     world::{
         core::{Core, Depth},
         network::{Port, Site},
+        node::node_id,
         security,
     },
 };
@@ -48,6 +50,7 @@ impl<C: Core> World<C> {
         self.trace.event(now, Kind::Process, || trace::Event::Started { node, start });
         self.digest.numbers([1, node as u64, u64::from(start)]);
         let logger = self.logger.new(slog::o!("node" => node, "start" => start));
+        let logger = self.inside.no_false_alarm.listen(node, logger);
         self.nodes[node].start(C::start(configuration, logger), now);
         self.inside.node_started(node);
         self.elasticity.node_started(node);
@@ -233,7 +236,20 @@ impl<C: Core> World<C> {
         self.inside
             .look(index, judged.as_ref().unwrap_or(&node.view), is_damaged)
             .map_err(|failure| failure.at(now))?;
+        if depth == Depth::Deep {
+            self.look_deeper(index).map_err(|failure| failure.at(now))?;
+        }
         self.check_given_up(index)
+    }
+
+    fn look_deeper(&self, index: usize) -> Result<(), Failure> {
+        if (0..self.nodes.len()).all(|node| self.is_unharmed(node)) {
+            self.inside.no_false_alarm.check()?;
+        }
+        // Replicas have equal states, so the nodes take turns.
+        let has_turn = self.now().0 / DEEP_CHECK_INTERVAL.0 % self.nodes.len() as u64 == index as u64;
+        let process = self.nodes[index].process.as_ref().filter(|_| has_turn);
+        process.map_or(Ok(()), |process| image_restores_state::check(index, &process.core.states()))
     }
 
     fn carry_out(&mut self, index: usize) -> Result<(), Failure> {
@@ -279,10 +295,19 @@ impl<C: Core> World<C> {
             let peer = client::node_of(host).filter(|peer| *peer < self.nodes.len());
             // An unknown host is a bug in the simulator's configuration, not in the cluster.
             let peer = peer.expect("nodes dial the addresses they were configured with");
+            // TLS requires the certificate of the named node. Only a node that joins may accept any.
+            if dial.node.map_or(self.nodes[index].configuration.join.is_empty(), |named| named != node_id(peer)) {
+                let explanation = format!("node {index} expects {:?} at {}", dial.node, dial.address);
+                self.plan.checks.inside(Err(Failure::new("dials_name_their_node", explanation).at(now)))?;
+            }
             let socket = self.network.dial(Site(index), Site(peer), Port::Peers, &mut self.schedule);
             self.nodes[index].process.as_mut().expect("runs").add_link(dial.link, socket);
         }
         self.plan.checks.inside(self.check_acknowledged(index, &effects.peer_sends))?;
+        if self.plan.configuration.intruder {
+            let checks = self.plan.checks;
+            checks.inside(self.check_forgeries(index, &effects.peer_closes))?;
+        }
         self.watch_sends(&effects.peer_sends);
         let process = self.nodes[index].process.as_mut().expect("runs");
         for send in effects.peer_sends.drain(..) {

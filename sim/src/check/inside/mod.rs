@@ -8,10 +8,13 @@ pub mod bounded_memory;
 pub mod committed_is_durable;
 pub mod election_safety;
 pub mod equal_state_hash;
+pub mod image_restores_state;
 pub mod log_matching;
 pub mod markers_are_written;
+pub mod metadata_rules;
 pub mod missing_only_if_lost;
 pub mod moves;
+pub mod no_false_alarm;
 pub mod positions_monotonic;
 pub mod promoted_has_caught_up;
 pub mod rests_when_idle;
@@ -19,9 +22,9 @@ pub mod serving_has_applied;
 
 use self::{
     acknowledged_is_intact::AcknowledgedIsIntact, bounded_memory::BoundedMemory, election_safety::ElectionSafety,
-    equal_state_hash::EqualStateHash, markers_are_written::MarkersAreWritten, positions_monotonic::PositionsMonotonic,
-    promoted_has_caught_up::PromotedHasCaughtUp, rests_when_idle::RestsWhenIdle,
-    serving_has_applied::ServingHasApplied,
+    equal_state_hash::EqualStateHash, markers_are_written::MarkersAreWritten, metadata_rules::MetadataRules,
+    no_false_alarm::NoFalseAlarm, positions_monotonic::PositionsMonotonic, promoted_has_caught_up::PromotedHasCaughtUp,
+    rests_when_idle::RestsWhenIdle, serving_has_applied::ServingHasApplied,
 };
 use crate::{failure::Failure, world::core::NodeView};
 
@@ -36,6 +39,8 @@ pub struct InternalChecks {
     serving_has_applied: ServingHasApplied,
     pub acknowledged_is_intact: AcknowledgedIsIntact,
     pub markers_are_written: MarkersAreWritten,
+    pub metadata_rules: MetadataRules,
+    pub no_false_alarm: NoFalseAlarm,
     pub rests_when_idle: RestsWhenIdle,
     /// The most recently started node. A rolling restart would wait for it to become ready.
     pub last_started: Option<usize>,
@@ -52,6 +57,8 @@ impl InternalChecks {
             serving_has_applied: ServingHasApplied::default(),
             acknowledged_is_intact: AcknowledgedIsIntact::new(nodes),
             markers_are_written: MarkersAreWritten::new(nodes),
+            metadata_rules: MetadataRules::default(),
+            no_false_alarm: NoFalseAlarm::default(),
             rests_when_idle: RestsWhenIdle::new(nodes),
             last_started: None,
         }

@@ -514,6 +514,12 @@ impl Transactor {
                 return Ok(());
             }
             ErrorCode::None => {}
+            // Without the producer, the epoch rises at most once. The previous one is still accepted (KIP-360).
+            ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch
+                if matches!(operation, Operation::Init { .. }) && !instance.has_lost_init && !self.may_expire =>
+            {
+                return Err(format!("{operation:?} is fenced, but there is no other instance of the producer"));
+            }
             // The transaction has timed out, or a late InitProducerId has fenced the producer.
             ErrorCode::ProducerFenced | ErrorCode::InvalidProducerEpoch => {
                 if operation == (Operation::End { is_commit: true }) && !instance.is_repeated {

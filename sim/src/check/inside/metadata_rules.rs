@@ -1,0 +1,204 @@
+//! The decisions that nodes derive from the metadata follow their documented rules.
+//!
+//! A run asks for few placements and plans, and nobody knows from which image a node made them. So each audit asks the
+//! same functions a random question about the newest image, and judges the answer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use kauri_core::{
+    config::BalanceMode,
+    ids::{GroupId, NodeId},
+    limits::REPLICAS_MAX,
+    metadata::{
+        MetadataDelta, MetadataImage, MoveCause, Node, NodeIntent, Partition, Topic,
+        balancer::{self, Traffic},
+        outage::{self, Outage},
+        placement::{Demand, place},
+        voters::choose_voters,
+    },
+    time::Wall,
+};
+
+use crate::{failure::Failure, rng::Rng};
+
+type Rule = fn(&MetadataImage, &mut Rng) -> Result<(), String>;
+
+const RULES: [(&str, Rule); 4] = [
+    ("placement_is_even", placement_is_even),
+    ("outage_is_explained", outage_is_explained),
+    ("voters_are_the_fittest", voters_are_the_fittest),
+    ("balancer_keeps_its_rules", balancer_keeps_its_rules),
+];
+
+/// The image of the last audit.
+#[derive(Debug, Default)]
+pub struct MetadataRules(MetadataImage);
+
+impl MetadataRules {
+    pub fn check(&mut self, image: &MetadataImage, rng: &mut Rng) -> Result<(), Failure> {
+        let earlier = std::mem::replace(&mut self.0, image.clone());
+        let (told, real) = (image.changes_since(&earlier), changes(&earlier, image));
+        if told != real {
+            return Err(Failure::new("changes_are_complete", format!("the changes are {real:?}, and not {told:?}")));
+        }
+        if image.cluster().is_none() {
+            return Ok(());
+        }
+        RULES.iter().try_for_each(|(name, rule)| rule(image, rng).map_err(|why| Failure::new(name, why)))
+    }
+}
+
+fn changes(old: &MetadataImage, new: &MetadataImage) -> MetadataDelta {
+    let mut delta = MetadataDelta::default();
+    for id in old.topics().chain(new.topics()).map(|topic| topic.id).collect::<BTreeSet<_>>() {
+        match (old.topic(id), new.topic(id)) {
+            (None, Some(topic)) => delta.created.push(Arc::clone(topic)),
+            (Some(topic), None) => delta.deleted.push(Arc::clone(topic)),
+            (before, after) => delta.changed.extend(after.filter(|_| before != after).cloned()),
+        }
+    }
+    let nodes: BTreeSet<NodeId> = old.nodes().chain(new.nodes()).map(|node| node.id).collect();
+    delta.nodes = nodes.into_iter().filter(|id| old.node(*id) != new.node(*id)).collect();
+    delta
+}
+
+/// The nodes that may get replicas.
+fn open_nodes(image: &MetadataImage) -> Vec<NodeId> {
+    image.nodes().filter(|node| node.is_live() && node.intent == NodeIntent::Active).map(|node| node.id).collect()
+}
+
+/// The number of racks of these nodes. A node without a rack is its own.
+fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
+    nodes.iter().map(|id| image.node(*id).and_then(Node::rack).ok_or(*id)).collect::<BTreeSet<_>>().len()
+}
+
+/// Whether all of `nodes` occur equally often in `uses`, to within one.
+fn is_even(nodes: &[NodeId], uses: &[NodeId]) -> bool {
+    let counts = || nodes.iter().map(|node| uses.iter().filter(|used| *used == node).count());
+    counts().max().unwrap_or(0) <= counts().min().unwrap_or(0) + 1
+}
+
+fn placement_is_even(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+    let open = open_nodes(image);
+    if open.is_empty() {
+        return Ok(());
+    }
+    let (partitions, factor) = (1 + rng.index(16), 1 + rng.index(open.len().min(REPLICAS_MAX)));
+    let placed = place(image, &Demand::numbers(partitions as i32, factor as i16), rng.next_u64());
+    let placed = placed.map_err(|refusal| format!("{factor} replicas do not fit on the nodes {open:?}: {refusal}"))?;
+    let is_spread = |nodes: &Vec<NodeId>| {
+        open.iter().filter(|node| nodes.contains(node)).count() == factor
+            && racks(image, nodes) == racks(image, &open).min(factor)
+    };
+    let leaders: Vec<NodeId> = placed.iter().map(|nodes| nodes[0]).collect();
+    // Racks come before even counts.
+    let is_fair = racks(image, &open) < open.len() || is_even(&open, &placed.concat()) && is_even(&open, &leaders);
+    if placed.len() == partitions && placed.iter().all(is_spread) && is_fair {
+        return Ok(());
+    }
+    Err(format!("{partitions} partitions with {factor} replicas are placed on the nodes {open:?} as {placed:?}"))
+}
+
+/// Compares CheckStop with a model, for clusters in which nothing moves.
+fn outage_is_explained(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+    if image.partitions().any(|it| it.moving.is_some()) || image.staying_nodes().count() < image.nodes().len() {
+        return Ok(());
+    }
+    let mut some = || image.nodes().map(|node| node.id).filter(|_| rng.below(4) == 0).collect::<BTreeSet<_>>();
+    let (mut stopping, unreachable, behind) = (some(), some(), some());
+    stopping.retain(|node| image.is_live(*node));
+    let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
+    let partitions = image.partitions().map(|partition| (partition.group, partition.nodes()));
+    let groups: BTreeMap<GroupId, Vec<NodeId>> = partitions.chain([(GroupId::METADATA, voters.clone())]).collect();
+    let in_sync = |group| -> Vec<NodeId> { groups[&group].iter().copied().filter(|it| !behind.contains(it)).collect() };
+    let is_away = |id: &NodeId| {
+        unreachable.contains(id) || image.node(*id).is_none_or(|node| !node.is_live() || node.is_in_maintenance())
+    };
+    let mut expected = Outage::default();
+    for (group, nodes) in &groups {
+        let (stopped, others): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| stopping.contains(node));
+        let missing: Vec<NodeId> = others.into_iter().filter(|node| is_away(node) || behind.contains(node)).collect();
+        if !stopped.is_empty() && 2 * (stopped.len() + missing.len()) >= nodes.len() {
+            expected.groups.insert(*group);
+            // Without a leader, nobody knows who is behind.
+            expected.missing.extend(missing.into_iter().filter(|node| is_away(node) || !in_sync(*group).is_empty()));
+            expected.has_too_few_replicas |= 2 * stopped.len() >= nodes.len();
+        }
+    }
+    let is_connected = |node| !unreachable.contains(&node);
+    let facts = outage::Facts { in_sync: &in_sync, is_connected: &is_connected, metadata_voters: voters };
+    let found = Outage::of(image, &facts, &stopping);
+    if found == expected { Ok(()) } else { Err(format!("stopping {stopping:?} means {expected:?}, and not {found:?}")) }
+}
+
+/// With one node dead and one in maintenance, no chosen voter is less fit than a live node that is passed over.
+fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+    let nodes: Vec<NodeId> = image.nodes().map(|node| node.id).collect();
+    let (dead, serviced) = (*rng.pick(&nodes), *rng.pick(&nodes));
+    let image = image.with_intent(&[serviced], NodeIntent::Maintenance);
+    let chosen = choose_voters(&image, |node| node == dead);
+    // The flaws of a node, the gravest first.
+    let flaws = |node: &Node| {
+        let is_away = !node.is_live() || node.is_in_maintenance();
+        [node.intent == NodeIntent::Leaving, node.id == dead, !node.voter, is_away]
+    };
+    let worst = image.nodes().filter(|node| chosen.contains(&node.id)).map(flaws).max();
+    let mut passed_over = image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id));
+    match passed_over.find(|node| worst.is_none_or(|worst| flaws(node) < worst)) {
+        None => Ok(()),
+        Some(Node { id, .. }) => {
+            Err(format!("with {dead} dead and {serviced} in maintenance, {chosen:?} vote, and node id {id} does not"))
+        }
+    }
+}
+
+/// Plans without traffic and disks, in any mode, and sometimes with a node that begins to leave.
+fn balancer_keeps_its_rules(image: &MetadataImage, rng: &mut Rng) -> Result<(), String> {
+    let leaving = image.nodes().nth(rng.index(2 * image.nodes().len())).map(|node| node.id);
+    let image = &image.with_intent(leaving.as_slice(), NodeIntent::Leaving);
+    let mode = *rng.pick(&[BalanceMode::Auto, BalanceMode::Suggest, BalanceMode::Off]);
+    let facts = balancer::Facts {
+        now: Wall(0),
+        mode,
+        replace_down_after: Duration::from_secs(60),
+        default_factor: 1,
+        traffic: &Traffic::default(),
+        traffic_floor: 1,
+        nodes: BTreeMap::new(),
+        has_leader: &|_| true,
+    };
+    let (plan, open) = (balancer::plan(image, &facts), open_nodes(image));
+    let planned = |partition: &Partition| plan.moves.iter().find(|planned| planned.group == partition.group);
+    let started: Vec<GroupId> = plan.next(image, &facts).iter().map(|started| started.group).collect();
+    for partition in image.partitions().filter(|partition| partition.moving.is_none()) {
+        let (group, from, planned) = (partition.group, partition.nodes(), planned(partition));
+        let to = planned.map_or(&from, |planned| &planned.to);
+        let is_required = planned.is_some_and(|it| matches!(it.cause, MoveCause::Removal | MoveCause::Restore));
+        let is_blocked = plan.blocked.iter().any(|(blocked, ..)| *blocked == group);
+        let flaws = [
+            (to.iter().any(|node| !from.contains(node) && !open.contains(node)), "uses a node that is not active"),
+            (to.iter().collect::<BTreeSet<_>>().len() < to.len(), "uses a node twice"),
+            (leaving.is_some_and(|node| to.contains(&node)) && !is_blocked, "stays on a leaving node"),
+            (!is_required && racks(image, to) < racks(image, &from), "loses a rack"),
+            (!is_required && partition.is_pinned && planned.is_some(), "is pinned"),
+            (!is_required && mode != BalanceMode::Auto && started.contains(&group), "starts unasked"),
+        ];
+        if let Some((_, flaw)) = flaws.into_iter().find(|(has, _)| *has) {
+            return Err(format!("in mode {mode:?}, group {group} on {from:?} gets {planned:?}, but it {flaw}"));
+        }
+    }
+    let is_free = |it: &Partition| {
+        it.moving.is_none() && !it.is_pinned && it.moved_for_traffic.is_none() && planned(it).is_none()
+    };
+    let is_uneven =
+        |topic: &&Arc<Topic>| !is_even(&open, &topic.partitions.iter().flat_map(Partition::nodes).collect::<Vec<_>>());
+    let may_even = mode != BalanceMode::Off && racks(image, &open) == image.nodes().len();
+    match image.topics().find(is_uneven).filter(|_| may_even && image.partitions().all(is_free)) {
+        None => Ok(()),
+        Some(topic) => Err(format!("the replicas of {} are uneven, and nothing is planned", topic.name)),
+    }
+}

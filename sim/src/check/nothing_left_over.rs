@@ -1,0 +1,115 @@
+//! A healed node gives up what it no longer needs: obsolete files, surplus links and idle producers.
+//!
+//! Any of them may exist for a moment. The check fails only for one that was there at every look since the first.
+
+use std::collections::BTreeSet;
+
+use kauri_core::{
+    ids::Offset,
+    io::{FileName, SegmentFile},
+    status::MachineState,
+};
+
+use crate::{
+    failure::Failure,
+    time::{Instant, Span},
+    world::{World, core::Core, node::Node},
+};
+
+/// A run that ends sooner after the first look proves nothing.
+const PATIENCE: Span = Span::seconds(30);
+/// Two checkpoints are kept. An older one stays while they refer to it, so the limit needs frequent checkpoints.
+const CHECKPOINTS_MAX: u64 = 8;
+const FREQUENT_CHECKPOINTS: Span = Span::seconds(2);
+/// The sequence numbers of WAL files that one start may leave unused.
+const SKIPPED_PER_START: u64 = 3;
+/// Two lanes in each direction.
+const LINKS_PER_PEER: usize = 4;
+
+/// What every look so far has found, as node and description.
+#[derive(Debug)]
+pub struct Leftovers {
+    found: BTreeSet<(usize, String)>,
+    since: Instant,
+}
+
+impl Leftovers {
+    pub fn of<C: Core>(world: &World<C>) -> Self {
+        let mut found = BTreeSet::new();
+        for node in world.nodes.iter().filter(|_| !world.is_over_budget()) {
+            let files = obsolete_files(world, node).into_iter().map(|file| file.path());
+            let all = files.chain(idle_producers(world, node)).chain(surplus_links(world, node));
+            found.extend(all.map(|what| (node.index, what)));
+        }
+        Self { found, since: world.now() }
+    }
+
+    /// Looks again. Returns whether anything remains.
+    pub fn remain<C: Core>(&mut self, world: &World<C>) -> bool {
+        if !self.found.is_empty() {
+            self.found = &self.found & &Self::of(world).found;
+        }
+        !self.found.is_empty()
+    }
+
+    /// Call at the end of the run.
+    pub fn check<C: Core>(&mut self, world: &World<C>) -> Result<(), Failure> {
+        let is_late = self.remain(world) && world.now().since(self.since) >= PATIENCE;
+        let Some((node, what)) = self.found.first().filter(|_| is_late) else { return Ok(()) };
+        Err(Failure::new("nothing_left_over", format!("node {node} still has {what}")))
+    }
+}
+
+fn obsolete_files<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<FileName> {
+    // A node keeps files that may help to repair damage.
+    let Some(view) = world.view(node.index).filter(|view| !view.groups.is_empty() && world.is_unharmed(node.index))
+    else {
+        return Vec::new();
+    };
+    let files: BTreeSet<FileName> = node.queue.disk().names().collect();
+    let wal_files = files.iter().filter(|file| matches!(file, FileName::Wal(_))).count() as u64;
+    let log_start =
+        |group| view.groups.iter().find(|it| it.group == group).map(|it| it.partition.map(|it| it.log_start));
+    let replaces = |newer: FileName, file: FileName| match (file, newer) {
+        // The oldest free file is reused first, so the sequence numbers have few gaps.
+        (FileName::Wal(old), FileName::Wal(new)) => {
+            new.0 > old.0 + wal_files + SKIPPED_PER_START * u64::from(node.starts)
+        }
+        (FileName::Checkpoint(old), FileName::Checkpoint(new)) => {
+            new.0 > old.0 + CHECKPOINTS_MAX && world.plan.configuration.checkpoint_interval <= FREQUENT_CHECKPOINTS
+        }
+        (FileName::Compacted { group, .. }, FileName::Compacted { group: of, .. }) => group == of,
+        (FileName::Segment { group, base: old, .. }, FileName::Segment { group: of, base, kind: SegmentFile::Log }) => {
+            group == of && old < base && base <= log_start(group).flatten().unwrap_or(Offset(0))
+        }
+        _ => false,
+    };
+    let is_obsolete = |file: &FileName| match *file {
+        FileName::Segment { group, .. } | FileName::Compacted { group, .. } if log_start(group).is_none() => true,
+        _ => files.range(file..).skip(1).any(|newer| replaces(*newer, *file)),
+    };
+    files.iter().copied().filter(is_obsolete).collect()
+}
+
+/// The producers that are idle for too long by every clock, and have no open transaction.
+fn idle_producers<C: Core>(world: &World<C>, node: &Node<C>) -> Vec<String> {
+    let configuration = &world.plan.configuration;
+    let expire = configuration.producers_expire.filter(|_| !configuration.default_timeouts);
+    let earliest = world.nodes.iter().map(|node| node.clock.read(world.now()).wall.0).min();
+    let (Some(process), Some(expire), Some(now)) = (&node.process, expire, earliest) else { return Vec::new() };
+    let before = now - (expire.0 / 1_000_000).cast_signed();
+    let mut found = Vec::new();
+    for (group, state) in process.core.states() {
+        let MachineState::Partition(state) = state else { continue };
+        let idle =
+            state.producers().iter().filter(|it| it.last.0 < before && state.transactions().get(it.id).is_none());
+        found.extend(idle.map(|it| format!("the idle producer {} in group {group}", it.id.0)));
+    }
+    found
+}
+
+fn surplus_links<C: Core>(world: &World<C>, node: &Node<C>) -> Option<String> {
+    let process = node.process.as_ref().filter(|process| process.core.image().is_some())?;
+    let peers = world.nodes.iter().filter(|node| node.process.is_some()).count() - 1;
+    (process.links.len() > LINKS_PER_PEER * peers).then(|| format!("more than {LINKS_PER_PEER} links for each peer"))
+}
