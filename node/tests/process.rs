@@ -286,16 +286,19 @@ fn groups_from_the_command_line() {
     assert_eq!(kauri("", &["group", "list"]), "", "nothing was changed");
     assert_eq!(kauri("", &with(&["--yes"])), "orders/1  nothing -> 1\n");
 
-    assert_eq!(kauri("", &["group", "list"]), "billing  Empty\n");
+    assert_eq!(kauri("", &["group", "list"]), "billing  classic  Empty\n");
     let described = kauri("", &["group", "describe", "billing"]);
-    assert_eq!(described, "billing  Empty  members 0  behind 2\n  orders/1  committed 1  end 3  behind 2  member -\n");
+    assert_eq!(
+        described,
+        "billing  classic  Empty  members 0  behind 2\n  orders/1  committed 1  end 3  behind 2  member -\n"
+    );
     let described: serde_json::Value =
         serde_json::from_str(&kauri("", &["group", "describe", "billing", "--json"])).unwrap();
     assert_eq!(described[0]["partitions"][0]["lag"], 2);
 
     let sentence = fails(&["topic", "delete", "__consumer_offsets", "--bootstrap", bootstrap], 3);
     assert!(sentence.contains("nothing was deleted") && sentence.contains("--yes"), "{sentence}");
-    assert_eq!(kauri("", &["group", "list"]), "billing  Empty\n");
+    assert_eq!(kauri("", &["group", "list"]), "billing  classic  Empty\n");
 
     kauri("", &["group", "delete", "billing"]);
     assert_eq!(kauri("", &["group", "list"]), "");
@@ -312,7 +315,7 @@ fn a_name_that_a_client_chose_cannot_control_the_terminal() {
     let kauri = |arguments: &[&str]| prints(&cluster, "", arguments);
     kauri(&["topic", "create", "orders", "--partitions", "1"]);
     kauri(&["group", "reset-offsets", NAME, "--topic", "orders", "--to", "latest", "--yes"]);
-    assert_eq!(kauri(&["group", "list"]), format!("{SHOWN}  Empty\n"));
+    assert_eq!(kauri(&["group", "list"]), format!("{SHOWN}  classic  Empty\n"));
     assert!(kauri(&["group", "describe", NAME]).starts_with(SHOWN));
     let json = kauri(&["group", "list", "--json"]);
     assert!(!json.contains('\u{9b}'));

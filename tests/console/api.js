@@ -104,6 +104,19 @@ describe("the console", () => {
       }
     });
 
+    it("shows and resets a share group", async () => {
+      await createTopic(cluster, "jobs", 1);
+      await cluster.api("POST", "/topics/jobs/records", [{}, {}, {}]);
+      await cluster.run("group reset-offsets workers --share --topic jobs --to-offset 2 --yes");
+      const progress = async () => (await cluster.api("GET", "/groups/workers")).partitions.items.map((it) => [it.committed_offset, it.lag]);
+      assert.deepEqual(await progress(), [[2, 1]]);
+      await cluster.api("POST", "/groups/workers/reset?to=earliest", { confirm: "workers" });
+      assert.deepEqual(await progress(), [[0, 3]]);
+      const { groups } = await cluster.api("GET", "/groups?filter=workers");
+      assert.deepEqual(groups.items.map((it) => [it.type, it.lag]), [["share", 3]]);
+      assert.match((await cluster.send("GET", "/groups/workers")).text, /Start offset/);
+    });
+
     it("lets another site change and read nothing", async (test) => {
       const site = http.createServer((_, response) => response.setHeader("content-type", "text/html").end(`<a href="${cluster.url}/topics">link</a>`));
       const port = await listening(site);

@@ -96,8 +96,8 @@ pub(crate) enum Failure {
     EmptyPassword(PathBuf),
     #[error("topic {0} does not exist")]
     NoTopic(String),
-    #[error("--reset {name}: a topic has no such configuration{}", meant(.nearest.as_deref()))]
-    NoConfig { name: String, nearest: Option<String> },
+    #[error("--reset {name}: a {of} has no such configuration{}", meant(.nearest.as_deref()))]
+    NoConfig { of: &'static str, name: String, nearest: Option<String> },
     #[error("--set and --reset both name {0}: leave one of them out")]
     SetAndReset(String),
     #[error("group {group} could not be {action}: {}", reason(.error))]

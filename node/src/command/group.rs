@@ -1,11 +1,12 @@
-//! `kauri group`: shows consumer groups and how far behind they are, sets their offsets, and deletes them.
+//! `kauri group`: shows consumer groups and share groups with their lag, configures them, sets their offsets, and
+//! deletes them.
 
 use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args, Subcommand};
 use kauri_client::{
     Admin, Error,
-    admin::{GroupDescription, GroupListing, GroupOffsets},
+    admin::{ConfigResource, GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType},
     offsets::OffsetAt,
 };
 use kauri_core::coordinator::group::GROUPS_TOPIC;
@@ -14,17 +15,19 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on},
+    configs::ConfigChanges,
     failure::Failure,
     one_line, say,
     table::columns,
     time,
 };
 
-/// Shows consumer groups, sets their offsets, and deletes them
+/// Shows and configures consumer groups and share groups, sets their offsets, and deletes them
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri group list\n  \
                         kauri group describe billing\n  \
+                        kauri group configure workers --set share.auto.offset.reset=earliest\n  \
                         kauri group reset-offsets billing --topic orders --to earliest --dry-run\n  \
                         kauri group delete billing")]
 pub(super) struct Group {
@@ -36,6 +39,8 @@ pub(super) struct Group {
 enum Action {
     List(List),
     Describe(Describe),
+    Configs(Configs),
+    Configure(Configure),
     ResetOffsets(ResetOffsets),
     Delete(Delete),
 }
@@ -65,11 +70,40 @@ struct Describe {
     cluster: Cluster,
 }
 
-/// Sets the committed offsets of a group
+/// Shows the configuration of a group, which need not exist
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  kauri group configs workers\n  kauri group configs workers --json")]
+struct Configs {
+    name: String,
+    /// Print a JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Changes the configuration of a group, which need not exist
+#[derive(Debug, Args)]
+#[command(after_help = "It applies to share groups, and to consumers with group.protocol=consumer. It stays when\n\
+                        the group is deleted.\n\n\
+                        Examples:\n  \
+                        kauri group configure workers --set share.record.lock.duration.ms=1m\n  \
+                        kauri group configure workers --set errors.deadletterqueue.topic.name=dlq.jobs\n  \
+                        kauri group configure workers --reset share.record.lock.duration.ms")]
+struct Configure {
+    name: String,
+    #[command(flatten)]
+    changes: ConfigChanges,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// Sets the committed offsets of a consumer group, or the start offsets of a share group
 #[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("where").required(true),
     after_help = "The group must have no members: stop its consumers first.\n\
+                  A share group delivers all records from there on again, also accepted ones.\n\
                   Without --yes nothing is changed.\n\n\
                   Examples:\n  \
                   kauri group reset-offsets billing --topic orders --to earliest --dry-run\n  \
@@ -96,6 +130,9 @@ struct ResetOffsets {
     /// This offset, clamped to the offsets that each partition has
     #[arg(long, value_name = "OFFSET", group = "where", value_parser = clap::value_parser!(i64).range(0..))]
     to_offset: Option<i64>,
+    /// Make it a share group if it does not exist
+    #[arg(long)]
+    share: bool,
     /// Apply the change
     #[arg(long)]
     yes: bool,
@@ -115,7 +152,7 @@ enum Place {
     Latest,
 }
 
-/// Deletes groups and their committed offsets
+/// Deletes groups and their offsets
 #[derive(Debug, Args)]
 #[command(after_help = "A group that has members is not deleted: stop its consumers first.\n\n\
                         Examples:\n  kauri group delete billing\n  kauri group delete billing shipping")]
@@ -132,6 +169,8 @@ impl Group {
             match self.action {
                 Action::List(list) => list.run().await,
                 Action::Describe(describe) => describe.run().await,
+                Action::Configs(configs) => configs.run().await,
+                Action::Configure(configure) => configure.run().await,
                 Action::ResetOffsets(reset) => reset.run().await,
                 Action::Delete(delete) => delete.run().await,
             }
@@ -145,30 +184,35 @@ impl List {
         let (mut groups, silent) = self.cluster.list_from_coordinators(GROUPS_TOPIC, list).await?;
         groups.dedup_by(|a, b| a.group == b.group);
         if self.json {
-            let object = |group: &GroupListing| json!({ "group": &*group.group, "state": &*group.state, "protocol_type": &*group.protocol_type });
+            let object = |group: &GroupListing| {
+                json!({
+                    "group": &*group.group,
+                    "type": group.group_type.name(),
+                    "state": &*group.state,
+                    "protocol_type": &*group.protocol_type,
+                })
+            };
             say(&format!("{:#}\n", groups.iter().map(object).collect::<Value>()))?;
         } else {
-            say(&columns(groups.iter().map(|group| [&*group.group, &*group.state])))?;
+            say(&columns(groups.iter().map(|group| [&*group.group, group.group_type.name(), &*group.state])))?;
         }
         if silent.is_empty() { Ok(()) } else { Err(Failure::ListIncomplete { what: "groups", nodes: silent }) }
     }
 }
 
-/// A partition that has a committed offset or is assigned to a member.
+/// A partition that has an offset or is assigned to a member.
 #[derive(Debug, Default)]
-struct Progress {
-    committed: Option<i64>,
+struct Progress<'a> {
+    /// The committed offset, or the start offset of a share group.
+    offset: Option<i64>,
     end: Option<i64>,
-    /// Index of the member that reads it.
-    member: Option<usize>,
+    /// Records that remain to be processed. `None` without an offset, because the start is then still to be chosen.
+    lag: Option<i64>,
+    /// The ids of the members that read it. Only a share group has several.
+    members: Vec<&'a str>,
 }
 
-impl Progress {
-    /// Records that remain to be read. `None` without a committed offset, because the consumer then chooses its start.
-    fn lag(&self) -> Option<i64> {
-        Some((self.end? - self.committed?).max(0))
-    }
-}
+type Partitions<'a> = BTreeMap<(Str, i32), Progress<'a>>;
 
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
@@ -189,14 +233,12 @@ impl Describe {
     }
 }
 
-async fn progress(admin: &Admin, group: &GroupDescription) -> Result<BTreeMap<(Str, i32), Progress>, Error> {
-    let mut partitions: BTreeMap<(Str, i32), Progress> = BTreeMap::new();
-    for (place, offset) in admin.group_offsets(&group.group).await? {
-        partitions.entry(place).or_default().committed = Some(offset);
-    }
-    for (index, member) in group.members.iter().enumerate() {
+async fn progress<'a>(admin: &Admin, group: &'a GroupDescription) -> Result<Partitions<'a>, Error> {
+    let is_share = group.group_type == GroupType::Share;
+    let mut partitions = offsets(admin, &group.group, is_share).await?;
+    for member in &group.members {
         for place in &member.assignment {
-            partitions.entry(place.clone()).or_default().member = Some(index);
+            partitions.entry(place.clone()).or_default().members.push(&member.id);
         }
     }
     let wanted = partitions.keys().map(|(topic, partition)| (topic.as_str(), *partition, OffsetAt::Latest));
@@ -204,64 +246,133 @@ async fn progress(admin: &Admin, group: &GroupDescription) -> Result<BTreeMap<(S
     for (place, found) in admin.list_offsets(wanted).await? {
         if let (Some(progress), Ok(Some(found))) = (partitions.get_mut(&place), found) {
             progress.end = Some(found.offset);
+            if !is_share {
+                progress.lag = progress.offset.map(|committed| found.offset.saturating_sub(committed).max(0));
+            }
         }
     }
     Ok(partitions)
 }
 
-fn text_of(group: &GroupDescription, partitions: &BTreeMap<(Str, i32), Progress>) -> String {
-    let lag: i64 = partitions.values().filter_map(Progress::lag).sum();
-    let mut text =
-        format!("{}  {}  members {}  behind {lag}\n", one_line(&group.group), group.state, group.members.len());
+/// Only the broker knows the lag of a share group, whose records finish in any order.
+async fn offsets<'a>(admin: &Admin, group: &str, is_share: bool) -> Result<Partitions<'a>, Error> {
+    let at = |offset, lag| Progress { offset, lag, ..Progress::default() };
+    Ok(if is_share {
+        admin.share_group_offsets(group).await?.into_iter().map(|(place, it)| (place, at(it.start, it.lag))).collect()
+    } else {
+        admin.group_offsets(group).await?.into_iter().map(|(place, offset)| (place, at(Some(offset), None))).collect()
+    })
+}
+
+fn text_of(group: &GroupDescription, partitions: &Partitions<'_>) -> String {
+    let lag: i64 = partitions.values().filter_map(|progress| progress.lag).sum();
+    let mut text = format!(
+        "{}  {}  {}  members {}  behind {lag}\n",
+        one_line(&group.group),
+        group.group_type,
+        group.state,
+        group.members.len()
+    );
     if !group.assignor.is_empty() {
-        text.push_str(&format!("  assignor {}\n", one_line(&group.assignor)));
+        let epoch = group.epoch.map(|epoch| format!("  epoch {epoch}")).unwrap_or_default();
+        text.push_str(&format!("  assignor {}{epoch}\n", one_line(&group.assignor)));
     }
     for member in &group.members {
-        let instance = member.instance_id.as_ref().map(|id| format!("  static {id}")).unwrap_or_default();
-        text.push_str(&one_line(&format!("  member {}  client {}{instance}", member.id, member.client_id)));
+        text.push_str(&one_line(&member_line(member)));
         text.push('\n');
     }
     let number = |value: Option<i64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
+    let (offset, members) = words(group);
     for ((topic, partition), progress) in partitions {
-        let member = progress.member.map_or("-", |index| group.members[index].id.as_str());
-        let (topic, member) = (one_line(topic), one_line(member));
+        let ids = if progress.members.is_empty() { "-".to_owned() } else { progress.members.join(",") };
         text.push_str(&format!(
-            "  {topic}/{partition}  committed {}  end {}  behind {}  member {member}\n",
-            number(progress.committed),
+            "  {}/{partition}  {offset} {}  end {}  behind {}  {members} {}\n",
+            one_line(topic),
+            number(progress.offset),
             number(progress.end),
-            number(progress.lag()),
+            number(progress.lag),
+            one_line(&ids),
         ));
     }
     text
 }
 
-fn json_of(group: &GroupDescription, partitions: &BTreeMap<(Str, i32), Progress>) -> Value {
+/// What the offset and the readers of a partition are called.
+fn words(group: &GroupDescription) -> (&'static str, &'static str) {
+    if group.group_type == GroupType::Share { ("start", "members") } else { ("committed", "member") }
+}
+
+fn member_line(member: &GroupMember) -> String {
+    let moving = member.target_assignment.as_ref().filter(|target| **target != member.assignment);
+    let parts = [
+        Some(format!("  member {}  client {}", member.id, member.client_id)),
+        member.instance_id.as_ref().map(|id| format!("static {id}")),
+        member.epoch.map(|epoch| format!("epoch {epoch}{}", if member.is_classic { "  classic" } else { "" })),
+        member.regex.as_ref().map(|regex| format!("regex {regex}")),
+        moving.map(|target| format!("partitions {} -> {}", member.assignment.len(), target.len())),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("  ")
+}
+
+fn json_of(group: &GroupDescription, partitions: &Partitions<'_>) -> Value {
+    let place = |(topic, partition): &(Str, i32)| json!({ "topic": &**topic, "partition": partition });
     let members = group.members.iter().map(|member| {
         json!({
             "id": &*member.id,
             "instance_id": member.instance_id.as_deref(),
             "client_id": &*member.client_id,
             "host": &*member.host,
+            "epoch": member.epoch,
+            "classic": member.is_classic,
+            "topics": member.topics.iter().map(Str::as_str).collect::<Value>(),
+            "regex": member.regex.as_deref(),
+            "target": member.target_assignment.as_ref().map(|target| target.iter().map(place).collect::<Value>()),
         })
     });
+    let (offset, readers) = words(group);
     let partitions = partitions.iter().map(|((topic, partition), progress)| {
+        let ids = &progress.members;
         json!({
             "topic": &**topic,
             "partition": partition,
-            "committed": progress.committed,
+            offset: progress.offset,
             "end": progress.end,
-            "lag": progress.lag(),
-            "member": progress.member.map(|index| &*group.members[index].id),
+            "lag": progress.lag,
+            readers: if group.group_type == GroupType::Share { json!(ids) } else { json!(ids.first()) },
         })
     });
     json!({
         "group": &*group.group,
+        "type": group.group_type.name(),
         "state": &*group.state,
         "protocol_type": &*group.protocol_type,
         "assignor": &*group.assignor,
+        "epoch": group.epoch,
         "members": members.collect::<Value>(),
         "partitions": partitions.collect::<Value>(),
     })
+}
+
+impl Configs {
+    async fn run(self) -> Result<(), Failure> {
+        let configs = self.cluster.admin()?.describe_configs(ConfigResource::Group(self.name.clone())).await;
+        let configs = configs.map_err(|error| group_failure("described", &self.name, error))?;
+        let rows =
+            configs.iter().map(|(name, it)| (name.as_str(), it.value.as_deref().unwrap_or_default(), it.is_default));
+        if self.json {
+            let entries =
+                rows.map(|(name, value, is_default)| (name, json!({ "value": value, "default": is_default })));
+            return say(&format!("{:#}\n", entries.collect::<Value>()));
+        }
+        say(&columns(rows.map(|(name, value, is_default)| [name, if is_default { "default" } else { "set" }, value])))
+    }
+}
+
+impl Configure {
+    async fn run(self) -> Result<(), Failure> {
+        let failure = |error| group_failure("configured", &self.name, error);
+        self.changes.apply(&self.cluster.admin()?, ConfigResource::Group(self.name.clone()), failure).await
+    }
 }
 
 impl ResetOffsets {
@@ -273,11 +384,15 @@ impl ResetOffsets {
             let partitions = self.cluster.partitions(name, &self.partition).await?;
             places.extend(partitions.into_iter().map(|index| (name.clone(), index)));
         }
-        let before = match admin.group_offsets(&self.name).await {
+        let (is_share, before) = match admin.describe_group(&self.name).await {
             // Offsets may be set before the group exists.
-            Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => GroupOffsets::new(),
-            result => result.map_err(failure)?,
+            Err(error) if error.code() == Some(ErrorCode::GroupIdNotFound) => (self.share, Partitions::new()),
+            result => {
+                let is_share = result.map_err(failure)?.group_type == GroupType::Share;
+                (is_share, offsets(&admin, &self.name, is_share).await.map_err(failure)?)
+            }
         };
+        let before = before.into_iter().filter_map(|(place, progress)| Some((place, progress.offset?))).collect();
         let mut after = GroupOffsets::new();
         for (topic, partition) in &places {
             let offset = self.offset(&admin, topic, *partition).await?;
@@ -286,7 +401,11 @@ impl ResetOffsets {
         self.show(&before, &after)?;
         if self.yes {
             let offsets = after.iter().map(|((topic, partition), offset)| (topic.as_str(), *partition, *offset));
-            admin.set_group_offsets(&self.name, offsets).await.map_err(failure)
+            if is_share {
+                admin.set_share_group_offsets(&self.name, offsets).await.map_err(failure)
+            } else {
+                admin.set_group_offsets(&self.name, offsets).await.map_err(failure)
+            }
         } else if self.dry_run {
             Ok(())
         } else {

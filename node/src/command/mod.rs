@@ -12,6 +12,7 @@ mod balance;
 mod bench;
 mod cluster;
 mod completions;
+mod configs;
 mod console;
 mod consume;
 mod dev;

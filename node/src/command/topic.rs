@@ -12,13 +12,12 @@ use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, block_on},
+    configs::{ConfigChanges, config},
     failure::Failure,
-    lines::name_and_value,
     moves::{count, joined},
     reassign::Reassign,
     say, time,
 };
-use crate::settings::nearest;
 
 /// How long `describe` waits for the list of reassignments.
 const MOVES_TIMEOUT: Duration = Duration::from_secs(2);
@@ -100,12 +99,8 @@ struct Describe {
                         kauri topic configure orders --reset max.message.bytes")]
 struct Configure {
     name: String,
-    /// A configuration and its new value; may be repeated. One that ends with .ms also takes a duration, such as 7d
-    #[arg(long, value_name = "NAME=VALUE", value_parser = config, required_unless_present = "reset")]
-    set: Vec<(String, String)>,
-    /// A configuration that gets its default again; may be repeated
-    #[arg(long, value_name = "NAME")]
-    reset: Vec<String>,
+    #[command(flatten)]
+    changes: ConfigChanges,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -238,24 +233,8 @@ impl Describe {
 
 impl Configure {
     async fn run(self) -> Result<(), Failure> {
-        if let Some((name, _)) = self.set.iter().find(|(name, _)| self.reset.contains(name)) {
-            return Err(Failure::SetAndReset(name.clone()));
-        }
-        let admin = self.cluster.admin()?;
-        let resource = ConfigResource::Topic(self.name.clone());
-        if !self.reset.is_empty() {
-            // A broker silently accepts the reset of an unknown configuration, so check the names here.
-            let failure = |error| Failure::Topic { action: "configured", topic: self.name.clone(), error };
-            let known = admin.describe_configs(resource.clone()).await.map_err(failure)?;
-            if let Some(name) = self.reset.iter().find(|name| !known.contains_key(name.as_str())) {
-                let nearest = nearest(name, known.keys().map(|known| &**known)).map(str::to_owned);
-                return Err(Failure::NoConfig { name: name.clone(), nearest });
-            }
-        }
-        let set = self.set.iter().map(|(name, value)| (name.as_str(), Some(value.as_str())));
-        let changes = set.chain(self.reset.iter().map(|name| (name.as_str(), None)));
-        let altered = admin.alter_configs(resource, changes).await;
-        altered.map_err(|error| Failure::Topic { action: "configured", topic: self.name, error })
+        let failure = |error| Failure::Topic { action: "configured", topic: self.name.clone(), error };
+        self.changes.apply(&self.cluster.admin()?, ConfigResource::Topic(self.name.clone()), failure).await
     }
 }
 
@@ -317,13 +296,6 @@ impl Delete {
         }
         Ok(())
     }
-}
-
-/// Parses `NAME=VALUE`, and turns a duration into milliseconds. The cluster checks all other values.
-fn config(text: &str) -> Result<(String, String), String> {
-    let (name, value) = name_and_value(text)?;
-    let duration = time::duration(&value).filter(|_| name.ends_with(".ms"));
-    Ok((name, duration.map_or(value, |duration| duration.as_millis().to_string())))
 }
 
 fn text_of(topic: &TopicDescription, configs: &BTreeMap<Str, Str>, moving: &Reassignments) -> String {

@@ -11,6 +11,7 @@ use std::{
     thread,
 };
 
+use kauri_client::GroupProtocol;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -60,6 +61,10 @@ impl Shell {
 
     fn prints(&self, line: &str) -> String {
         self.feeds(line, "")
+    }
+
+    fn json(&self, line: &str) -> serde_json::Value {
+        serde_json::from_str(&self.prints(line)).unwrap()
     }
 
     fn fails(&self, line: &str, expected: i32) -> String {
@@ -189,11 +194,69 @@ fn a_group_commits_exactly_what_was_printed() {
     assert_eq!(lines.by_ref().take(2).collect::<Vec<_>>(), ["5000", "5001"]);
     kill_process(Pid::from_child(&consumer.0), Signal::INT).unwrap();
     assert!(consumer.0.wait().unwrap().success());
-    assert!(shell.prints("group describe g").starts_with("g  Empty  members 0  behind 0\n"), "it committed and left");
+    assert!(
+        shell.prints("group describe g").starts_with("g  classic  Empty  members 0  behind 0\n"),
+        "it committed and left"
+    );
 
     shell.feeds("produce orders", &numbers(0..2));
     shell.prints("topic delete-records orders --all --yes");
     assert!(shell.fails("consume orders --group g", 1).contains("`kauri group reset-offsets --to-offset`"));
+    cluster.stop();
+}
+
+#[test]
+fn groups_of_every_type_are_configured_described_reset_and_deleted() {
+    let cluster = Cluster::start(&["--ephemeral", "--nodes", "1"]);
+    let shell = Shell::of(&cluster);
+    shell.prints("topic create jobs --partitions 1");
+    shell.feeds("produce jobs", "a\nb\nc\n");
+    shell.prints("group configure workers --set share.record.lock.duration.ms=1m");
+    let lock = || shell.json("group configs workers --json")["share.record.lock.duration.ms"].clone();
+    assert_eq!(lock(), serde_json::json!({ "value": "60000", "default": false }));
+    assert!(shell.fails("group configure workers --set share.delivery.count.limit=11", 1).contains("from 2 to 10"));
+    assert!(shell.fails("group configure workers --reset share.lock", 1).contains("a group has no such"));
+    let reset = "group reset-offsets workers --topic jobs --to earliest --yes";
+    assert_eq!(shell.prints(&format!("{reset} --share")), "jobs/0  nothing -> 0\n");
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let kauri = kauri_client::connect(cluster.bootstrap.join(",")).await.unwrap();
+        let readers = kauri.subscribe("jobs").group("readers").protocol(GroupProtocol::Consumer);
+        let mut readers = readers.manual_commits().await.unwrap();
+        let record = readers.next().await.unwrap().unwrap();
+        readers.commit_record(&record).await.unwrap();
+        let mut queue = kauri.queue("jobs", "workers").await.unwrap();
+        let unfinished = queue.next().await.unwrap().unwrap();
+        queue.next().await.unwrap().unwrap().accept().await.unwrap();
+
+        assert_eq!(shell.prints("group list"), "readers  consumer  Stable\nworkers  share     Stable\n");
+        let text = shell.prints("group describe readers workers");
+        for part in [
+            "readers  consumer  Stable  members 1  behind 2\n  assignor uniform  epoch ",
+            "  jobs/0  committed 1  end 3  behind 2  member ",
+            "workers  share  Stable  members 1  behind 2\n",
+            "  jobs/0  start 0  end 3  behind 2  members ",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+        let groups = shell.json("group describe readers workers --json");
+        assert_eq!(groups[0]["members"][0]["target"][0]["topic"], "jobs");
+        assert_eq!(groups[1]["partitions"][0]["members"][0], groups[1]["members"][0]["id"]);
+        for command in [reset, "group delete workers", "group delete readers"] {
+            assert!(shell.fails(command, 3).contains("it has members"));
+        }
+        unfinished.accept().await.unwrap();
+        queue.close().await.unwrap();
+        readers.close().await.unwrap();
+    });
+    assert_eq!(shell.prints(reset), "jobs/0  2 -> 0\n");
+    assert!(shell.prints("group describe workers").starts_with("workers  share  Empty  members 0  behind 3\n"));
+    shell.prints("group delete readers workers");
+    assert_eq!(shell.prints("group list"), "");
+    assert_eq!(lock()["value"], "60000", "the configuration outlives the group");
+    shell.prints("group configure workers --reset share.record.lock.duration.ms");
+    assert_eq!(lock()["default"], true);
     cluster.stop();
 }
 

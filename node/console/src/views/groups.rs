@@ -1,4 +1,4 @@
-//! Consumer groups: who reads what, and how far behind. Lists begin with the largest lag.
+//! Consumer groups and share groups: who reads what, and how far behind. Lists begin with the largest lag.
 //!
 //! Invariant: the history of a group's lag belongs to one session, and grows only while that session looks.
 
@@ -12,7 +12,7 @@ use axum::extract::Path;
 use futures_util::future::join_all;
 use kauri_client::{
     Admin, Error, Str,
-    admin::{GroupDescription, GroupOffsets},
+    admin::{GroupDescription, GroupOffsets, GroupType},
     offsets::OffsetAt,
 };
 use maud::{Markup, html};
@@ -48,6 +48,8 @@ struct Groups {
 #[derive(Serialize)]
 struct Summary {
     group: String,
+    #[serde(rename = "type")]
+    kind: &'static str,
     state: String,
     member_count: usize,
     topics: BTreeSet<String>,
@@ -59,6 +61,12 @@ struct Summary {
     unmeasured: usize,
     /// The partition with the largest lag, if any has one.
     furthest_behind: Option<Progress>,
+}
+
+impl Summary {
+    fn is_share(&self) -> bool {
+        self.kind == GroupType::Share.name()
+    }
 }
 
 #[derive(Serialize)]
@@ -74,10 +82,13 @@ struct Group {
 struct Progress {
     topic: String,
     partition: i32,
+    /// The start offset in a share group.
     committed_offset: Option<i64>,
     end_offset: Option<i64>,
     lag: Option<i64>,
+    /// One of `member_count` members. Only a share group has several.
     member: Option<Identity>,
+    member_count: usize,
 }
 
 #[derive(Clone, Serialize)]
@@ -93,6 +104,15 @@ struct Member {
     identity: Identity,
     partitions: usize,
     lag: i64,
+}
+
+/// What the brokers say about a group.
+pub(super) struct Found {
+    pub(super) description: GroupDescription,
+    /// The start offsets of a share group.
+    pub(super) committed: GroupOffsets,
+    /// The lags of a share group. Its records finish in any order, so they do not follow from the offsets.
+    unfinished: Option<GroupOffsets>,
 }
 
 #[derive(Clone, Copy, Serialize)]
@@ -150,9 +170,9 @@ pub(super) async fn show_all(visit: Visit) -> Reply {
     let ((ends, read), lags) = (ends(&admin, &found).await?, &visit.session()?.lags);
     items += read;
     let mut groups: Vec<Summary> = Vec::new();
-    for (description, committed) in &found {
-        items += ITEMS_PER_GROUP + committed.len();
-        groups.push(measure(description, committed, &ends, lags, &query).summary);
+    for group in &found {
+        items += ITEMS_PER_GROUP + group.committed.len();
+        groups.push(measure(group, &ends, lags, &query).summary);
     }
     groups.sort_by_key(|group| Reverse(group.lag));
     let view = Groups { groups: query.page_of(groups), missing };
@@ -163,19 +183,27 @@ pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
     let (admin, query) = (visit.admin()?, visit.query::<ListQuery>()?);
     let found = [describe(&admin, &name).await?];
     let (ends, read) = ends(&admin, &found).await?;
-    let [(description, committed)] = &found;
-    let view = measure(description, committed, &ends, &visit.session()?.lags, &query);
-    visit.show(&view, |view, visit| page(view, visit).live(ITEMS_PER_GROUP + committed.len() + read))
+    let [group] = &found;
+    let view = measure(group, &ends, &visit.session()?.lags, &query);
+    visit.show(&view, |view, visit| page(view, visit).live(ITEMS_PER_GROUP + group.committed.len() + read))
 }
 
-pub(super) async fn describe(admin: &Admin, group: &str) -> Result<(GroupDescription, GroupOffsets), Error> {
-    tokio::try_join!(admin.describe_group(group), admin.group_offsets(group))
+pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error> {
+    let (description, committed) = tokio::join!(admin.describe_group(group), admin.group_offsets(group));
+    let description = description?;
+    if description.group_type != GroupType::Share {
+        return Ok(Found { description, committed: committed?, unfinished: None });
+    }
+    let offsets = admin.share_group_offsets(group).await?;
+    let committed = offsets.iter().filter_map(|(place, it)| Some((place.clone(), it.start?))).collect();
+    let unfinished = offsets.into_iter().filter_map(|(place, it)| Some((place, it.lag?))).collect();
+    Ok(Found { description, committed, unfinished: Some(unfinished) })
 }
 
 /// The end offsets of the partitions that these groups read, and the cost of finding them in items.
-async fn ends(admin: &Admin, groups: &[(GroupDescription, GroupOffsets)]) -> Result<(GroupOffsets, usize), Error> {
+async fn ends(admin: &Admin, groups: &[Found]) -> Result<(GroupOffsets, usize), Error> {
     let mut places = BTreeSet::new();
-    for (description, committed) in groups {
+    for Found { description, committed, .. } in groups {
         places
             .extend(committed.keys().chain(description.members.iter().flat_map(|member| &member.assignment)).cloned());
     }
@@ -198,14 +226,16 @@ async fn ends(admin: &Admin, groups: &[(GroupDescription, GroupOffsets)]) -> Res
 }
 
 fn measure(
-    description: &GroupDescription,
-    committed: &GroupOffsets,
+    Found { description, committed, unfinished }: &Found,
     ends: &GroupOffsets,
     history: &LagHistory,
     query: &ListQuery,
 ) -> Group {
-    let lag = |place: &(Str, i32)| Some(ends.get(place)?.saturating_sub(*committed.get(place)?).max(0));
-    let mut readers: BTreeMap<&(Str, i32), Option<Identity>> = committed.keys().map(|place| (place, None)).collect();
+    let lag = |place: &(Str, i32)| match unfinished {
+        Some(lags) => lags.get(place).copied(),
+        None => Some(ends.get(place)?.saturating_sub(*committed.get(place)?).max(0)),
+    };
+    let mut readers: BTreeMap<&(Str, i32), Vec<Identity>> = committed.keys().map(|place| (place, Vec::new())).collect();
     let mut members = Vec::new();
     for member in &description.members {
         let identity = Identity {
@@ -213,30 +243,34 @@ fn measure(
             client_id: member.client_id.to_string(),
             host: member.host.to_string(),
         };
-        readers.extend(member.assignment.iter().map(|place| (place, Some(identity.clone()))));
+        for place in &member.assignment {
+            readers.entry(place).or_default().push(identity.clone());
+        }
         let lag = member.assignment.iter().filter_map(lag).fold(0, i64::saturating_add);
         members.push(Member { identity, partitions: member.assignment.len(), lag });
     }
     members.sort_by_key(|member| Reverse(member.lag));
-    let progress = readers.into_iter().map(|(place, member)| Progress {
+    let progress = readers.into_iter().map(|(place, mut readers)| Progress {
         topic: place.0.to_string(),
         partition: place.1,
         committed_offset: committed.get(place).copied(),
         end_offset: ends.get(place).copied(),
         lag: lag(place),
-        member,
+        member_count: readers.len(),
+        member: readers.pop(),
     });
     let mut partitions: Vec<Progress> = progress.collect();
     partitions.sort_by_key(|it| Reverse(it.lag));
 
     let now = Sample { time: now_ms(), lag: partitions.iter().filter_map(|it| it.lag).fold(0, i64::saturating_add) };
-    let unmeasured = committed.keys().filter(|place| !ends.contains_key(place)).count();
+    let unmeasured = committed.keys().filter(|place| lag(place).is_none()).count();
     // A partial sum would look as if the lag had dropped.
     let lag_history = if unmeasured == 0 { history.record(&description.group, now) } else { Vec::new() };
     let earlier = lag_history.split_last().map_or(&[][..], |(_, earlier)| earlier);
     let earlier = earlier.iter().rfind(|it| now.time - it.time >= TREND_MS).or(earlier.first());
     let summary = Summary {
         group: description.group.to_string(),
+        kind: description.group_type.name(),
         state: description.state.to_string(),
         member_count: members.len(),
         topics: partitions.iter().map(|it| it.topic.clone()).collect(),
@@ -263,10 +297,11 @@ fn list_page(view: &Groups, visit: &Visit, filter: &str) -> Page {
                 p { (with_code("Start a consumer with a `group.id`. Its group appears here, with its lag.")) }
             }))
         } @else {
-            (table("Consumer groups", &["Group", "State", ">Members", "Topics", ">Lag", "Trend", "Furthest behind"], &html! {
+            (table("Consumer groups", &["Group", "Type", "State", ">Members", "Topics", ">Lag", "Trend", "Furthest behind"], &html! {
                 @for it in &view.groups.items {
                     tr {
                         th.wrap scope="row" { a href=(group_path(&it.group)) { bdi { (it.group) } } }
+                        td { (it.kind) }
                         td { (state(&it.state)) }
                         td.n { (number(it.member_count)) }
                         td.wrap.links {
@@ -276,7 +311,7 @@ fn list_page(view: &Groups, visit: &Visit, filter: &str) -> Page {
                         td.n { b { (lag_text(it)) } }
                         td { (trend(it)) }
                         td.wrap { @if let Some(worst) = &it.furthest_behind {
-                            (partition_link(&worst.topic, worst.partition)) ", read by " (reader(worst.member.as_ref()))
+                            (partition_link(&worst.topic, worst.partition)) ", read by " (readers(worst))
                         } }
                     }
                 }
@@ -299,7 +334,7 @@ fn page(view: &Group, visit: &Visit) -> Page {
         advice: "No lag was measured. Keep this page open to record it.",
     };
     let body = html! {
-        header.title { h1 { a.muted href="/groups" { "Consumer groups" } span.muted { " / " } bdi { (it.group) } } (state(&it.state)) (trend(it)) }
+        header.title { h1 { a.muted href="/groups" { "Consumer groups" } span.muted { " / " } bdi { (it.group) } } (badge(Tone::Plain, it.kind)) (state(&it.state)) (trend(it)) }
         (explanation(view))
         (tiles(&[("Lag", lag_text(it)), ("Members", number(it.member_count)), ("Topics", number(it.topics.len())), ("Partitions", number(view.partitions.total))]))
         (plot.html())
@@ -316,11 +351,11 @@ fn page(view: &Group, visit: &Visit) -> Page {
         } }
         section #partitions {
             h2 { "Partitions" }
-            (table("Partitions", &["Partition", "Read by", ">Committed offset", ">End offset", ">Lag"], &html! {
+            (table("Partitions", &["Partition", "Read by", if it.is_share() { ">Start offset" } else { ">Committed offset" }, ">End offset", ">Lag"], &html! {
                 @for it in &view.partitions.items {
                     tr {
                         th scope="row" { (partition_link(&it.topic, it.partition)) }
-                        td.wrap { (reader(it.member.as_ref())) }
+                        td.wrap { (readers(it)) }
                         td.n { (known(it.committed_offset, number)) }
                         td.n { (known(it.end_offset, number)) }
                         td.n { b { (known(it.lag, number)) } }
@@ -349,6 +384,10 @@ fn explanation(view: &Group) -> Markup {
             (Tone::Plain, html! { "The group has committed no offset yet, so it has no lag to measure." })
         }
         (None, _) => (Tone::Good, html! { "The group has caught up." }),
+        (Some(Progress { member: Some(_), .. }), _) if it.is_share() => (
+            Tone::Warning,
+            html! { "The queue has " (count(it.lag, "unfinished record")) ". If that keeps growing, add consumers to the group." },
+        ),
         (Some(Progress { member: Some(_), .. }), Some(member)) => (
             Tone::Warning,
             html! {
@@ -386,6 +425,14 @@ fn trend(group: &Summary) -> Markup {
         Some(..0) => badge(Tone::Good, "lag shrinks"),
         Some(0) => badge(Tone::Plain, "lag stays"),
         None => html! {},
+    }
+}
+
+fn readers(partition: &Progress) -> Markup {
+    if partition.member_count > 1 {
+        html! { (count(partition.member_count, "member")) }
+    } else {
+        reader(partition.member.as_ref())
     }
 }
 

@@ -1,15 +1,19 @@
-//! Resets the offsets of a consumer group. The view shows what would change, and a POST to its address changes it.
+//! Resets the offsets of a group. The view shows what would change, and a POST to its address changes it.
 
 use std::collections::BTreeSet;
 
 use axum::{Json, extract::Path, http::StatusCode};
-use kauri_client::{Admin, ErrorCode, Str, offsets::OffsetAt};
+use kauri_client::{
+    Admin, ErrorCode, Str,
+    admin::{GroupDescription, GroupType},
+    offsets::OffsetAt,
+};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use super::{
     CHANGE_TIMEOUT, Confirmation, check_confirmed, done,
-    groups::{describe, group_path},
+    groups::{Found, describe, group_path},
 };
 use crate::{
     format::{count, known, number, parse_time},
@@ -64,7 +68,8 @@ struct Change {
 }
 
 pub(super) async fn show(visit: Visit, Path(group): Path<String>) -> Reply {
-    let (has_members, changes) = plan(&visit.admin()?, &group, visit.query()?).await?;
+    let (description, changes) = plan(&visit.admin()?, &group, visit.query()?).await?;
+    let has_members = !description.members.is_empty();
     let steps = || changes.iter().filter_map(|it| Some(it.after.saturating_sub(it.before?)));
     let skipped = steps().map(|step| step.max(0)).fold(0, i64::saturating_add);
     let repeated = steps().map(|step| step.saturating_neg().max(0)).fold(0, i64::saturating_add);
@@ -75,21 +80,27 @@ pub(super) async fn show(visit: Visit, Path(group): Path<String>) -> Reply {
 pub(super) async fn apply(visit: Visit, Path(group): Path<String>, Json(body): Json<Confirmation>) -> Reply {
     let admin = visit.admin()?;
     check_confirmed(body.confirm.as_deref(), &group)?;
-    let (_, changes) = plan(&admin, &group, visit.query()?).await?;
+    let (description, changes) = plan(&admin, &group, visit.query()?).await?;
     let offsets: Vec<_> = changes.iter().map(|it| (it.topic.as_str(), it.partition, it.after)).collect();
-    match admin.timeout(CHANGE_TIMEOUT).set_group_offsets(&group, offsets).await {
+    let admin = admin.timeout(CHANGE_TIMEOUT);
+    let result = if description.group_type == GroupType::Share {
+        admin.set_share_group_offsets(&group, offsets).await
+    } else {
+        admin.set_group_offsets(&group, offsets).await
+    };
+    match result {
         Ok(()) => done(&format!("The offsets of {} were reset.", count(changes.len(), "partition"))),
-        // A group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
-        Err(error) if error.code() == Some(ErrorCode::UnknownMemberId) => {
+        // A consumer group with members refuses commits from outside with UNKNOWN_MEMBER_ID.
+        Err(error) if matches!(error.code(), Some(ErrorCode::UnknownMemberId | ErrorCode::NonEmptyGroup)) => {
             Err(Problem::new(StatusCode::CONFLICT, HAS_MEMBERS))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Whether the group has members, and its new offsets. Fails unless every partition's leader responds.
-async fn plan(admin: &Admin, group: &str, wanted: Wanted) -> Result<(bool, Vec<Change>), Problem> {
-    let (description, before) = describe(admin, group).await?;
+/// The group, and its new offsets. Fails unless every partition's leader responds.
+async fn plan(admin: &Admin, group: &str, wanted: Wanted) -> Result<(GroupDescription, Vec<Change>), Problem> {
+    let Found { description, committed: before, .. } = describe(admin, group).await?;
     let mut places: Vec<(Str, i32)> = match &wanted.topic {
         Some(name) => {
             admin.describe_topic(name).await?.partitions.into_keys().map(|index| (name.into(), index)).collect()
@@ -119,7 +130,7 @@ async fn plan(admin: &Admin, group: &str, wanted: Wanted) -> Result<(bool, Vec<C
         };
         Change { before: before.get(&place).copied(), topic: place.0.into(), partition: place.1, after }
     });
-    Ok((!description.members.is_empty(), changes.collect()))
+    Ok((description, changes.collect()))
 }
 
 /// The offsets of sorted partitions, in their order.
