@@ -1,6 +1,7 @@
 """copier.py CLIENT BOOTSTRAP INPUT OUTPUT ID: copies a topic exactly once, and aborts some transactions. See ../README.md."""
 
 import asyncio
+import os
 import random
 import signal
 import sys
@@ -18,8 +19,12 @@ def confluent():
 
     producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": name})
     producer.init_transactions()
-    settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False, "session.timeout.ms": 6000}
-    consumer = Consumer({"bootstrap.servers": bootstrap, "heartbeat.interval.ms": 1000} | settings)
+    settings = {"group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+    if os.environ.get("KAURI_PROTOCOL") == "consumer":
+        settings |= {"group.protocol": "consumer"}
+    else:
+        settings |= {"session.timeout.ms": 6000, "heartbeat.interval.ms": 1000}
+    consumer = Consumer({"bootstrap.servers": bootstrap} | settings)
     consumer.subscribe([source])
     while True:
         # The membership is that of the first record: after a rebalance among the others, the group refuses the offsets.

@@ -26,15 +26,15 @@ def confluent():
         "bootstrap.servers": BOOTSTRAP,
         "group.id": GROUP,
         "auto.offset.reset": "earliest",
-        "session.timeout.ms": 6000,
         "client.rack": os.environ.get("KAURI_CLIENT_RACK", ""),
         # A partition that was added is found at the next refresh, after 5 minutes by default.
         "topic.metadata.refresh.interval.ms": 30000,
         # Otherwise the client logs every connection that a killed node closes.
         "log_level": 2,
     }
-    consumer = Consumer(config)
-    consumer.subscribe([TOPIC])
+    protocol = os.environ.get("KAURI_PROTOCOL")
+    consumer = Consumer(config | ({"group.protocol": protocol} if protocol else {"session.timeout.ms": 6000}))
+    consumer.subscribe([TOPIC], on_lost=lambda _, partitions: partitions and print("lost", flush=True))
     while not stopping:
         messages = consumer.consume(100, timeout=0.2)
         processed((message.partition(), message.offset()) for message in messages if message.error() is None)

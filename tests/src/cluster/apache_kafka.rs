@@ -46,7 +46,8 @@ impl ApacheKafka {
                  listeners=PLAINTEXT://{client},CONTROLLER://{controller}\ncontroller.listener.names=CONTROLLER\n\
                  log.dirs={}\ndefault.replication.factor={nodes}\nmin.insync.replicas={majority}\n\
                  offsets.topic.replication.factor={nodes}\ntransaction.state.log.replication.factor={nodes}\n\
-                 transaction.state.log.min.isr={majority}\n{properties}\n",
+                 transaction.state.log.min.isr={majority}\nshare.coordinator.state.topic.replication.factor={nodes}\n\
+                 share.coordinator.state.topic.min.isr={majority}\n{properties}\n",
                 cluster.file(id, "data").display()
             );
             fs::write(cluster.file(id, "properties"), text).expect("a temporary directory takes files");

@@ -42,6 +42,9 @@ pub struct Options {
     /// Deliver some transactional requests late
     #[arg(long = "proxy")]
     has_proxy: bool,
+    /// Restart each copier with the other group protocol
+    #[arg(long = "migrate")]
+    migrates: bool,
     #[arg(last = true, required = true)]
     command: Vec<String>,
 }
@@ -51,11 +54,13 @@ struct Copiers {
     bootstrap: String,
     directory: PathBuf,
     processes: Vec<Process>,
+    /// Whether each copier uses the consumer protocol. Empty if they keep their own default.
+    uses_consumer_protocol: Vec<bool>,
     /// Copiers that ended by themselves, as after being fenced, and were started again.
     exits: usize,
 }
 
-pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
+pub(super) fn run(Options { copies, rounds, has_proxy, migrates, command }: Options) {
     let proxy = has_proxy.then(|| Proxy::bind(3));
     let setup = Setup {
         configuration: "group_initial_rebalance_delay_ms = 500\n".to_owned(),
@@ -88,7 +93,20 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
         written
     });
     let directory = cluster.directory().to_owned();
-    let mut copiers = Copiers { command, bootstrap: bootstrap.clone(), directory, processes: Vec::new(), exits: 0 };
+    if migrates {
+        // The group waits for a killed member as long as it does for a classic one.
+        kauri(&bootstrap, &["group", "configure", "copiers", "--set", "consumer.session.timeout.ms=6000"])
+            .expect("a group can be configured");
+    }
+    let uses_consumer_protocol = vec![false; if migrates { copies } else { 0 }];
+    let mut copiers = Copiers {
+        command,
+        bootstrap: bootstrap.clone(),
+        directory,
+        processes: Vec::new(),
+        uses_consumer_protocol,
+        exits: 0,
+    };
     copiers.processes = (0..copies).map(|number| copiers.start(number)).collect();
     copiers.catch_up();
     for round in 0..rounds {
@@ -98,6 +116,9 @@ pub(super) fn run(Options { copies, rounds, has_proxy, command }: Options) {
         cluster.node(node).start();
         let number = round % copies;
         copiers.processes[number].kill();
+        if let Some(uses) = copiers.uses_consumer_protocol.get_mut(number) {
+            *uses = !*uses;
+        }
         copiers.processes[number] = copiers.start(number);
         let after_copier = copiers.catch_up();
         println!(
@@ -168,6 +189,8 @@ impl Copiers {
         let mut command = with_parent(Path::new(&self.command[0]));
         command.args(&self.command[1..]).args([&self.bootstrap, INPUT, OUTPUT, &format!("copier-{number}")]);
         command.envs(std::env::vars_os());
+        let protocol = self.uses_consumer_protocol.get(number).map(|uses| if *uses { "consumer" } else { "classic" });
+        command.envs(protocol.map(|protocol| ("KAURI_PROTOCOL", protocol)));
         command.env("KAURI_STATE", self.directory.join(format!("copier-{number}"))).stdin(Stdio::null());
         Process::spawn(command.stdout(Stdio::null()).stderr(log))
     }

@@ -28,6 +28,11 @@ pub(super) struct Feed {
 
 impl Feed {
     pub(super) fn start(cluster: &Cluster, topic: &'static str, partitions: i32) -> Self {
+        Self::in_bursts(cluster, topic, partitions, 1)
+    }
+
+    /// Writes `burst` records between two pauses.
+    pub(super) fn in_bursts(cluster: &Cluster, topic: &'static str, partitions: i32, burst: usize) -> Self {
         let (runtime, stops) = (runtime(), Arc::new(AtomicBool::new(false)));
         let kauri = sdk_client(&runtime, cluster);
         let told = Arc::clone(&stops);
@@ -39,7 +44,9 @@ impl Feed {
                 }
                 let record = kauri.send(topic, "work").partition(partition);
                 deliveries.push(record.enqueue().await.expect("there is room"));
-                tokio::time::sleep(PAUSE).await;
+                if deliveries.len() % burst == 0 {
+                    tokio::time::sleep(PAUSE).await;
+                }
             }
             for delivery in &mut deliveries {
                 delivery.await.expect("a cluster that loses one node at a time takes everything");

@@ -1,6 +1,7 @@
 //! The scenarios and their arguments.
 //!
-//! tests/checks lists the scenarios that CI runs. tests/clients/README.md specifies members, senders and copiers.
+//! tests/checks lists the scenarios that CI runs. tests/clients/README.md specifies members, workers, senders and
+//! copiers.
 
 mod burst;
 mod catch_up;
@@ -21,13 +22,16 @@ mod many_groups;
 mod members;
 mod memory;
 mod metrics;
+mod migration;
 mod partitions;
 mod power_cut;
 mod proxy;
+mod queue;
 mod recover;
 mod replicas;
 mod scripts;
 mod sdk;
+mod sdk_programs;
 mod wipe;
 mod writer;
 
@@ -111,6 +115,19 @@ pub enum Scenario {
         /// The shell command of a member
         member: String,
     },
+    /// Move a live group to the consumer protocol and back, and kill nodes
+    Migration {
+        kills: usize,
+        /// The shell command of each member
+        #[arg(required = true)]
+        members: Vec<String>,
+    },
+    /// Kill and restart nodes under the workers of a share group
+    Queue(queue::Options),
+    /// Be a member of a consumer group, with the SDK
+    SdkMember,
+    /// Be a worker of a share group, with the SDK
+    SdkWorker,
     /// Check that consumers in three racks read from followers
     FollowerFetch {
         /// The shell command of a member for each rack; the node of the last one is stopped
@@ -177,6 +194,10 @@ impl Scenario {
             Self::ReassignTools { jars } => scripts::reassign_tools(&jars),
             Self::FeatureTool { jars } => scripts::feature_tool(&jars),
             Self::Members { member } => members::run(extent, &member),
+            Self::Migration { kills, members } => migration::run(kills, &members),
+            Self::Queue(options) => queue::run(extent, options),
+            Self::SdkMember => sdk_programs::member(),
+            Self::SdkWorker => sdk_programs::worker(),
             Self::FollowerFetch { members } => follower_fetch::run(&members),
             Self::Copiers(options) => copiers::run(options),
             Self::Delivery(options) => delivery::run(&options),

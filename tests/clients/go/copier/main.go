@@ -30,6 +30,12 @@ func main() {
 	if version == "1" {
 		options = append(options, kgo.MaxVersions(kversion.V3_9_0()))
 	}
+	switch os.Getenv("KAURI_PROTOCOL") {
+	case "classic":
+		options = append(options, kgo.Balancers(kgo.RangeBalancer()))
+	case "consumer":
+		options = append(options, kgo.ServerSideBalancer())
+	}
 	session, err := kgo.NewGroupTransactSession(options...)
 	check(err)
 	ctx := context.Background()

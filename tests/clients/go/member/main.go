@@ -15,17 +15,29 @@ import (
 
 func main() {
 	stopping, _ := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-	client, err := kgo.NewClient(
+	options := []kgo.Opt{
 		kgo.SeedBrokers(strings.Split(os.Getenv("KAURI_BOOTSTRAP"), ",")...),
 		kgo.ConsumerGroup(os.Getenv("KAURI_GROUP")),
 		kgo.ConsumeTopics(os.Getenv("KAURI_TOPIC")),
 		kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
-		kgo.SessionTimeout(6*time.Second),
 		kgo.Rack(os.Getenv("KAURI_CLIENT_RACK")),
 		// A partition that was added is found at the next refresh, after 5 minutes by default.
-		kgo.MetadataMaxAge(30*time.Second),
-		kgo.HeartbeatInterval(2*time.Second),
-	)
+		kgo.MetadataMaxAge(30 * time.Second),
+		kgo.OnPartitionsLost(func(_ context.Context, _ *kgo.Client, lost map[string][]int32) {
+			if len(lost) > 0 {
+				fmt.Println("lost")
+			}
+		}),
+	}
+	switch os.Getenv("KAURI_PROTOCOL") {
+	case "classic":
+		options = append(options, kgo.Balancers(kgo.RangeBalancer()))
+	case "consumer":
+		options = append(options, kgo.ServerSideBalancer())
+	default:
+		options = append(options, kgo.SessionTimeout(6*time.Second), kgo.HeartbeatInterval(2*time.Second))
+	}
+	client, err := kgo.NewClient(options...)
 	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)

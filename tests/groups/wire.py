@@ -1,0 +1,207 @@
+"""Raw requests, encoded from the schemas in Apache Kafka's own jar. Fields have the names of those schemas."""
+
+import functools
+import json
+import os
+import pathlib
+import re
+import socket
+import struct
+import time
+import types
+import zipfile
+
+NUMBERS = {"bool": "?", "int8": "b", "int16": "h", "uint16": "H", "int32": "i", "int64": "q", "float64": "d"}
+# COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS
+TRY_AGAIN = (14, 15, 16, 51)
+
+
+@functools.cache
+def schema(name):
+    jar = next(pathlib.Path(os.environ["CI_TOOLS"], "apache-kafka").glob("kafka-clients-*.jar"))
+    text = zipfile.ZipFile(jar).read(f"common/message/{name}.json").decode()
+    return json.loads(re.sub(r"(?m)^\s*//.*$", "", text))
+
+
+@functools.cache
+def within(versions, version):
+    first, _, last = versions.rstrip("+").partition("-")
+    return versions != "none" and int(first) <= version <= (version if versions.endswith("+") else int(last or first))
+
+
+def varint(number):
+    return bytes([number]) if number < 128 else bytes([number & 127 | 128]) + varint(number >> 7)
+
+
+class Codec:
+    """One version of a message. It writes no tagged fields, and skips those that it reads."""
+
+    def __init__(self, name, version):
+        self.schema, self.version = schema(name), version
+        self.is_flexible = within(self.schema["flexibleVersions"], version)
+        self.structs = {it["name"]: it["fields"] for it in self.schema.get("commonStructs", [])}
+
+    def fields(self, field):
+        fields = field.get("fields") or self.structs[field["type"].removeprefix("[]")]
+        return [it for it in fields if within(it["versions"], self.version) and "tag" not in it]
+
+    def is_nullable(self, field):
+        return within(field.get("nullableVersions", "none"), self.version)
+
+    def default(self, field):
+        kind, default = field["type"], field.get("default")
+        if default == "null":
+            return None
+        if kind in NUMBERS:
+            return default in (True, "true") if kind == "bool" else int(str(default or 0), 0)
+        return {"string": default or "", "uuid": bytes(16)}.get(kind, [])
+
+    def length(self, count, code):
+        return varint(count + 1) if self.is_flexible else struct.pack(">" + code, count)
+
+    def encode(self, values, field=None, kind=None):
+        field = field or self.schema
+        kind = kind or field["type"]
+        if kind in NUMBERS:
+            return struct.pack(">" + NUMBERS[kind], values)
+        if kind == "uuid":
+            return values
+        code = "h" if kind == "string" else "i"
+        if values is None:
+            return self.length(-1, code)
+        if kind in ("string", "bytes", "records"):
+            data = values.encode() if kind == "string" else bytes(values)
+            return self.length(len(data), code) + data
+        if kind.startswith("[]"):
+            return self.length(len(values), code) + b"".join(self.encode(it, field, kind[2:]) for it in values)
+        parts = (self.encode(values.get(it["name"], self.default(it)), it) for it in self.fields(field))
+        return b"".join(parts) + b"\0" * self.is_flexible
+
+    def decode(self, data):
+        self.data, self.position = data, 0
+        return self.read(self.schema, "message")
+
+    def take(self, count):
+        self.position += count
+        return self.data[self.position - count : self.position]
+
+    def number(self, code):
+        return struct.unpack(">" + code, self.take(struct.calcsize(code)))[0]
+
+    def varint(self):
+        byte = self.number("B")
+        return byte if byte < 128 else byte & 127 | self.varint() << 7
+
+    def read(self, field, kind):
+        if kind in NUMBERS:
+            return self.number(NUMBERS[kind])
+        if kind == "uuid":
+            return self.take(16)
+        if kind in ("string", "bytes", "records") or kind.startswith("[]"):
+            count = self.varint() - 1 if self.is_flexible else self.number("h" if kind == "string" else "i")
+            if count < 0:
+                return None
+            if kind.startswith("[]"):
+                return [self.read(field, kind[2:]) for _ in range(count)]
+            return self.take(count).decode() if kind == "string" else self.take(count)
+        if kind == field["type"] and self.is_nullable(field) and self.number("b") < 0:
+            return None
+        values = types.SimpleNamespace(**{it["name"]: self.read(it, it["type"]) for it in self.fields(field)})
+        for _ in range(self.varint() if self.is_flexible else 0):
+            self.varint()
+            self.take(self.varint())
+        return values
+
+
+class Connection:
+    def __init__(self, address):
+        self.socket = socket.create_connection(address, timeout=60)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def send(self, api, version, **fields):
+        codec = Codec(api + "Request", version)
+        header = struct.pack(">hhih", codec.schema["apiKey"], version, 0, 3) + b"raw" + b"\0" * codec.is_flexible
+        frame = header + codec.encode(fields)
+        self.socket.sendall(struct.pack(">i", len(frame)) + frame)
+
+    def read(self, count):
+        data = b""
+        while len(data) < count:
+            data += (part := self.socket.recv(count - len(data)))
+            if not part:
+                raise ConnectionError("the broker closed the connection")
+        return data
+
+    def receive(self, api, version):
+        codec = Codec(api + "Response", version)
+        return codec.decode(self.read(*struct.unpack(">i", self.read(4)))[4 + codec.is_flexible :])
+
+    def call(self, api, version, **fields):
+        self.send(api, version, **fields)
+        return self.receive(api, version)
+
+
+def until(what, ask, seconds=40):
+    """Polls until `ask` returns something true, and returns that."""
+    deadline = time.monotonic() + seconds
+    while not (answer := ask()):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"waited {seconds} s for {what}")
+        time.sleep(0.05)
+    return answer
+
+
+class Cluster:
+    def __init__(self, bootstrap):
+        host, port = bootstrap.split(",")[0].split(":")
+        self.any = Connection((host, int(port)))
+        self.brokers = {it.NodeId: (it.Host, it.Port) for it in self.any.call("Metadata", 12, Topics=[]).Brokers}
+
+    def everywhere(self, what, ask):
+        """Waits until `ask` is true with a connection to each broker, because they learn of changes one by one."""
+        for connection in map(Connection, self.brokers.values()):
+            until(what, lambda: ask(connection))
+
+    def coordinator(self, key, kind=0):
+        def find():
+            (found,) = self.any.call("FindCoordinator", 4, KeyType=kind, CoordinatorKeys=[key]).Coordinators
+            return found.ErrorCode == 0 and (found.Host, found.Port)
+
+        return until(f"the coordinator of {key}", find)
+
+    def topic(self, name, connection=None):
+        request = {"Topics": [{"Name": name}], "AllowAutoTopicCreation": False}
+        return (connection or self.any).call("Metadata", 12, **request).Topics[0]
+
+    def create(self, name, partitions, configs=None):
+        """Creates a topic, and returns its id."""
+        configs = [{"Name": key, "Value": value} for key, value in (configs or {}).items()]
+        topic = {"Name": name, "NumPartitions": partitions, "ReplicationFactor": -1, "Configs": configs}
+        (created,) = self.any.call("CreateTopics", 7, Topics=[topic], timeoutMs=60_000).Topics
+        assert created.ErrorCode == 0, created
+        self.wait_for_leaders(name, partitions)
+        return created.TopicId
+
+    def wait_for_leaders(self, name, partitions):
+        def is_led(connection):
+            return sum(it.LeaderId >= 0 for it in self.topic(name, connection).Partitions) == partitions
+
+        self.everywhere(f"the leaders of {name}", is_led)
+
+    def group_configs(self, group, connection=None):
+        resource = {"ResourceType": 32, "ResourceName": group, "ConfigurationKeys": None}
+        (result,) = (connection or self.any).call("DescribeConfigs", 4, Resources=[resource]).Results
+        return {it.Name: it for it in result.Configs}
+
+    def configure(self, group, values):
+        """Sets configurations of a group, and returns the error code."""
+        configs = [{"Name": name, "Value": str(value)} for name, value in values.items()]
+        resource = {"ResourceType": 32, "ResourceName": group, "Configs": configs}
+        (response,) = self.any.call("IncrementalAlterConfigs", 1, Resources=[resource]).Responses
+
+        def knows(connection):
+            return all(self.group_configs(group, connection)[it["Name"]].Value == it["Value"] for it in configs)
+
+        if response.ErrorCode == 0:
+            self.everywhere(f"the configuration of {group}", knows)
+        return response.ErrorCode
