@@ -150,6 +150,13 @@ fn the_detectors_timeout_decides_how_long_a_silent_leader_is_missed() {
 }
 
 #[test]
+fn a_request_timeout_may_be_shorter_than_the_usual_wait_of_a_fetch() {
+    let mut plan = plan("", "");
+    plan.behaviour.request_timeout = Some(Span::milliseconds(500));
+    assert_eq!(cluster::run_quietly(&plan).failure, None);
+}
+
+#[test]
 fn heartbeats_follow_the_election_timeout() {
     let heartbeats = |settings| {
         let plan = Plan { heal: Span::ZERO, ..plan(settings, "") };

@@ -19,7 +19,7 @@ use crate::{
         FINAL_READ_BYTES_MIN, is_first,
         partitions::Partitions,
         racks::Racks,
-        sdk::{ClusterConfigs, Sockets, duration, instant, now},
+        sdk::{ClusterConfigs, Sockets, duration, instant, now, within_timeout},
     },
 };
 
@@ -47,7 +47,7 @@ const BETWEEN_RESTS: Span = Span::seconds(10);
 const REST: Span = Span::seconds(2);
 
 fn reads_all(cluster: &ClusterConfig, config: &ConsumerConfig, partitions: &Partitions, start: Start) -> Consumer {
-    let mut consumer = Consumer::new(cluster.clone(), config.clone());
+    let mut consumer = Consumer::new(cluster.clone(), within_timeout(config.clone(), cluster));
     for partition in partitions.all() {
         let (topic, index) = partitions.name(partition);
         consumer.assign(topic, index, start);

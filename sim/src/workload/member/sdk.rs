@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use kauri_client::{
+    cluster::ClusterConfig,
     consumer::ConsumerConfig,
     group::{Assignor, CommitMode, GroupConfig, GroupConsumer, Rebalance},
 };
@@ -21,7 +22,7 @@ use crate::{
     time::{Instant, Span},
     workload::{
         partitions::Partitions,
-        sdk::{ClusterConfigs, Sockets, duration, instant, now},
+        sdk::{ClusterConfigs, Sockets, duration, instant, now, within_timeout},
     },
 };
 
@@ -85,7 +86,7 @@ impl Processor {
         let name = format!("processor-{number}");
         let clusters = ClusterConfigs::of(plan);
         Self {
-            consumer: GroupConsumer::new(clusters.draw(&mut rng, &name), reading(), config.clone()),
+            consumer: consumer(clusters.draw(&mut rng, &name), config.clone()),
             name,
             clusters,
             partitions,
@@ -184,7 +185,7 @@ impl Processor {
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
-        self.consumer = GroupConsumer::new(cluster, reading(), self.config.clone());
+        self.consumer = consumer(cluster, self.config.clone());
         self.told = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));
     }
@@ -230,8 +231,10 @@ impl Processor {
     }
 }
 
-fn reading() -> ConsumerConfig {
-    ConsumerConfig { fetch_bytes: 256 << 10, partition_bytes: 64 << 10, ..ConsumerConfig::default() }
+fn consumer(cluster: ClusterConfig, config: GroupConfig) -> GroupConsumer {
+    let reading = ConsumerConfig { fetch_bytes: 256 << 10, partition_bytes: 64 << 10, ..ConsumerConfig::default() };
+    let reading = within_timeout(reading, &cluster);
+    GroupConsumer::new(cluster, reading, config)
 }
 
 impl Client for Processor {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use kauri_client::{
     cluster::ClusterConfig,
+    consumer::ConsumerConfig,
     io::{ConnectionId, Effects, Input, Monotonic, Now},
 };
 
@@ -35,6 +36,11 @@ pub struct Sockets {
 
 pub(super) fn duration(span: Span) -> Duration {
     Duration::from_nanos(span.0)
+}
+
+/// Shortens the wait of a fetch if the plan fixes a short request timeout: the SDK requires the wait to end first.
+pub(super) fn within_timeout(config: ConsumerConfig, cluster: &ClusterConfig) -> ConsumerConfig {
+    ConsumerConfig { wait_max: config.wait_max.min(cluster.request_timeout * 3 / 4), ..config }
 }
 
 /// Converts an SDK deadline to simulated time.
