@@ -36,8 +36,9 @@ struct Observed<'a> {
     waits: Waits,
     /// The waits that count as outages.
     outages: Vec<Span>,
-    leaderless: Vec<Span>,
-    elections: usize,
+    /// `None` if no running node can tell the partitions' groups at the end.
+    leaderless: Option<Vec<Span>>,
+    elections: Option<usize>,
     faults: usize,
 }
 
@@ -47,9 +48,9 @@ const MEASURES: [(&str, Measure); 16] = [
     ("longest_outage_ms", |it| percentile(&it.waits.stalls, 100)),
     ("outages", |it| Some(it.outages.len() as f64)),
     ("outage_ms", |it| Some(it.per_partition(&it.outages))),
-    ("longest_leaderless_ms", |it| percentile(&it.leaderless, 100).or(Some(0.0))),
-    ("leaderless_ms", |it| Some(it.per_partition(&it.leaderless))),
-    ("elections", |it| Some(it.elections as f64)),
+    ("longest_leaderless_ms", |it| percentile(it.leaderless.as_ref()?, 100).or(Some(0.0))),
+    ("leaderless_ms", |it| Some(it.per_partition(it.leaderless.as_ref()?))),
+    ("elections", |it| Some(it.elections? as f64)),
     ("produce_p50_ms", |it| percentile(&it.waits.produce, 50)),
     ("produce_p99_ms", |it| percentile(&it.waits.produce, 99)),
     ("produce_max_ms", |it| percentile(&it.waits.produce, 100)),
@@ -81,10 +82,13 @@ pub fn measure(plan: &Plan, outage: Span) -> Measured {
     let names = plan.workload.topics.iter().flat_map(|topic| {
         (0..topic.partitions).map(|index| GroupName::Partition { topic: topic.name.clone(), index: index as i32 })
     });
-    let groups: Vec<_> = names.filter_map(|name| world.group(&name)).collect();
+    let groups: Option<Vec<_>> = names.map(|name| world.group(&name)).collect();
     let leaders = leaders.borrow();
-    let mut leaderless: Vec<Span> = groups.iter().flat_map(|group| leaders.gaps(*group, world.now())).collect();
-    leaderless.sort_unstable();
+    let leaderless = groups.as_ref().map(|groups| {
+        let mut gaps: Vec<Span> = groups.iter().flat_map(|group| leaders.gaps(*group, world.now())).collect();
+        gaps.sort_unstable();
+        gaps
+    });
     let waits = Waits::of(world.history(), plan.partitions(), (!outcome.healed).then(|| world.now()));
     let observed = Observed {
         outcome: &outcome,
@@ -92,7 +96,7 @@ pub fn measure(plan: &Plan, outage: Span) -> Measured {
         outages: waits.stalls.iter().copied().filter(|stall| *stall >= outage).collect(),
         waits,
         leaderless,
-        elections: groups.iter().map(|group| leaders.elections(*group)).sum(),
+        elections: groups.map(|groups| groups.iter().map(|group| leaders.elections(*group)).sum()),
         faults: leaders.faults(),
     };
     let bites = FaultEffect::ALL.iter().map(|effect| Some(outcome.fault_effects.of(*effect) as f64));

@@ -157,6 +157,12 @@ fn a_request_timeout_may_be_shorter_than_the_usual_wait_of_a_fetch() {
 }
 
 #[test]
+fn a_run_that_ends_without_nodes_does_not_report_that_it_always_had_leaders() {
+    let plan = Plan { heal: Span::ZERO, ..plan("", "at 15s crash nodes=0,1,2 kind=power down=10s") };
+    assert_eq!(experiment::measure(&plan, Span::milliseconds(200)).value("leaderless_ms"), None);
+}
+
+#[test]
 fn heartbeats_follow_the_election_timeout() {
     let heartbeats = |settings| {
         let plan = Plan { heal: Span::ZERO, ..plan(settings, "") };
