@@ -167,11 +167,16 @@ impl Plan {
             if let Some(group) = fault.groups().into_iter().find(|group| !group.is_in(self)) {
                 return Err(PlanError::NoSuchGroup { group: group.to_string(), line: timed.to_string() });
             }
-            let fault = if let Fault::ByRole(by_role) = fault { by_role.fault() } else { fault };
+            // A role is one node throughout its line, so `ways=any>any` would cut nothing.
+            let (fault, has_roles) =
+                if let Fault::ByRole(by_role) = fault { (by_role.fault(), true) } else { (fault, false) };
             let (existing, names_node_twice) = match fault {
-                Fault::Cut { .. } | Fault::Clog { .. } | Fault::Loss { .. } | Fault::Reset { .. } => (all_sites, false),
+                Fault::Cut { ways, .. } | Fault::Clog { ways, .. } | Fault::Loss { ways, .. } => {
+                    (all_sites, has_roles && ways.iter().any(|(from, to)| from == to))
+                }
+                Fault::Reset { a, b } => (all_sites, has_roles && a == b),
                 Fault::Restore { copied, started, .. } => (self.nodes.len(), repeats(copied) || repeats(started)),
-                _ => (self.nodes.len(), repeats(&sites)),
+                _ => (self.nodes.len(), repeats(&fault.sites())),
             };
             if let Some(site) = sites.iter().find(|site| **site >= existing) {
                 return Err(PlanError::NoSuchSite { site: *site, line: timed.to_string() });

@@ -8,10 +8,10 @@ use std::fmt;
 use kauri_core::coordinator::{group::GROUPS_TOPIC, transaction::TRANSACTIONS_TOPIC};
 
 use super::{
-    DiskFault, Fault, LineError, Operation, OutOfRange, Plan,
+    DiskFault, Fault, LineError, MessageAction, Operation, OutOfRange, Plan,
     line::{Field, Pairs, Value},
 };
-use crate::world::node::COORDINATOR_PARTITIONS;
+use crate::{time::Span, world::node::COORDINATOR_PARTITIONS};
 
 /// The keys whose values are nodes, or lists of nodes or paths.
 const KEYS: [&str; 7] = ["node", "nodes", "ways", "a", "b", "from", "to"];
@@ -151,6 +151,9 @@ pub(super) fn parse_fault(word: &str, pairs: &[&str]) -> Result<Fault, LineError
     let pairs = pairs.iter().map(|pair| map_sites(pair, &mut numbered)).collect::<Result<Vec<_>, LineError>>()?;
     let fault: Fault = Pairs::split(word, &pairs.iter().map(String::as_str).collect::<Vec<_>>())?.parse()?;
     match fault {
+        Fault::Message { action: MessageAction::Delay, lasting, .. } if lasting == Span::ZERO => {
+            Err(LineError::Refused("action=delay needs a time, such as for=1s"))
+        }
         _ if roles.is_empty() => Ok(fault),
         // Clients and the checks of a plan read the nodes of these before the run.
         Fault::ClockJump { .. } | Fault::LowDisk { .. } | Fault::Operator(_) => {

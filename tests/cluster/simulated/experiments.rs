@@ -163,6 +163,19 @@ fn a_run_that_ends_without_nodes_does_not_report_that_it_always_had_leaders() {
 }
 
 #[test]
+fn a_fault_that_could_not_do_what_it_says_is_refused() {
+    for (line, said) in [
+        ("at 9s cut ways=any>any for=1s", "names a node twice"),
+        ("at 9s reset a=any b=any", "names a node twice"),
+        ("at 9s crash nodes=any,any kind=power down=1s", "names a node twice"),
+        ("at 9s message type=MsgAppend action=delay within=1s", "needs a time"),
+    ] {
+        let error = text("", line).parse::<Plan>().expect_err(line).to_string();
+        assert!(error.contains(said), "{error}");
+    }
+}
+
+#[test]
 fn heartbeats_follow_the_election_timeout() {
     let heartbeats = |settings| {
         let plan = Plan { heal: Span::ZERO, ..plan(settings, "") };
