@@ -132,7 +132,9 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     for (point, results) in (0..).zip(&results) {
         let Some(median) = plot::median(results) else { continue };
         let (least, most) = results.iter().fold((median, median), |(least, most), it| (least.min(*it), most.max(*it)));
-        eprintln!("  {}: {median:.1} ({least:.1} to {most:.1})", grid.settings(point, 0));
+        let settings = grid.settings(point, 0);
+        let name = if settings.is_empty() { "all runs" } else { settings.as_str() };
+        eprintln!("  {name}: {median:.1} ({least:.1} to {most:.1})");
     }
     if let Some(file) = &options.plot {
         fs::write(file, grid.plot(&results).svg()).map_err(unwritable(file))?;
