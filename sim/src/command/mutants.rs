@@ -51,13 +51,20 @@ pub(super) struct Options {
 pub(super) fn run(options: Options) -> Result<(), Failed> {
     let Options { only, directories: Directories { source, work }, .. } = &options;
     let original = SourceCopy::read(source)?;
-    let mut mutants = Mutant::read_all(&options.from.clone().unwrap_or_else(|| source.join("sim/mutants")))?;
+    let from = options.from.clone().unwrap_or_else(|| source.join("sim/mutants"));
+    let mut mutants = Mutant::read_all(&from)?;
+    if mutants.is_empty() {
+        return Err(Failed::Usage(format!("{} has no file NAME.mutant", from.display())));
+    }
     let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
     if let Some(unknown) = only.iter().find(|name| !names.contains(&name.as_str())) {
         return Err(Failed::Usage(format!("there is no planted bug \"{unknown}\"; there are: {}", names.join(", "))));
     }
     let seeds = options.seeds.clone().filter(|seed| !options.elastic || Plan::is_elastic_seed(*seed));
     let plans = options.plans.as_ref().map(|directory| mutation::files_of(directory, "plan")).transpose()?;
+    if plans.as_ref().is_some_and(Vec::is_empty) {
+        return Err(Failed::Usage("the directory of --plans has no file NAME.plan".to_owned()));
+    }
     let inputs = seeds.map(Input::Seed).chain(plans.into_iter().flatten().map(Input::Plan)).collect();
 
     // The copy has all bugs, so that another `--only` needs no new build.

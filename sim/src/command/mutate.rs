@@ -1,6 +1,6 @@
 //! `kauri-sim mutate`: measures which share of randomly chosen mutants the simulator finds.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, num::NonZeroUsize, ops::Range};
 
 use kauri_sim::report::with_schema;
 use serde_json::json;
@@ -34,8 +34,8 @@ pub(super) struct Options {
     #[arg(long, value_name = "A..B", default_value = "0..200", value_parser = arguments::few_seeds)]
     seeds: Range<u64>,
     /// On how many of those seeds a mutant runs at most
-    #[arg(long, value_name = "N", default_value_t = 30)]
-    runs: usize,
+    #[arg(long, value_name = "N", default_value = "30")]
+    runs: NonZeroUsize,
     #[command(flatten)]
     directories: Directories,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
 
     let runner = Runner::new(program, &options.limits, options.seeds.map(Input::Seed).collect());
     runner.survey()?;
-    let (drawn, found) = (mutants.len(), runner.search(&mutants, options.runs, options.json)?);
+    let (drawn, found) = (mutants.len(), runner.search(&mutants, options.runs.get(), options.json)?);
     if options.json {
         say!("{}", with_schema(json!({ "mutants": drawn, "missed": drawn - found, "places": places })));
     } else {

@@ -3,7 +3,7 @@
 //! Invariant: every place is equally likely, and none is judged by what it does. A switch is evaluated only where it
 //! would change a value or skip a statement, so a run that does not reach it is the same with and without the mutant.
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use kauri_sim::rng::Rng;
 use syn::{
@@ -32,8 +32,13 @@ pub(in crate::command) fn draw(
     count: usize,
 ) -> Result<(Vec<Mutant>, usize), Failed> {
     let mut places = Vec::new();
+    if let Some(prefix) = prefixes.iter().find(|prefix| source.rust_files(prefix).next().is_none()) {
+        return Err(Failed::Usage(format!("the source has no Rust file in {prefix}; name a path such as core/log")));
+    }
     let files = prefixes.iter().flat_map(|prefix| source.rust_files(prefix));
-    for (path, file) in files.filter(|(path, _)| is_product(path)) {
+    // Prefixes may overlap.
+    let mut seen = BTreeSet::new();
+    for (path, file) in files.filter(|(path, _)| is_product(path) && seen.insert(*path)) {
         let parsed = syn::parse_file(file).map_err(|error| Failed::Usage(format!("{path}: {error}")))?;
         Finder { path, file, places: &mut places }.visit_file(&parsed);
     }
