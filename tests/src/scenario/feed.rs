@@ -44,7 +44,7 @@ impl Feed {
                 }
                 let record = kauri.send(topic, "work").partition(partition);
                 deliveries.push(record.enqueue().await.expect("there is room"));
-                if deliveries.len() % burst == 0 {
+                if deliveries.len().is_multiple_of(burst) {
                     tokio::time::sleep(PAUSE).await;
                 }
             }

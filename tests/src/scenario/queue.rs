@@ -69,7 +69,7 @@ pub(super) fn run(extent: Extent, Options { records, kills, workers }: Options) 
     observer.until_progress(share);
     for kill in 0..kills {
         let mut client = Client::new(&cluster.bootstrap(), TIMEOUT);
-        let node = if kill % 2 == 0 {
+        let node = if kill.is_multiple_of(2) {
             client.leader_id(TOPIC, kill as i32 % PARTITIONS)
         } else {
             client.coordinator_id(GROUP)
