@@ -251,8 +251,8 @@ fn count(counters: &Counters, taken: &SharedRecord) {
     counters.bytes_received.add(taken.record.payload_bytes());
 }
 
-/// A [`Record`] that is locked for this member, 30 seconds by default. When the lock expires, the attempt has failed and
-/// any member may get the record.
+/// A [`Record`] that is locked for this member, 30 seconds by default. Half of that time may have passed when the
+/// application gets it. When the lock expires, the attempt has failed and any member may get the record.
 ///
 /// Dropping a job, as `?` and panics do, releases it.
 #[derive(Debug)]

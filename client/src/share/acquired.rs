@@ -100,3 +100,60 @@ impl Acquired {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use kauri_protocol::records::{BatchBuilder, Compression, NO_PRODUCER};
+
+    use super::*;
+
+    /// A batch of three records.
+    fn batch(base_offset: i64) -> Vec<u8> {
+        let mut builder = BatchBuilder::new(Compression::None);
+        for _ in 0..3 {
+            builder.append(0, None, Some(b"value"), &[]).unwrap();
+        }
+        let view = BatchView::new(builder.build(NO_PRODUCER).unwrap()).unwrap();
+        view.patched(base_offset, 0, None).to_bytes().to_vec()
+    }
+
+    fn decode(batches: &[Vec<u8>], ranges: &[(i64, i64, i16)]) -> (Vec<(i64, u16)>, Acquired) {
+        let range = |&(first_offset, last_offset, delivery_count)| AcquiredRecords {
+            first_offset,
+            last_offset,
+            delivery_count,
+        };
+        let data = ShareFetchPartitionData {
+            records: Some(Bytes::from(batches.concat()).into()),
+            acquired_records: ranges.iter().map(range).collect(),
+            ..Default::default()
+        };
+        let acquired = Acquired::decode(&"t".into(), data, &ConsumerConfig::default());
+        (acquired.records.iter().map(|(record, count)| (record.offset, *count)).collect(), acquired)
+    }
+
+    #[test]
+    fn only_acquired_records_are_returned_and_offsets_between_batches_are_gaps() {
+        let (records, acquired) = decode(&[batch(0), batch(10)], &[(2, 10, 1), (0, 0, 3), (12, 12, 2)]);
+        assert_eq!(records, [(0, 3), (2, 1), (10, 1), (12, 2)]);
+        assert_eq!((acquired.skipped, acquired.damage), (vec![(3..=9, ACKNOWLEDGE_GAP)], None));
+    }
+
+    #[test]
+    fn the_offsets_of_damaged_and_truncated_batches_are_released() {
+        let (mut damaged, mut truncated) = (batch(0), batch(6));
+        *damaged.last_mut().unwrap() ^= 1;
+        truncated.pop();
+        let (records, acquired) = decode(&[damaged, batch(3), truncated], &[(1, 8, 1)]);
+        assert_eq!(records, [(3, 1), (4, 1), (5, 1)]);
+        assert_eq!(acquired.skipped, [(1..=2, ACKNOWLEDGE_RELEASE), (6..=8, ACKNOWLEDGE_RELEASE)]);
+        assert!(matches!(acquired.damage, Some(ConsumeError::Damaged { offset: 1, .. })));
+    }
+
+    #[test]
+    fn malformed_ranges_are_ignored() {
+        let (records, _) = decode(&[batch(0)], &[(-1, 2, 1), (2, 1, 1), (0, i64::MAX, 1), (1, 2, 1), (2, 2, 5)]);
+        assert_eq!(records, [(1, 1), (2, 1)]);
+    }
+}

@@ -142,6 +142,7 @@ pub struct ShareConsumer {
     pace: Pace,
     /// When the application last took or acknowledged a record. `None` while it waits for one.
     active_at: Option<Monotonic>,
+    /// The application has asked for a record, and none has arrived since.
     is_wanted: bool,
     next_id: u64,
     results: Results,

@@ -46,3 +46,21 @@ impl Pace {
         self.limit = usize::try_from(supply).unwrap_or(usize::MAX).min(ceiling).max(1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_grows_with_quick_jobs_and_falls_at_once_with_slow_ones() {
+        let mut pace = Pace::new(500);
+        let limits = [10, 10, 10, 10, 10, 10, 10_000, 1_000_000].map(|micros_per_job| {
+            let jobs = pace.limit() as u64;
+            pace.begin(Monotonic(0));
+            (0..jobs).for_each(|_| pace.count());
+            pace.end(Monotonic(0) + Duration::from_micros(jobs * micros_per_job));
+            pace.limit()
+        });
+        assert_eq!(limits, [4, 16, 64, 256, 500, 500, 25, 1]);
+    }
+}

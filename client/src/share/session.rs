@@ -413,3 +413,32 @@ fn by_topic<'a>(places: impl Iterator<Item = &'a Place>) -> impl Iterator<Item =
     places.for_each(|(topic, partition)| topics.entry(*topic).or_default().push(*partition));
     topics.into_iter()
 }
+
+#[cfg(test)]
+mod tests {
+    use kauri_protocol::messages::share_acknowledge::{ShareAcknowledgePartitionData, ShareAcknowledgeTopicResponse};
+
+    use super::*;
+
+    #[test]
+    fn an_expired_lock_fails_only_the_acknowledgements_of_its_own_fetch() {
+        let (mut session, mut results) = (Session::new(1, &"g".into()), Results::new());
+        for (offset, fetch) in [(0, 1), (1, 1), (2, 2), (3, 2)] {
+            let receipt = Receipt { node: 1, place: (Uuid::ZERO, 0), offset, fetch };
+            session.lock(receipt, Monotonic(fetch));
+            session.acknowledge(Some(AcknowledgeId(offset as u64)), receipt, AcknowledgeType::Accept);
+        }
+        while !session.queued.is_empty() {
+            let sent = session.take_acknowledgements(&mut results);
+            let has_expired = sent.iter().any(|it| it.receipt.fetch == 1);
+            let error_code = if has_expired { ErrorCode::InvalidRecordState } else { ErrorCode::None };
+            let partitions = vec![ShareAcknowledgePartitionData { error_code, ..Default::default() }];
+            let responses = vec![ShareAcknowledgeTopicResponse { partitions, ..Default::default() }];
+            let response = ShareAcknowledgeResponse { responses, ..Default::default() };
+            session.take_confirmations(Now::default(), &sent, &response, &mut results);
+        }
+        let results: Vec<_> = BTreeMap::from_iter(results).into_values().collect();
+        assert_eq!(results, [Err(AcknowledgeError::LockLost), Err(AcknowledgeError::LockLost), Ok(()), Ok(())]);
+        assert!(session.locks.is_empty());
+    }
+}
