@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{STEP_TIMEOUT, next, shows, texts, with_topic};
 
-const PARTITIONS: i32 = 4;
+pub(super) const PARTITIONS: i32 = 4;
 
 pub(super) async fn commits(bootstrap: &str) -> Result<()> {
     const NAME: &str = "commits";
@@ -69,7 +69,7 @@ pub(super) async fn rebalances(bootstrap: &str) -> Result<()> {
 }
 
 /// Waits until the members have equal shares, and checks that each gets the new records of its share and no others.
-async fn share(client: &Client, topic: &str, members: &mut [Subscription], value: &str) -> Result<()> {
+pub(super) async fn share(client: &Client, topic: &str, members: &mut [Subscription], value: &str) -> Result<()> {
     let each = PARTITIONS as usize / members.len();
     let balanced = async {
         while members.iter().any(|member| member.assignment().len() != each) {

@@ -4,7 +4,9 @@
 //! says that a broker's metadata may lag behind a change, or that a transaction may abort.
 
 mod admin;
+mod consumer_protocol;
 mod groups;
+mod queues;
 mod records;
 mod restart;
 mod transactions;
@@ -30,7 +32,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// With three partitions of each internal topic, every broker is a coordinator. The other lines shorten waits.
 const KAFKA_PROPERTIES: &str = "offsets.topic.num.partitions=3\ntransaction.state.log.num.partitions=3\n\
                                 group.initial.rebalance.delay.ms=0\nbroker.heartbeat.interval.ms=500\n\
-                                broker.session.timeout.ms=6000";
+                                broker.session.timeout.ms=6000\nshare.coordinator.state.topic.num.partitions=3\n\
+                                group.consumer.min.heartbeat.interval.ms=200\ngroup.consumer.heartbeat.interval.ms=200\n\
+                                group.share.min.heartbeat.interval.ms=200\ngroup.share.heartbeat.interval.ms=200\n\
+                                group.share.min.record.lock.duration.ms=1000";
 
 /// A cluster of Kauri or of Apache Kafka.
 trait Brokers {
@@ -68,6 +73,13 @@ fn run<B: Brokers>(start: impl Fn(usize, bool) -> B) {
     check("fenced producers", transactions::fencing(bootstrap));
     check("offsets in transactions", transactions::offsets(bootstrap));
     check("what follows an abort", transactions::aborts(bootstrap));
+    check("migration to the new consumer protocol and back", consumer_protocol::migration(bootstrap));
+    check("regular expressions", consumer_protocol::regular_expressions(bootstrap));
+    check("static members of the new protocol", consumer_protocol::static_members(bootstrap));
+    check("transactions in a group of the new protocol", consumer_protocol::transactions(bootstrap));
+    check("acknowledgements of jobs, and their administration", queues::acknowledgements(bootstrap));
+    check("renewed and expired locks", queues::locks(bootstrap));
+    check("more workers than partitions", queues::workers(bootstrap));
     check("exactly once while a broker is killed and restarted", restart::run(&mut brokers));
     drop(brokers);
     let brokers = start(1, false);
