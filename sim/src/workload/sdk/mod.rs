@@ -9,6 +9,7 @@ pub(super) mod process;
 use std::time::Duration;
 
 use kauri_client::{
+    GroupProtocol,
     cluster::ClusterConfig,
     consumer::ConsumerConfig,
     io::{ConnectionId, Effects, Input, Monotonic, Now},
@@ -51,6 +52,12 @@ pub fn instant(at: Monotonic) -> Instant {
 /// Converts simulated time for the SDK. Wall time starts in 1970, so no broker sees a timestamp as in the future.
 pub fn now(at: Instant) -> Now {
     Now { monotonic: Monotonic(at.0), wall_ms: i64::try_from(at.0 / 1_000_000).expect("runs are short") }
+}
+
+/// The protocols that the members of one consumer group use. With both, the group migrates back and forth.
+pub(super) fn draw_protocols(rng: &mut Rng) -> &'static [GroupProtocol] {
+    const BOTH: &[GroupProtocol] = &[GroupProtocol::Classic, GroupProtocol::Consumer];
+    [&BOTH[..1], &BOTH[1..], BOTH][rng.index(3)]
 }
 
 /// Draws the bootstrap addresses and timeouts of a plan's SDK clients.

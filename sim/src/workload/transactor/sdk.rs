@@ -1,20 +1,20 @@
-//! Five processes that use the SDK's async API, as applications do.
+//! Processes that use the SDK's async API, as applications do.
 //!
 //! A writer sends numbered records to an input topic. A worker processes them at least once, with automatic commits.
-//! Two copiers copy them to an output topic exactly once, and a reader checks the output. All drop futures at random
-//! times; they also close, fail, crash and pause beyond their session timeouts. The invariants are those of the
-//! [`Ledger`].
+//! Two copiers copy them to an output topic exactly once, and a reader checks the output. In some plans two takers
+//! share the input as a queue, and a reader checks its dead letters. All drop futures at random times; they also close,
+//! fail, crash and pause beyond their session timeouts. The invariants are those of the [`Ledger`].
 
-use std::{cell::RefCell, convert::Infallible, rc::Rc, time::Duration};
+use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use kauri_client::{
-    Builder, Error, ErrorKind, NewTopic, Record, Result, Subscribe, Subscription, Transaction, Transactions,
-    cluster::ClusterConfig, group::Assignor,
+    Builder, Error, ErrorKind, GroupProtocol, Job, NewTopic, Record, Result, Subscribe, Subscription, Transaction,
+    Transactions, admin::ConfigResource, cluster::ClusterConfig, group::Assignor,
 };
 use kauri_core::limits::OFFSETS_RETENTION;
 use kauri_protocol::ErrorCode;
 
-use super::sdk_ledger::{INPUTS, Ledger};
+use super::sdk_ledger::{ATTEMPTS_MAX, INPUTS, Ledger};
 use crate::{
     client::{Client, ClientEffects, ClientInput},
     history::History,
@@ -24,7 +24,7 @@ use crate::{
     workload::{
         racks::Racks,
         sdk::{
-            ClusterConfigs,
+            ClusterConfigs, draw_protocols,
             process::{Process, Runtime},
         },
     },
@@ -44,6 +44,7 @@ struct Common {
     /// The name of the client and of its input topic.
     name: String,
     output: String,
+    dead_letters: String,
     cluster: ClusterConfig,
     default_timeouts: bool,
     rack: Option<String>,
@@ -51,6 +52,9 @@ struct Common {
     producers_expire: Option<Span>,
     replicas: i16,
     assignor: Assignor,
+    /// Each start of a member draws one of these.
+    protocols: &'static [GroupProtocol],
+    has_queue: bool,
     rng: RefCell<Rng>,
     ledger: RefCell<Ledger>,
 }
@@ -61,6 +65,8 @@ enum Role {
     Worker,
     Copier(u8),
     Reader,
+    Taker,
+    DeadLetterReader,
 }
 
 /// The program of one process.
@@ -79,7 +85,12 @@ impl Services {
             // Cap the timeout, so that an unreachable coordinator does not use up the healing phase.
             cluster.request_timeout = cluster.request_timeout.min(Duration::from_secs(5));
         }
+        let mut groups = Rng::new(plan.seed, "groups of copiers", number, 0);
+        let has_queue = groups.coin();
         let common = Rc::new(Common {
+            dead_letters: format!("dlq.{name}"),
+            protocols: draw_protocols(&mut groups),
+            has_queue,
             output: format!("{name}-out"),
             name,
             cluster,
@@ -90,7 +101,7 @@ impl Services {
             replicas: plan.replication_factor(),
             assignor: *rng.pick(&[Assignor::Range, Assignor::CooperativeSticky]),
             rng: rng.into(),
-            ledger: Ledger::new(plan.agreed_time().may_leap(OFFSETS_RETENTION)).into(),
+            ledger: Ledger::new(plan.agreed_time().may_leap(OFFSETS_RETENTION), has_queue).into(),
         });
         let process = |(process, role)| {
             let random = Rng::new(plan.seed, "randomness of copiers", number, process as usize);
@@ -98,7 +109,8 @@ impl Services {
             Process::new(process, random, move |runtime| Program { common: Rc::clone(&common), runtime, role }.main())
         };
         let roles = [Role::Writer, Role::Worker, Role::Copier(0), Role::Copier(1), Role::Reader];
-        Self { processes: (0..).zip(roles).map(process).collect(), common }
+        let of_queue = [Role::Taker, Role::Taker, Role::DeadLetterReader].into_iter().filter(|_| has_queue);
+        Self { processes: (0..).zip(roles.into_iter().chain(of_queue)).map(process).collect(), common }
     }
 }
 
@@ -111,7 +123,9 @@ impl Program {
                 _ if !self.ledger().has_topics => continue,
                 Role::Worker => self.work().await,
                 Role::Copier(number) => self.copy(number).await,
-                Role::Reader => self.read().await.map(|never| match never {}),
+                Role::Reader => self.read(&self.common.output, Ledger::read_copy).await,
+                Role::Taker => self.take_jobs().await,
+                Role::DeadLetterReader => self.read(&self.common.dead_letters, Ledger::read_dead_letter).await,
             };
             match result {
                 Ok(()) if matches!(self.role, Role::Writer) && self.ledger().is_written => return,
@@ -128,8 +142,8 @@ impl Program {
             ErrorKind::Unavailable | ErrorKind::Aborted => true,
             // A late InitProducerId of an earlier process can fence a copier.
             ErrorKind::Fenced => matches!(self.role, Role::Copier(_)),
-            // The group rebalanced while a commit was pending.
-            ErrorKind::NotAssigned => matches!(self.role, Role::Worker),
+            // The group rebalanced while a commit was pending, or a lock has ended.
+            ErrorKind::NotAssigned => matches!(self.role, Role::Worker | Role::Taker),
             _ => ledger.may_expire && error.code() == Some(ErrorCode::InvalidProducerIdMapping),
         };
         ledger.report(is_explained, format!("{:?}: {error:?}", self.role));
@@ -139,12 +153,9 @@ impl Program {
         let kauri = self.connect()?;
         if !self.ledger().has_topics {
             self.runtime.sleep(Span::seconds(3)).await;
-            for (name, partitions) in [(&self.common.name, INPUTS as i32), (&self.common.output, 1)] {
-                let topic = NewTopic::new(name).partitions(partitions).replication_factor(self.common.replicas);
-                // The nodes may not be registered yet.
-                if kauri.admin().ensure_topic(topic.config("retention.ms", "-1")).await.is_err() {
-                    return Ok(());
-                }
+            // The nodes may not be registered yet.
+            if self.set_up(&kauri).await.is_err() {
+                return Ok(());
             }
             self.ledger().has_topics = true;
         }
@@ -174,6 +185,84 @@ impl Program {
         let mut ledger = self.ledger();
         ledger.flushed(enqueued);
         ledger.is_written = ledger.heals;
+        Ok(())
+    }
+
+    /// Creates the topics, and configures the groups.
+    async fn set_up(&self, kauri: &kauri_client::Client) -> Result<()> {
+        let (admin, common) = (kauri.admin(), &*self.common);
+        let topic = |name: &String, partitions| {
+            NewTopic::new(name).partitions(partitions).replication_factor(common.replicas).config("retention.ms", "-1")
+        };
+        admin.ensure_topic(topic(&common.name, INPUTS as i32)).await?;
+        admin.ensure_topic(topic(&common.output, 1)).await?;
+        let mut timeouts = Vec::new();
+        if common.protocols.contains(&GroupProtocol::Consumer) {
+            timeouts.extend(["workers", "copiers"].map(|group| (group, "consumer.session.timeout.ms", "6000")));
+        }
+        if common.has_queue {
+            admin
+                .ensure_topic(topic(&common.dead_letters, 1).config("errors.deadletterqueue.group.enable", "true"))
+                .await?;
+            let attempts = ATTEMPTS_MAX.to_string();
+            let settings = [
+                ("share.auto.offset.reset", Some("earliest")),
+                ("share.delivery.count.limit", Some(&*attempts)),
+                ("errors.deadletterqueue.topic.name", Some(&*common.dead_letters)),
+            ];
+            admin.alter_configs(ConfigResource::Group(self.group("takers")), settings).await?;
+            timeouts.push(("takers", "share.session.timeout.ms", "6000"));
+            timeouts.push(("takers", "share.record.lock.duration.ms", "2000"));
+        }
+        for (group, key, value) in timeouts.into_iter().filter(|_| !common.default_timeouts) {
+            match admin.set_group_config(&self.group(group), key, Some(value)).await {
+                // Apache Kafka has higher minima.
+                Err(error) if error.code() == Some(ErrorCode::InvalidConfig) => {}
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn take_jobs(&self) -> Result<()> {
+        let kauri = self.connect()?;
+        let mut jobs = kauri.queue(&self.common.name, &self.group("takers")).await?;
+        while !self.happens(100) {
+            let Some(batch) = self.runtime.within(self.cancel_after(), jobs.next_batch(10)).await else { continue };
+            for job in batch.ok_or(Error::Closed)?? {
+                self.do_job(job).await.err().inspect(|error| self.judge(error));
+            }
+            if self.happens(20) {
+                self.runtime.within(self.cancel_after(), jobs.flush()).await.transpose()?;
+            }
+        }
+        match self.below(3) {
+            0 => self.runtime.crash().await,
+            1 => kauri.close().await,
+            _ => self.runtime.within(self.cancel_after(), jobs.close()).await.unwrap_or(Ok(())),
+        }
+    }
+
+    async fn do_job(&self, job: Job) -> Result<()> {
+        let (place, attempt) = ((job.partition, job.offset), job.delivery_count());
+        self.ledger().take_job(place, attempt);
+        if self.happens(10) {
+            self.runtime.sleep(self.about(self.common.pause)).await;
+            if self.happens(2) {
+                self.runtime.within(self.cancel_after(), job.renew()).await.transpose()?;
+            }
+        } else if self.happens(200) {
+            self.runtime.pause(Span::seconds(7)).await;
+        }
+        if self.happens(10) {
+            return if self.happens(2) { job.release().await } else { Ok(()) };
+        }
+        let accepts = self.ledger().finish_job(place);
+        let acknowledgement = if accepts { job.accept() } else { job.reject() };
+        if let Some(result) = self.runtime.within(self.cancel_after(), acknowledgement).await {
+            result?;
+            self.ledger().confirm_job(place, attempt);
+        }
         Ok(())
     }
 
@@ -267,12 +356,12 @@ impl Program {
         Ok(())
     }
 
-    async fn read(&self) -> Result<Infallible> {
-        let mut records = self.connect()?.subscribe(&self.common.output).await?;
+    async fn read(&self, topic: &str, check: fn(&mut Ledger, &Record)) -> Result<()> {
+        let mut records = self.connect()?.subscribe(topic).await?;
         loop {
             // The reader cannot restart without re-reading records, so any error is a failure.
             match self.next_batch(&mut records).await {
-                Ok(batch) => batch.iter().for_each(|record| self.ledger().read_copy(record)),
+                Ok(batch) => batch.iter().for_each(|record| check(&mut self.ledger(), record)),
                 Err(error) => {
                     self.ledger().report(false, format!("the reader: {error:?}"));
                     return Err(error);
@@ -313,9 +402,16 @@ impl Program {
             .connect_lazy_on(self.runtime.clone())
     }
 
+    fn group(&self, role: &str) -> String {
+        format!("{}-{role}", self.common.name)
+    }
+
     fn subscribe(&self, kauri: &kauri_client::Client, group: &str) -> Subscribe {
-        let subscribe = kauri.subscribe(&self.common.name).group(&format!("{}-{group}", self.common.name));
-        subscribe.group_config(|config| {
+        let protocol = match self.common.protocols {
+            [only] => *only,
+            several => *self.common.rng.borrow_mut().pick(several),
+        };
+        kauri.subscribe(&self.common.name).group(&self.group(group)).protocol(protocol).group_config(|config| {
             config.assignors = vec![self.common.assignor];
             if !self.common.default_timeouts {
                 config.session_timeout = Duration::from_secs(6);

@@ -5,6 +5,8 @@
 //!   succeeded, and absent if its send error says that it was not written.
 //! - The worker never gets a record before it has processed all earlier ones.
 //! - The output has the records of each input partition once and in their order.
+//! - The queue delivers each record until a taker has done it or it is a dead letter, and makes no further attempt
+//!   after a confirmed accept or reject. Only a record that was rejected or is out of attempts is a dead letter.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,6 +19,12 @@ use crate::history::History;
 
 /// Partitions of the input topic.
 pub(super) const INPUTS: usize = 3;
+
+/// The queue's `share.delivery.count.limit`.
+pub(super) const ATTEMPTS_MAX: u16 = 4;
+
+/// A partition of the input, and an offset.
+type Place = (i32, i64);
 
 #[derive(Default)]
 pub(super) struct Ledger {
@@ -35,14 +43,19 @@ pub(super) struct Ledger {
     /// Per input partition, the offset after the last processed record, and after the last one copied to the output.
     processed: [i64; INPUTS],
     copied: [i64; INPUTS],
+    has_queue: bool,
+    /// The jobs that were done or have a dead letter.
+    finished_jobs: BTreeSet<Place>,
+    /// The attempt whose accept or reject was confirmed.
+    confirmed_jobs: BTreeMap<Place, u16>,
     /// Pending messages for the history, each with whether faults explain it.
     reports: Vec<(bool, String)>,
     last_report: String,
 }
 
 impl Ledger {
-    pub(super) fn new(may_expire: bool) -> Self {
-        Self { may_expire, ..Self::default() }
+    pub(super) fn new(may_expire: bool, has_queue: bool) -> Self {
+        Self { may_expire, has_queue, ..Self::default() }
     }
 
     pub(super) fn next_number(&mut self) -> u64 {
@@ -99,6 +112,47 @@ impl Ledger {
         self.copied[usize::from(input)] = next.max(offset + 1);
     }
 
+    /// An earlier attempt may reach its taker late, so only a later one is wrong.
+    pub(super) fn take_job(&mut self, place: Place, attempt: u16) {
+        let last = self.confirmed_jobs.get(&place).copied().unwrap_or(ATTEMPTS_MAX);
+        if !(1..=last).contains(&attempt) {
+            self.report(false, format!("job {place:?} has attempt {attempt}, and {last} was its last one"));
+        }
+    }
+
+    /// Returns whether the job is done, and not rejected.
+    pub(super) fn finish_job(&mut self, place: Place) -> bool {
+        if !is_rejected(place) {
+            self.finished_jobs.insert(place);
+        }
+        !is_rejected(place)
+    }
+
+    pub(super) fn confirm_job(&mut self, place: Place, attempt: u16) {
+        self.confirmed_jobs.insert(place, attempt);
+    }
+
+    pub(super) fn read_dead_letter(&mut self, letter: &Record) {
+        let number = |name| str::from_utf8(&letter.header(&format!("__dlq.errors.{name}"))?).ok()?.parse::<i32>().ok();
+        let (Some(partition), Some(offset), Some(attempts)) =
+            (number("partition"), number("offset"), number("delivery.count"))
+        else {
+            return self.report(false, format!("a dead letter lacks headers: {letter:?}"));
+        };
+        let place = (partition, offset.into());
+        self.finished_jobs.insert(place);
+        if !is_rejected(place) && (attempts != i32::from(ATTEMPTS_MAX) || self.confirmed_jobs.contains_key(&place)) {
+            let accepted = self.confirmed_jobs.get(&place).copied();
+            self.report(false, format!("job {place:?} is dead after {attempts} attempts; accepted: {accepted:?}"));
+        }
+    }
+
+    /// The first record that the worker has seen and the queue has not finished.
+    fn unfinished_job(&self) -> Option<Place> {
+        let places = (0..).zip(self.processed).flat_map(|(input, end)| (0..end).map(move |offset| (input, offset)));
+        places.take_while(|_| self.has_queue).find(|place| !self.finished_jobs.contains(place))
+    }
+
     pub(super) fn report(&mut self, is_explained: bool, what: String) {
         self.reports.push((is_explained, what));
     }
@@ -113,10 +167,10 @@ impl Ledger {
         }
     }
 
-    /// Whether everything that was written is processed and copied.
+    /// Whether everything that was written is processed, copied and finished as a job.
     pub(super) fn is_complete(&self) -> bool {
         let is_copied = self.processed.iter().zip(self.copied).all(|(processed, copied)| copied >= *processed);
-        self.is_written && self.missing.is_empty() && is_copied
+        self.is_written && self.missing.is_empty() && is_copied && self.unfinished_job().is_none()
     }
 
     fn place(&mut self, number: u64, place: Option<(i32, i64)>) {
@@ -126,11 +180,17 @@ impl Ledger {
     }
 }
 
+/// Whether takers reject this job.
+fn is_rejected((_, offset): Place) -> bool {
+    offset % 16 == 5
+}
+
 impl fmt::Display for Ledger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { is_written, missing, processed, copied, last_report, .. } = self;
         let (writer, missing) = (if *is_written { "has ended" } else { "goes on" }, missing.len());
         write!(f, "the writer {writer}; {missing} written records are not processed; ")?;
+        self.unfinished_job().map_or(Ok(()), |place| write!(f, "job {place:?} is not finished; "))?;
         write!(f, "{processed:?} are processed and {copied:?} copied; the last error was {last_report:?}")
     }
 }
