@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use kauri_client::{
     cluster::ClusterConfig,
     consumer::ConsumerConfig,
-    group::{Assignor, CommitMode, GroupConfig, GroupConsumer, Rebalance},
+    group::{Assignor, CommitMode, GroupConfig, GroupConsumer, GroupProtocol, Rebalance},
 };
 use kauri_core::ids::Offset;
 use kauri_protocol::Str;
@@ -22,7 +22,7 @@ use crate::{
     time::{Instant, Span},
     workload::{
         partitions::Partitions,
-        sdk::{ClusterConfigs, Sockets, duration, instant, now, within_timeout},
+        sdk::{ClusterConfigs, Sockets, draw_protocols, duration, instant, now, within_timeout},
     },
 };
 
@@ -39,6 +39,8 @@ pub(crate) struct Processor {
     rng: Rng,
     sockets: Sockets,
     config: GroupConfig,
+    /// Each restart takes the next of these.
+    protocols: std::iter::Cycle<std::slice::Iter<'static, GroupProtocol>>,
     consumer: GroupConsumer,
     pause: Span,
     crash: Chance,
@@ -68,9 +70,14 @@ impl Processor {
             &[Assignor::Range, Assignor::CooperativeSticky],
         ];
         let assignors = rng.pick(&assignors).to_vec();
+        // Sessions of KIP-848 last 45 s unless the group is configured, and only these plans heal for long enough.
+        let protocols =
+            if plan.configuration.default_timeouts { draw_protocols(&mut rng) } else { &[GroupProtocol::Classic] };
+        let protocol = protocols[number % protocols.len()];
         let mut rng = Rng::new(plan.seed, "sdk member", number, 0);
         let mut config = GroupConfig {
             assignors,
+            protocol,
             commits: match rng.below(3) {
                 0 => CommitMode::Manual,
                 1 => CommitMode::Automatic { interval: Duration::from_millis(200) },
@@ -92,6 +99,7 @@ impl Processor {
             partitions,
             sockets: Sockets::default(),
             config,
+            protocols: protocols.iter().cycle(),
             pause: member.pause,
             crash: *rng.pick(&[Chance::NEVER, Chance(2_000)]),
             work: None,
@@ -185,6 +193,7 @@ impl Processor {
     fn restart(&mut self, effects: &mut ClientEffects, history: &mut History) {
         self.sockets.restart(effects);
         let cluster = self.clusters.draw(&mut self.rng, &self.name);
+        self.config.protocol = *self.protocols.next().expect("the list is not empty");
         self.consumer = consumer(cluster, self.config.clone());
         self.told = (-1, 0);
         history.note(|| format!("{}: another process begins", self.name));
