@@ -29,7 +29,6 @@ pub(super) fn answer(context: &RequestContext, request: ApiVersionsRequest, brok
         return respond(context, &ApiVersionsResponse { error_code, ..Default::default() });
     }
     let mut response = ApiVersionsResponse::from_table();
-    response.api_keys.retain(|api| ApiKey::try_from(api.api_key).is_ok_and(super::table::is_served));
     if let Some(broker) = broker {
         let image = broker.image();
         let levels = FeatureLevel::FIRST.0..=broker.config.newest_level.0;

@@ -13,11 +13,6 @@ use crate::{
     time::Now,
 };
 
-/// Whether the API has a handler. Others are not advertised.
-pub fn is_served(api: ApiKey) -> bool {
-    row(api).versions != Versions::NONE
-}
-
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     pub versions: Versions,
@@ -37,28 +32,16 @@ pub enum AfterDisconnect {
     Run,
 }
 
-macro_rules! handler {
-    (unserved::start) => {
-        |_, _, _| Progress::Done(Reply::Close(crate::session::CloseReason::Malformed))
-    };
-    ($module:ident::$handler:ident) => {
-        |broker, now, request| match decode(&mut request.body, request.context.version) {
-            Ok(body) => super::$module::$handler(broker, now, &request.context, body),
-            Err(reason) => Progress::Done(Reply::Close(reason)),
-        }
-    };
-}
-
 macro_rules! table {
     ($($api:ident: $module:ident::$handler:ident, [$($operation:ident $resource:ident),*], $budget:ident, $fate:ident;)*) => {
         pub fn row(api: ApiKey) -> &'static Row {
             match api {
                 $(ApiKey::$api => const { &Row {
-                    versions: match stringify!($module).as_bytes() {
-                        b"unserved" => Versions::NONE,
-                        _ => ApiKey::$api.api().supported,
+                    versions: ApiKey::$api.api().supported,
+                    handler: |broker, now, request| match decode(&mut request.body, request.context.version) {
+                        Ok(body) => super::$module::$handler(broker, now, &request.context, body),
+                        Err(reason) => Progress::Done(Reply::Close(reason)),
                     },
-                    handler: handler!($module::$handler),
                     access: &[$((Operation::$operation, Resource::$resource)),*],
                     budget: Budget::$budget,
                     after_disconnect: AfterDisconnect::$fate,

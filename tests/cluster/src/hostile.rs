@@ -251,7 +251,7 @@ fn every_api_version_gets_a_response_or_a_disconnect() {
     let mut world = World::formed(1);
     world.create_topic(1);
     let frames = frames();
-    for api in API_TABLE.iter().filter(|api| kauri_core::api::table::is_served(api.key)) {
+    for api in API_TABLE {
         let key = (api.key as i16).to_be_bytes();
         let versions = frames.iter().filter(|frame| frame[..2] == key);
         assert!(versions.count() > usize::from(api.supported.max.abs_diff(api.supported.min)), "{}", api.name);

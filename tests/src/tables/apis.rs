@@ -128,7 +128,6 @@ pub(super) fn page() -> String {
         assert_eq!(kauri_protocol::api::name(*key), Some(*name));
         let ours =
             API_TABLE.iter().find(|api| i16::from(api.key) == *key).map(|api| kauri_core::api::table::row(api.key));
-        let ours = ours.filter(|row| row.versions.min <= row.versions.max);
         let ours = ours.map_or_else(|| "-".to_owned(), |row| range(row.versions.min, row.versions.max));
         writeln!(page, "| {key} | {name} | {} | {ours} | {note} |", range(*first, *last)).expect("it is a string");
     }
