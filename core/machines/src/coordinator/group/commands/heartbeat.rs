@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use kauri_base::{codec::Codec, ids::LogIndex, limits::GROUP_MEMBERS_BYTES_MAX};
+use kauri_base::{ids::LogIndex, limits::GROUP_MEMBERS_BYTES_MAX};
 use kauri_protocol::messages::consumer_group_heartbeat::{JOIN_EPOCH, LEAVE_EPOCH, STATIC_LEAVE_EPOCH};
 
 use super::{ApplyContext, Verdict};
@@ -166,7 +166,7 @@ impl Heartbeat {
         let (settings, epoch_before) = (self.settings(before.map(|(_, it)| it)), before.map(|(_, it)| it.epoch));
         let conversion = converted.as_ref().map_or(0, ManagedGroup::bytes);
         let growth = conversion.saturating_sub(known.map_or(0, Group::bytes_beside_offsets))
-            + growth(&self.member, &settings, before);
+            + settings.bytes(&self.member).saturating_sub(before.map_or(0, |(id, it)| it.settings.bytes(id)));
         if !group.admits(&settings.subscription)
             || !state.members_may_grow(name, at.user, growth, GROUP_MEMBERS_BYTES_MAX)
         {
@@ -229,14 +229,5 @@ impl Heartbeat {
             _ if group.members().len() >= self.members_max as usize => Err(Refusal::GroupFull),
             _ => Ok(None),
         }
-    }
-}
-
-/// By how many bytes a member with these settings is larger than the one that it replaces.
-fn growth(id: &MemberId, settings: &Settings, before: Option<(&MemberId, &Member)>) -> usize {
-    let bytes = |id: &MemberId, settings: &Settings| id.as_str().len() + settings.to_bytes().len();
-    match before {
-        Some((known, member)) => bytes(id, settings).saturating_sub(bytes(known, &member.settings)),
-        None => bytes(id, settings) + Member::BYTES_MIN,
     }
 }

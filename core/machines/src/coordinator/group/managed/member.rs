@@ -13,7 +13,7 @@ use kauri_base::{
 };
 
 use super::{assignors::Assignor, patterns::Viewer};
-use crate::coordinator::group::{member::Profile, reply::Waiter};
+use crate::coordinator::group::{member::Profile, names::MemberId, reply::Waiter};
 
 pub type Partition = (TopicId, PartitionIndex);
 pub type Partitions = BTreeSet<Partition>;
@@ -72,6 +72,11 @@ record! {
 }
 
 impl Settings {
+    /// The encoded size of a member with these settings and no partitions.
+    pub(in crate::coordinator::group) fn bytes(&self, id: &MemberId) -> usize {
+        MemberId::BYTES_MIN + id.as_str().len() + Member::BYTES_MIN - Self::BYTES_MIN + self.to_bytes().len()
+    }
+
     /// Whether the assignor gets the same input from both.
     pub(in crate::coordinator::group) fn assigns_like(&self, other: &Self) -> bool {
         self.subscription == other.subscription && self.viewer == other.viewer && self.assignor == other.assignor
@@ -153,8 +158,11 @@ impl Member {
         self.assigned.extend(free.into_iter().map(|partition| (partition, target_epoch)));
     }
 
-    /// The bytes that the member is charged for. They include room to reach its target, so that this is never refused.
-    pub(super) fn bytes(&self) -> usize {
-        self.to_bytes().len() + self.missing().count() * HELD_PARTITION_BYTES
+    /// The bytes of its partitions and its held join. They include room to reach its target, so that is never refused.
+    pub(super) fn bytes_beside_settings(&self) -> usize {
+        let held = self.assigned.len() + self.revoking.len() + self.missing().count();
+        self.target.len() * Partition::BYTES_MIN
+            + held * HELD_PARTITION_BYTES
+            + self.held_join.map_or(0, |_| HeldJoin::BYTES_MIN)
     }
 }

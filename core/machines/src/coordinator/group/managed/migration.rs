@@ -147,7 +147,7 @@ pub(in crate::coordinator::group) fn upgrade(
         member.target = kept.iter().copied().filter(|partition| group.is_free(partition)).collect();
         member.assigned = member.target.iter().map(|partition| (*partition, epoch)).collect();
         member.revoking = owned.union(kept).filter(|it| !member.target.contains(it)).map(|it| (*it, epoch)).collect();
-        group.put(id.clone(), member);
+        group.insert(id.clone(), member);
         if group.bytes() > GROUP_MEMBERS_BYTES_MAX {
             return Err(Refusal::GroupFull);
         }

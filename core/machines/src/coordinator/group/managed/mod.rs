@@ -4,8 +4,8 @@
 //! member moves towards its target in its own heartbeats ([`member`]).
 //!
 //! Invariants: no member's epoch is above the target's, and the target's is not above the group's. In an exclusive
-//! group, a member gets a partition only while no other member holds it. Members change only between
-//! [`ManagedGroup::take`] and [`ManagedGroup::put`], which keep the indexes and the byte count.
+//! group, a member gets a partition only while no other member holds it. A member is taken out of the group
+//! for every change of its size, which keeps the indexes and the byte count right.
 
 pub mod assignors;
 pub mod member;
@@ -279,15 +279,15 @@ impl ManagedGroup {
         if is_changed {
             self.raise_epoch();
         }
-        let Some(known) = replaces else { return self.put(id.clone(), Member::new(settings, index)) };
-        let mut member = Member { settings, is_away: false, active: index, silent_ms: 0, ..self.take(known) };
+        let Some(known) = replaces else { return self.insert(id.clone(), Member::new(settings, index)) };
+        let mut member = Member { settings, is_away: false, active: index, silent_ms: 0, ..self.delete(known) };
         if let Some(held) = member.held_join.take() {
             held.waiter.answer(Err(if known == id { Refusal::Retry } else { Refusal::FencedInstance }), out);
         }
         if known != id {
             self.header.base = index;
         }
-        self.put(id.clone(), member);
+        self.insert(id.clone(), member);
     }
 
     /// Notes that the member knows its current epoch, if that may rise now.
@@ -355,7 +355,7 @@ impl ManagedGroup {
 
     /// Removes a member, which frees its partitions.
     pub(super) fn remove(&mut self, id: &MemberId, out: &mut Replies) {
-        if let Some(held) = self.take(id).held_join {
+        if let Some(held) = self.delete(id).held_join {
             held.waiter.answer(Err(Refusal::UnknownMember), out);
         }
         self.raise_epoch();
@@ -447,20 +447,7 @@ impl ManagedGroup {
         self.holders.range((topic, PartitionIndex(0))..=(topic, PartitionIndex(i32::MAX))).next().is_some()
     }
 
-    fn take(&mut self, id: &MemberId) -> Member {
-        let member = self.members.remove(id).expect("the command looked the member up");
-        member.held().for_each(|(partition, _)| count_down(&mut self.holders, *partition));
-        count_down(&mut self.subscriptions, Arc::clone(&member.settings.subscription));
-        if let Some(instance) = &member.settings.profile.instance {
-            self.instances.remove(instance);
-        }
-        self.classic_members -= usize::from(member.is_classic());
-        self.bytes -= MemberId::BYTES_MIN + id.as_str().len() + member.bytes();
-        member
-    }
-
-    fn put(&mut self, id: MemberId, mut member: Member) {
-        member.held().for_each(|(partition, _)| *self.holders.entry(*partition).or_default() += 1);
+    fn insert(&mut self, id: MemberId, mut member: Member) {
         let subscription = self.subscriptions.entry(member.settings.subscription);
         member.settings.subscription = Arc::clone(subscription.key());
         *subscription.or_default() += 1;
@@ -468,7 +455,32 @@ impl ManagedGroup {
             self.instances.insert(instance.clone(), id.clone());
         }
         self.classic_members += usize::from(member.is_classic());
-        self.bytes += MemberId::BYTES_MIN + id.as_str().len() + member.bytes();
+        self.bytes += member.settings.bytes(&id);
+        self.put(id, member);
+    }
+
+    fn delete(&mut self, id: &MemberId) -> Member {
+        let member = self.take(id);
+        count_down(&mut self.subscriptions, Arc::clone(&member.settings.subscription));
+        if let Some(instance) = &member.settings.profile.instance {
+            self.instances.remove(instance);
+        }
+        self.classic_members -= usize::from(member.is_classic());
+        self.bytes -= member.settings.bytes(id);
+        member
+    }
+
+    /// Takes a member out for a change that leaves its settings as they are.
+    fn take(&mut self, id: &MemberId) -> Member {
+        let member = self.members.remove(id).expect("the command looked the member up");
+        member.held().for_each(|(partition, _)| count_down(&mut self.holders, *partition));
+        self.bytes -= member.bytes_beside_settings();
+        member
+    }
+
+    fn put(&mut self, id: MemberId, member: Member) {
+        member.held().for_each(|(partition, _)| *self.holders.entry(*partition).or_default() += 1);
+        self.bytes += member.bytes_beside_settings();
         assert!(self.members.insert(id, member).is_none(), "a member is taken before it is put");
     }
 
@@ -502,7 +514,7 @@ impl Codec for ManagedGroup {
         let mut group = Self::with(from.read()?);
         group.set_topics(from.read()?);
         for (id, member) in from.read::<BTreeMap<MemberId, Member>>()? {
-            group.put(id, member);
+            group.insert(id, member);
         }
         group.check().map_err(CodecError::Value)?;
         Ok(group)
