@@ -43,19 +43,25 @@ pub(super) struct Ledger {
     epochs: BTreeMap<i32, Vec<(Instant, i32)>>,
     /// For each partition: the records before this offset may be deleted.
     deleted: BTreeMap<i32, i64>,
+    /// The values of transactions that are never committed.
+    aborted: BTreeSet<u64>,
     /// The records whose deliveries are not judged yet, because a bound of their epochs is missing.
     unjudged: BTreeSet<Position>,
 }
 
 impl Ledger {
     pub(super) fn new(deliveries_max: u64) -> Self {
-        let (fates, epochs, deleted, unjudged) = Default::default();
-        Self { deliveries_max, fates, epochs, deleted, unjudged }
+        let (fates, epochs, deleted, aborted, unjudged) = Default::default();
+        Self { deliveries_max, fates, epochs, deleted, aborted, unjudged }
     }
 
     pub(super) fn written(&mut self, at: Position, value: u64, is_kept: bool) -> Result<(), String> {
         self.fates.entry(at).or_default().is_kept = is_kept;
         self.has_value(at, value)
+    }
+
+    pub(super) fn will_abort(&mut self, value: u64) {
+        self.aborted.insert(value);
     }
 
     pub(super) fn may_delete(&mut self, (partition, offset): Position) {
@@ -66,6 +72,9 @@ impl Ledger {
     pub(super) fn delivered(&mut self, at: Position, value: u64, delivery: Delivery) -> Result<(), String> {
         if !(1..=self.deliveries_max as i16).contains(&delivery.count) {
             return Err(format!("record {at:?} has the delivery count {}", delivery.count));
+        }
+        if self.aborted.contains(&value) {
+            return Err(format!("record {at:?} was delivered, although its transaction is not committed"));
         }
         self.fates.entry(at).or_default().deliveries.push(delivery);
         self.unjudged.insert(at);

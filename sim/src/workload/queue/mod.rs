@@ -49,6 +49,8 @@ plan_line! {
         pub backoff_ms: u64 [0..=1_000],
         /// Whether the topic is compacted.
         pub compacts: bool,
+        /// Whether some records are written in transactions, and the group reads only committed ones.
+        pub transacts: bool = Implied(false),
     }
 }
 
@@ -67,6 +69,7 @@ impl ClientPlan for QueuePlan {
             deliveries: *rng.pick(&[2, 5]),
             backoff_ms: *rng.pick(&[0, 0, 100]),
             compacts: rng.below(3) == 0,
+            transacts: rng.below(3) == 0,
         });
         queues.collect()
     }

@@ -9,20 +9,21 @@ use kauri_protocol::{
     ErrorCode, Reader, Str, Uuid,
     messages::{
         CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsResponse, DeleteRecordsRequest,
-        DeleteTopicsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, FetchResponse,
-        FindCoordinatorResponse, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, ListOffsetsRequest,
-        ListOffsetsResponse, MetadataResponse, ProduceResponse,
+        DeleteTopicsRequest, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsResponse, EndTxnRequest,
+        EndTxnResponse, FetchResponse, FindCoordinatorRequest, FindCoordinatorResponse, IncrementalAlterConfigsRequest,
+        IncrementalAlterConfigsResponse, InitProducerIdRequest, InitProducerIdResponse, ListOffsetsRequest,
+        ListOffsetsResponse, MetadataResponse, ProduceRequest, ProduceResponse,
         create_partitions::CreatePartitionsTopic,
         delete_records::{DeleteRecordsPartition, DeleteRecordsTopic},
         describe_share_group_offsets::DescribeShareGroupOffsetsRequestGroup,
         incremental_alter_configs::{ChangedConfig, ChangedResource},
         list_offsets::{LATEST_TIMESTAMP, ListOffsetsPartition, ListOffsetsTopic},
     },
-    records::{BatchBuilder, Batches, Compression, Producer, Record},
+    records::{BatchBuilder, BatchKind, Batches, Compression, Producer, Record},
     wire::Records,
 };
 
-use super::{Actor, Line, Shared};
+use super::{Actor, Line, Shared, ledger::Position};
 use crate::{
     client::node_of,
     time::Instant,
@@ -43,6 +44,12 @@ enum Step {
     Create,
     Route,
     Write(i32),
+    FindTransactions,
+    /// InitProducerId, which also aborts an open transaction.
+    Init,
+    /// Writes the only batch of a transaction.
+    Begin(i32),
+    End,
     /// ListOffsets.
     Look(i32),
     Trim(i32),
@@ -75,6 +82,12 @@ pub(super) struct Owner {
     /// The offset after the last acknowledged record of each partition.
     ends: BTreeMap<i32, i64>,
     lags: Vec<(i64, i64)>,
+    transaction_coordinator: Option<usize>,
+    /// `None` after any doubt about the last transaction.
+    producer: Option<Producer>,
+    commits: bool,
+    /// Where the batch of the open transaction is.
+    open: Option<Position>,
 }
 
 impl Owner {
@@ -92,6 +105,10 @@ impl Owner {
             keys: Vec::new(),
             ends: BTreeMap::new(),
             lags: Vec::new(),
+            transaction_coordinator: None,
+            producer: None,
+            commits: false,
+            open: None,
         }
     }
 
@@ -101,6 +118,9 @@ impl Owner {
             self.duties.extend([Step::Lag].into_iter().chain((0..PARTITIONS).map(Step::Look)));
             self.duties.extend([Step::CountLetters, Step::ReadLetters]);
         }
+        if self.open.is_some() {
+            return Step::End;
+        }
         let partition = shared.rng.index(shared.leaders.len().max(1)) as i32;
         let step = self.duties.front().copied().unwrap_or_else(|| match shared.rng.below(200) {
             0 => Step::Trim(partition),
@@ -109,20 +129,28 @@ impl Owner {
             4 | 5 => Step::Pass,
             6..10 => Step::Lag,
             10..60 => Step::Look(partition),
+            60..110 if shared.plan.transacts => Step::Begin(partition),
             _ => Step::Write(partition),
         });
         match step {
             Step::Configure | Step::CreateLetters | Step::Create => step,
             _ if shared.is_stale && self.step != Step::Route => Step::Route,
-            Step::Write(at) | Step::Look(at) | Step::Trim(at) if !shared.leaders.contains_key(&at) => Step::Route,
+            Step::Write(at) | Step::Begin(at) | Step::Look(at) | Step::Trim(at)
+                if !shared.leaders.contains_key(&at) =>
+            {
+                Step::Route
+            }
             Step::CountLetters | Step::ReadLetters if self.letters_leader.is_none() => Step::Route,
+            Step::Begin(_) if self.transaction_coordinator.is_none() => Step::FindTransactions,
+            Step::Begin(_) if self.producer.is_none() => Step::Init,
             Step::Lag if self.coordinator.is_none() => Step::Find,
             _ => step,
         }
     }
 
-    fn batch(&mut self, shared: &mut Shared) -> bytes::Bytes {
-        let mut builder = BatchBuilder::new(*shared.rng.pick(&[Compression::None, Compression::Lz4]));
+    fn batch(&mut self, shared: &mut Shared, producer: Option<Producer>) -> bytes::Bytes {
+        let kind = producer.map_or(BatchKind::Plain, |_| BatchKind::Transactional);
+        let mut builder = BatchBuilder::with_kind(*shared.rng.pick(&[Compression::None, Compression::Lz4]), kind);
         self.keys.clear();
         // Small timestamps that grow roll the segments, and are in the past for every clock.
         let time = (self.number / 20 * 10).cast_signed();
@@ -131,8 +159,28 @@ impl Owner {
             let key = if shared.plan.compacts && shared.rng.coin() { REPLACED_KEY } else { self.number };
             builder.append(time, Some(&key.to_be_bytes()), Some(&self.number.to_be_bytes()), &[]).expect("it is small");
             self.keys.push(key);
+            if producer.is_some() && !self.commits {
+                shared.ledger.will_abort(self.number);
+            }
         }
-        builder.build(Producer::default()).expect("a batch can be built")
+        builder.build(producer.unwrap_or_default()).expect("a batch can be built")
+    }
+
+    /// Records that the last batch is there for consumers.
+    fn written(&mut self, shared: &mut Shared, (partition, base): Position) -> Result<(), String> {
+        let values = self.number + 1 - self.keys.len() as u64..;
+        for ((offset, value), key) in (base..).zip(values).zip(&self.keys) {
+            shared.ledger.written((partition, offset), value, *key != REPLACED_KEY)?;
+            self.ends.insert(partition, offset + 1);
+        }
+        Ok(())
+    }
+
+    /// Continues with the producer of a response, or starts over after any error: the transactor checks those.
+    fn continue_as(&mut self, error: ErrorCode, id: i64, epoch: i16) -> bool {
+        self.producer = (error == ErrorCode::None).then_some(Producer { id, epoch, base_sequence: 0 });
+        self.transaction_coordinator = self.transaction_coordinator.filter(|_| self.producer.is_some());
+        self.producer.is_some()
     }
 
     /// Returns whether the step has succeeded.
@@ -165,15 +213,31 @@ impl Owner {
                 self.coordinator = coordinator_of(&wire::read(body, version)?);
                 Ok(true)
             }
-            Step::Write(partition) => {
+            Step::FindTransactions => {
+                self.transaction_coordinator = coordinator_of(&wire::read(body, version)?);
+                Ok(true)
+            }
+            Step::Init => {
+                let response: InitProducerIdResponse = wire::read(body, version)?;
+                Ok(self.continue_as(response.error_code, response.producer_id, response.producer_epoch))
+            }
+            Step::End => {
+                let (response, open): (EndTxnResponse, _) = (wire::read(body, version)?, self.open.take());
+                let is_ok = self.continue_as(response.error_code, response.producer_id, response.producer_epoch);
+                open.filter(|_| is_ok && self.commits).map_or(Ok(()), |at| self.written(shared, at)).map(|()| is_ok)
+            }
+            Step::Write(partition) | Step::Begin(partition) => {
                 let response: ProduceResponse = wire::read(body, version)?;
                 let told = response.responses.first().and_then(|topic| topic.partition_responses.first());
                 let told = told.ok_or("it names no partition")?;
-                let is_ok = shared.is_ok(told.error_code, &[])?;
-                let values = self.number + 1 - self.keys.len() as u64..;
-                for ((offset, value), key) in (told.base_offset..).zip(values).zip(&self.keys).filter(|_| is_ok) {
-                    shared.ledger.written((partition, offset), value, *key != REPLACED_KEY)?;
-                    self.ends.insert(partition, offset + 1);
+                let (at, is_plain) = ((partition, told.base_offset), self.step == Step::Write(partition));
+                let is_ok =
+                    shared.is_ok(told.error_code, &[]).or_else(|why| if is_plain { Err(why) } else { Ok(false) })?;
+                match (is_plain, is_ok) {
+                    (true, true) => self.written(shared, at)?,
+                    (true, false) => {}
+                    (false, true) => self.open = Some(at),
+                    (false, false) => self.producer = None,
                 }
                 Ok(is_ok)
             }
@@ -240,7 +304,8 @@ impl Actor for Owner {
         (self.step, self.asked) = (self.choose(shared), line.now);
         let (name, letters) = (shared.name.clone(), Str::from(format!("dlq.{}", shared.name)));
         let node = match self.step {
-            Step::Write(at) | Step::Look(at) | Step::Trim(at) => Some(shared.leaders[&at].node),
+            Step::Write(at) | Step::Begin(at) | Step::Look(at) | Step::Trim(at) => Some(shared.leaders[&at].node),
+            Step::Init | Step::End => self.transaction_coordinator,
             Step::Lag => self.coordinator,
             Step::CountLetters | Step::ReadLetters => self.letters_leader,
             _ => None,
@@ -251,6 +316,10 @@ impl Actor for Owner {
             Step::Configure => {
                 let configs = [
                     ("share.auto.offset.reset", "earliest".to_owned()),
+                    (
+                        "share.isolation.level",
+                        if plan.transacts { "read_committed" } else { "read_uncommitted" }.into(),
+                    ),
                     ("share.session.timeout.ms", "6000".to_owned()),
                     ("share.partition.max.record.locks", "100".to_owned()),
                     ("share.record.lock.duration.ms", plan.lock_ms.to_string()),
@@ -302,7 +371,32 @@ impl Actor for Owner {
             }
             Step::Find => line.send(node, &requests::find_group_coordinator(name, 4), 4),
             Step::Write(partition) => {
-                line.send(node, &requests::produce(name, partition, Some(self.batch(shared))), PRODUCE_BY_NAME)
+                line.send(node, &requests::produce(name, partition, Some(self.batch(shared, None))), PRODUCE_BY_NAME)
+            }
+            Step::FindTransactions => {
+                let request = FindCoordinatorRequest { key_type: 1, ..requests::find_group_coordinator(name, 4) };
+                line.send(node, &request, 4)
+            }
+            Step::Init => {
+                let (transactional_id, transaction_timeout_ms) = (Some(name), 5_000);
+                line.send(
+                    node,
+                    &InitProducerIdRequest { transactional_id, transaction_timeout_ms, ..Default::default() },
+                    4,
+                )
+            }
+            Step::Begin(partition) => {
+                self.commits = shared.rng.coin();
+                let request = requests::produce(name.clone(), partition, Some(self.batch(shared, self.producer)));
+                line.send(node, &ProduceRequest { transactional_id: Some(name), ..request }, PRODUCE_BY_NAME)
+            }
+            Step::End => {
+                let Producer { id: producer_id, epoch: producer_epoch, .. } = self.producer.expect("it has written");
+                line.send(
+                    node,
+                    &EndTxnRequest { transactional_id: name, producer_id, producer_epoch, committed: self.commits },
+                    5,
+                )
             }
             Step::Look(partition) => line.send(node, &latest(name, partition), 7),
             Step::CountLetters => line.send(node, &latest(letters, 0), 7),
@@ -333,7 +427,7 @@ impl Actor for Owner {
     }
 
     fn lost(&mut self, _: &mut Shared) {
-        self.coordinator = None;
+        (self.coordinator, self.transaction_coordinator, self.producer, self.open) = (None, None, None, None);
     }
 
     fn doing(&self) -> String {
