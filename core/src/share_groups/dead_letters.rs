@@ -112,7 +112,9 @@ impl Envelope<'_> {
         if !self.batch.is_empty() && (bytes > self.bytes_max.min(BATCH_BYTES) || self.is_full()) {
             return false;
         }
-        if bytes > self.bytes_max && record.is_some() {
+        // If not even the error headers fit, only a higher limit lets the letter in, and then the record may fit too.
+        let fits_bare = self.batch.len() + BatchBuilder::record_bytes_max(None, None, &errors) <= self.bytes_max;
+        if record.is_some() && bytes > self.bytes_max && (fits_bare || bytes > BATCH_BYTES) {
             return self.add(offset, letter, None);
         }
         self.batch.append(self.timestamp, key, value, &headers).expect("the size was checked");
