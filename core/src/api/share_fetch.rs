@@ -538,7 +538,9 @@ impl Pending {
             match response.responses.last_mut().filter(|topic| topic.topic_id == place.0.0) {
                 Some(topic) => topic.partitions.push(data),
                 None => {
-                    response.responses.push(ShareFetchableTopicResponse { topic_id: place.0.0, partitions: vec![data] })
+                    response
+                        .responses
+                        .push(ShareFetchableTopicResponse { topic_id: place.0.0, partitions: vec![data] });
                 }
             }
         }

@@ -53,7 +53,7 @@ impl ShareGroups {
     /// partition, or the group has no state in it.
     pub(crate) fn change<T>(
         &mut self,
-        host: &Host<'_>,
+        host: &mut Host<'_>,
         now: Now,
         (key, settings): (&Key, &Settings),
         work: impl FnOnce(&mut Delivery, Room, &mut Changes) -> T,

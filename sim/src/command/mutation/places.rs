@@ -116,7 +116,7 @@ impl<'a> Finder<'a, '_> {
                 self.add(whole, replacement, &format!("compares with {other}"));
             }
             BinOp::Eq(_) | BinOp::Ne(_) => {
-                self.add(whole, format!("(({}) != {SWITCH})", self.text(whole)), "is negated")
+                self.add(whole, format!("(({}) != {SWITCH})", self.text(whole)), "is negated");
             }
             // One term has no effect. A chain of terms is split further when it is visited.
             BinOp::And(_) | BinOp::Or(_) => {

@@ -248,7 +248,7 @@ impl Owner {
                 let is_ok = shared.is_ok(told.error_code, &[])?;
                 match self.step {
                     Step::Look(partition) if is_ok => {
-                        shared.ledger.epoch_seen(partition, self.asked, told.leader_epoch)?
+                        shared.ledger.epoch_seen(partition, self.asked, told.leader_epoch)?;
                     }
                     _ => self.letters = 0..told.offset,
                 }

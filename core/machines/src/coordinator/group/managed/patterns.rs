@@ -67,6 +67,8 @@ impl Pattern {
     }
 }
 
+type TopicsByViewer = BTreeMap<Option<Viewer>, Arc<[TopicId]>>;
+
 /// Resolves the regular expressions that one group had when the work began.
 #[derive(Debug)]
 pub(super) struct Resolver {
@@ -74,7 +76,7 @@ pub(super) struct Resolver {
     pending: BTreeSet<Box<str>>,
     scan: Option<Scan>,
     /// The topics of each expression, for each viewer. Those of `None` are all that match.
-    resolved: BTreeMap<Box<str>, BTreeMap<Option<Viewer>, Arc<[TopicId]>>>,
+    resolved: BTreeMap<Box<str>, TopicsByViewer>,
     /// The different lists in `resolved`, so that equal ones share an allocation.
     lists: BTreeSet<Arc<[TopicId]>>,
 }

@@ -139,7 +139,9 @@ impl Watched {
             let is_absent = |(log, confirmed): &(_, Option<_>)| confirmed.is_none() && !group.pending.contains_key(log);
             let key = (topic.id, topic.partitions.len());
             let lacks_state = known.len() < topic.partitions.len() || known.iter().any(is_absent);
-            if (lacks_state || earlier.contains_key(&key)) && is_due(key) && lacks_state && !context.has_full_disk {
+            // `is_due` also keeps an earlier proposal on record, so it is asked even if nothing lacks state now.
+            let may_propose = (lacks_state || earlier.contains_key(&key)) && is_due(key);
+            if may_propose && lacks_state && !context.has_full_disk {
                 topics.push(SeenTopic::of(topic));
             }
         }
