@@ -409,7 +409,9 @@ impl Pending {
         };
         let place = self.places[self.pass.place];
         session.locked.insert(key.0);
-        session.served = Some(place);
+        if !self.demand.has_records {
+            session.served = Some(place);
+        }
         // A log that compaction has emptied at its end returns no batch.
         let emptied = if read.at_least_one { view.compacted.min(read.upper) } else { read.from };
         let (end, held_bytes) = (batches.next_offset.unwrap_or(emptied), batches.held_bytes);

@@ -45,7 +45,8 @@ pub(crate) struct Session {
     places: BTreeSet<Place>,
     /// The partitions in which it has acquired records. It may have forgotten them since.
     pub(crate) locked: BTreeSet<GroupId>,
-    /// The partition that last gave it records. The next fetch begins behind it, so that none starves.
+    /// The first partition that gave its last fetch records. The next fetch begins behind it, so that each partition
+    /// comes first in turn: only there can it deliver an oversized batch, or records that keep failing.
     pub(crate) served: Option<Place>,
     /// Whether its last response had an error for a partition.
     pub(crate) has_failed: bool,

@@ -17,7 +17,7 @@ use kauri_protocol::{
     records::{Batches, Record},
 };
 
-use super::{Session, acquired, queue, start_and_lag, write};
+use super::{NAME, Session, acquired, alter_request, coordinate, queue, start_and_lag, write};
 use crate::{
     client::{self, GROUP, batch_of_bytes, only_data, only_part},
     dynamic_configs, transactions,
@@ -106,6 +106,30 @@ fn unacknowledged_record_does_not_stall_its_partition() {
     }
     assert_eq!(start_and_lag(&mut world), (0, 1));
     assert_eq!(Session::new(&mut world).wait_for(&mut world, 500, 40_000), [(0, 0, 2)], "its lock expires");
+}
+
+#[test]
+fn busy_partition_does_not_starve_one_whose_record_keeps_failing() {
+    let mut world = queue(1, &[], &[1]);
+    let connection = world.connect(NodeId(1));
+    world.call(connection, &client::more_partitions_request(&[(client::TOPIC, 2)]), 3);
+    world.run_until_led(GroupId(3));
+    let mut start = alter_request(NAME, 0);
+    start.topics[0].partitions[0].partition_index = 1;
+    assert_eq!(coordinate(&mut world, &start).responses[0].partitions[0].error_code, ErrorCode::None);
+    let mut session = Session::new(&mut world);
+    for count in 1..=3 {
+        assert_eq!(session.fetch(&mut world, 500), [(0, 0, count)]);
+        assert_eq!(session.acknowledge(&mut world, &[(0, 0, RELEASE)]), ErrorCode::None);
+    }
+    // The record is now delivered only alone, and the other partition has a new one for every fetch.
+    for expected in [(0, 0, 1), (0, 0, 4)] {
+        let written = world.call(connection, &client::produce_parts(-1, vec![(1, client::batch(&["job"]))]), 9);
+        assert_eq!(only_part(written).error_code, ErrorCode::None);
+        let mut request = session.next_fetch(500, 0);
+        request.topics[0].partitions[0].partition_index = 1;
+        assert_eq!(acquired(&world.call(session.connection, &request, 2)), [expected]);
+    }
 }
 
 #[test]
