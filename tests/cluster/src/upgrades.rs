@@ -132,11 +132,15 @@ fn an_old_build_cannot_join_a_newer_cluster() {
 #[test]
 fn lower_and_unknown_feature_levels_are_rejected() {
     let mut world = World::formed(1);
-    for (feature, level) in [(KAURI_VERSION, NEW), (TRANSACTION_VERSION, 2), ("share.version", 0)] {
+    for (feature, level) in
+        [(KAURI_VERSION, NEW), (TRANSACTION_VERSION, 2), ("share.version", 2), ("streams.version", 0)]
+    {
         assert_eq!(world.update_feature(feature, level, false), ErrorCode::None, "{feature}");
     }
     let wrong = [1, 0, -1, NEW + 1, 256 + NEW].map(|level| (KAURI_VERSION, level));
-    for (feature, level) in wrong.into_iter().chain([(TRANSACTION_VERSION, 1), ("share.version", 1)]) {
+    for (feature, level) in
+        wrong.into_iter().chain([(TRANSACTION_VERSION, 1), ("share.version", 0), ("streams.version", 1)])
+    {
         assert_eq!(world.update_feature(feature, level, false), ErrorCode::InvalidUpdateVersion, "{feature} {level}");
     }
     assert_eq!(world.level(), NEW);
