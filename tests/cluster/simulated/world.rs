@@ -2,7 +2,10 @@
 //!
 //! This tests the simulator itself: runs repeat, crashes lose only unsynced data, and every fault kind has an effect.
 
-use std::collections::BTreeMap;
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kauri_core::{
@@ -37,6 +40,13 @@ const SLOT_BYTES: u64 = 4_096;
 const DAMAGE: &str = "full-disk,sector-error,bit-rot,late-sync-error,misdirected-write,misdirected-read,phantom-write,\
                       stale-read,wipe,rollback+over";
 const PING: std::time::Duration = std::time::Duration::from_millis(100);
+
+thread_local! {
+    /// The largest number that each node has acknowledged with its present disk.
+    static ACKNOWLEDGED: RefCell<BTreeMap<NodeId, u64>> = RefCell::default();
+    /// How often a node has recovered a smaller number than that.
+    static LOSSES: Cell<usize> = Cell::default();
+}
 
 /// Stores the largest number received. Responds after the sync, or before it (a planted bug) if `SYNCS` is false.
 struct Toy<const SYNCS: bool> {
@@ -85,6 +95,10 @@ impl<const SYNCS: bool> Toy<SYNCS> {
     }
 
     fn answer(&mut self, connection: ConnectionId, number: u64) {
+        ACKNOWLEDGED.with_borrow_mut(|all| {
+            let largest = all.entry(self.config.node).or_default();
+            *largest = number.max(*largest);
+        });
         self.out.client_sends.push(ClientSend { connection, slices: frame(number) });
     }
 
@@ -103,6 +117,8 @@ impl<const SYNCS: bool> Toy<SYNCS> {
         } else if self.recovering.contains(&operation) {
             match output {
                 DiskOutput::List(files) if files.is_empty() => {
+                    // The plan has given this node a new disk.
+                    ACKNOWLEDGED.with_borrow_mut(|all| all.remove(&self.config.node));
                     let create = self.operation(DiskAction::Create { file: FILE, size: SLOTS * SLOT_BYTES });
                     let sync = self.operation(DiskAction::Sync { file: FILE });
                     let directory = self.operation(DiskAction::SyncDirectory { directory: Directory::Wal });
@@ -120,6 +136,8 @@ impl<const SYNCS: bool> Toy<SYNCS> {
                 }
                 DiskOutput::Read(bytes) => {
                     let (kept, slot) = largest(&bytes);
+                    let acknowledged = ACKNOWLEDGED.with_borrow(|all| all.get(&self.config.node).copied());
+                    LOSSES.set(LOSSES.get() + usize::from(Some(kept) < acknowledged));
                     self.kept = Some(kept);
                     self.next_slot = slot + 1;
                     self.out.notices.push(Notice::Recovered);
@@ -335,8 +353,9 @@ fn run_with<const SYNCS: bool>(
     Ok((world.digest(), world.fault_effects().clone(), world.history().clone(), world))
 }
 
-/// Counts the nodes whose disk ends up with a smaller number than they acknowledged.
+/// Counts how often a disk has a smaller number than its node acknowledged, at a start or at the end.
 fn losses<const SYNCS: bool>(seed: u64) -> usize {
+    ACKNOWLEDGED.take();
     let (_, _, history, world) = run::<SYNCS>(seed).expect("the toy does not fail");
     let mut answered: BTreeMap<u32, u32> = BTreeMap::new();
     for (send, _) in history.acknowledged() {
@@ -347,7 +366,7 @@ fn losses<const SYNCS: bool>(seed: u64) -> usize {
         let content = world.disk(**node as usize).content(FILE).expect("it was created");
         largest(&content).0 < u64::from(**answered)
     });
-    lost.count()
+    lost.count() + LOSSES.take()
 }
 
 #[test]
