@@ -80,7 +80,7 @@ impl GroupConfig {
         }
     }
 
-    /// Describes a setting that the protocol does not support.
+    /// The error message if a setting does not work with the chosen group protocol.
     pub(crate) fn protocol_conflict(&self) -> Option<&'static str> {
         match self.protocol {
             GroupProtocol::Classic if self.regex.is_some() => {

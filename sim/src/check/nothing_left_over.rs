@@ -44,7 +44,7 @@ impl Leftovers {
         Self { found, since: world.now() }
     }
 
-    /// Looks again. Returns whether anything remains.
+    /// Forgets the leftovers that the nodes have removed since the last call. Returns whether any remain.
     pub fn remain<C: Core>(&mut self, world: &World<C>) -> bool {
         if !self.found.is_empty() {
             self.found = &self.found & &Self::of(world).found;

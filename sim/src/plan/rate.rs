@@ -40,8 +40,8 @@ impl Rate {
         Ok(Self { from, length, expected, unit, fault })
     }
 
-    /// The faults of the plan's rate with this number. Their count is the expected one, rounded up or down at random,
-    /// and their times are uniform and independent.
+    /// Draws the faults of this rate, at uniform and independent times. Their count is the expected count, rounded up
+    /// or down at random. `number` is the rate's position in the plan, and selects its random stream.
     pub(super) fn draw(&self, seed: u64, number: usize) -> impl Iterator<Item = TimedFault> {
         let mut rng = Rng::new(seed, "plan rate", 0, number);
         let count = (self.expected + u128::from(rng.below(self.unit.0))) / u128::from(self.unit.0);

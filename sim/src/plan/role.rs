@@ -185,7 +185,7 @@ impl ByRole {
         self.fault.sites().into_iter().filter(|site| placeholder(*site) >= self.roles.len()).collect()
     }
 
-    /// The fault for these nodes, one for each of [`Self::roles`].
+    /// The fault with each role replaced by a node. `nodes` is in the order of [`Self::roles`].
     pub(crate) fn with_nodes(&self, nodes: &[usize]) -> Fault {
         let node = |site| Some(nodes.get(placeholder(site)).copied().unwrap_or(site));
         self.fault.renumbered(&node).expect("no site was removed")

@@ -286,7 +286,7 @@ impl Actor for Worker {
             Step::Find => self.coordinator = coordinator_of(&wire::read::<FindCoordinatorResponse>(body, version)?),
             Step::Heartbeat => {
                 let response: ShareGroupHeartbeatResponse = wire::read(body, version)?;
-                // A member may expire. It is never fenced, whichever responses it has lost.
+                // UNKNOWN_MEMBER_ID is allowed, because a session can expire. Lost responses must not fence a member.
                 if !shared.is_ok(response.error_code, &[ErrorCode::UnknownMemberId])? {
                     self.coordinator = None;
                     self.epoch = if response.error_code == ErrorCode::UnknownMemberId { 0 } else { self.epoch };

@@ -24,7 +24,7 @@ plan_line! {
     pub struct SubscriberPlan {
         /// The mean pause between requests.
         pub pause: Span [PAUSES],
-        /// Whether half of its starts use the classic protocol.
+        /// Whether the member uses the classic protocol after half of its restarts, so that the group migrates.
         pub migrates: bool,
     }
 }

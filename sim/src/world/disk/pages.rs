@@ -12,7 +12,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// Zeros at the end of a page are left out in units of this size.
 const LINE_BYTES: usize = 64;
 
-/// The start of a page, whose rest is zeros. Most writes to a WAL are a few hundred bytes, padded to a page.
+/// A page without its trailing zeros. This saves memory: most WAL writes are a few hundred bytes, padded to a page.
 type Page = [u8];
 
 /// Serves all-zero reads up to this size without copying.
