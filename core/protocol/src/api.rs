@@ -151,6 +151,16 @@ macro_rules! with_api_table {
                 check_stop::{CheckStopRequest, CheckStopResponse};
             DescribeReplicas = 21004, supported 0..=0, advertised from 0, flexible from 0,
                 describe_replicas::{DescribeReplicasRequest, DescribeReplicasResponse};
+            AlterMirror = 21005, supported 0..=0, advertised from 0, flexible from 0,
+                alter_mirror::{AlterMirrorRequest, AlterMirrorResponse};
+            DescribeMirrors = 21006, supported 0..=0, advertised from 0, flexible from 0,
+                describe_mirrors::{DescribeMirrorsRequest, DescribeMirrorsResponse};
+            Import = 21007, supported 0..=0, advertised from 0, flexible from 0,
+                import::{ImportRequest, ImportResponse};
+            ExportUsers = 21008, supported 0..=0, advertised from 0, flexible from 0,
+                export_users::{ExportUsersRequest, ExportUsersResponse};
+            ImportUsers = 21009, supported 0..=0, advertised from 0, flexible from 0,
+                import_users::{ImportUsersRequest, ImportUsersResponse};
         }
     };
 }

@@ -195,7 +195,12 @@ macro_rules! each_request {
             | ApiKey::DescribeBalance
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
-            | ApiKey::DescribeReplicas => {
+            | ApiKey::DescribeReplicas
+            | ApiKey::AlterMirror
+            | ApiKey::DescribeMirrors
+            | ApiKey::Import
+            | ApiKey::ExportUsers
+            | ApiKey::ImportUsers => {
                 unreachable!("Kauri's own")
             }
         }
@@ -270,7 +275,12 @@ macro_rules! each_response {
             | ApiKey::DescribeBalance
             | ApiKey::UnpinPartitions
             | ApiKey::CheckStop
-            | ApiKey::DescribeReplicas => {
+            | ApiKey::DescribeReplicas
+            | ApiKey::AlterMirror
+            | ApiKey::DescribeMirrors
+            | ApiKey::Import
+            | ApiKey::ExportUsers
+            | ApiKey::ImportUsers => {
                 unreachable!("Kauri's own")
             }
         }

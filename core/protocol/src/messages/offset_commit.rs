@@ -3,6 +3,10 @@
 use crate::error::ErrorCode;
 use crate::wire::{Str, Uuid};
 
+/// Kauri's own generation, with which a mirror copies offsets into a group without members. The coordinator ignores
+/// each offset that is not above the committed one, and those of topics that are no mirrors.
+pub const MIRROR_GENERATION: i32 = -21000;
+
 message! {
     OffsetCommit request -> OffsetCommitResponse
     pub struct OffsetCommitRequest {
