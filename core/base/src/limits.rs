@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-/// Largest request frame of a client that carries records (Produce).
+/// Largest request frame of a client that carries records (Produce and Import).
 pub const PRODUCE_FRAME_BYTES_MAX: usize = 100 << 20;
-/// Largest request frame except Produce. Fits a large Streams application's assignments, or a 100,000-partition fetch.
+/// Largest frame of other requests. Fits a large Streams application's assignments, or a 100,000-partition fetch.
 pub const SMALL_FRAME_BYTES_MAX: usize = 4 << 20;
 /// Largest frame of a peer. Holds one maximal append message.
 pub const PEER_FRAME_BYTES_MAX: usize = 128 << 20;

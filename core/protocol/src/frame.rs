@@ -35,7 +35,7 @@ const _: () = assert!(LENGTH_BYTES + SMALL_FRAME_BYTES_MAX + SPARE_BYTES_MIN <= 
 pub enum FrameLimits {
     /// The same for every frame: between peers, and for the responses that a client reads.
     Fixed { bytes_max: usize },
-    /// For requests: only Produce carries payloads, so everything else is kept small.
+    /// For requests: only Produce and Import carry payloads, so everything else is kept small.
     ByApi { produce_bytes_max: usize, other_bytes_max: usize },
 }
 
@@ -220,9 +220,10 @@ impl FrameSplitter {
             FrameLimits::ByApi { other_bytes_max, .. } if length <= other_bytes_max => other_bytes_max,
             FrameLimits::ByApi { produce_bytes_max, .. } if length > produce_bytes_max => produce_bytes_max,
             FrameLimits::ByApi { produce_bytes_max, other_bytes_max } => {
-                match self.buffer[LENGTH_BYTES..self.filled].first_chunk::<API_KEY_BYTES>() {
+                let key = self.buffer[LENGTH_BYTES..self.filled].first_chunk::<API_KEY_BYTES>();
+                match key.map(|key| ApiKey::try_from(i16::from_be_bytes(*key))) {
                     None => return Ok(None),
-                    Some(key) if i16::from_be_bytes(*key) == i16::from(ApiKey::Produce) => produce_bytes_max,
+                    Some(Ok(ApiKey::Produce | ApiKey::Import)) => produce_bytes_max,
                     Some(_) => other_bytes_max,
                 }
             }

@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use bytes::Bytes;
 use kauri_base::{
     codec::{self, Codec, CodecError, Decoder, Encode},
-    ids::{FeatureLevel, GroupId, LogIndex, ReplicaId, Term},
+    ids::{FeatureLevel, GroupId, LogIndex, Offset, ReplicaId, Term},
     time::Wall,
 };
 use kauri_log::segment::AppliedBatch;
@@ -44,6 +44,8 @@ pub struct CommandHeader {
     pub correction: Option<i64>,
     /// The transaction that a record batch belongs to.
     pub transaction: Option<TransactionTag>,
+    /// Set for an import, which has neither a correction nor a transaction.
+    pub import: Option<ImportTag>,
 }
 
 record! {
@@ -56,6 +58,17 @@ record! {
         pub coordinator: GroupId,
         /// Kafka's transaction.version: 1 or 2 (KIP-890).
         pub version: u8,
+    }
+
+    /// The fields of an import besides its batches, which are the payload.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct ImportTag {
+        /// The import is applied only if the log ends here.
+        pub from: Offset,
+        /// The log start advances to this offset after the batches. If that is past the end, the end moves too.
+        pub log_start: Offset,
+        /// When the sender last knew that the copy lacks no tombstone.
+        pub synced: Wall,
     }
 }
 
@@ -70,6 +83,7 @@ pub enum HeaderError {
 
 const HAS_CORRECTION: u8 = 1;
 const HAS_TRANSACTION: u8 = 2;
+const HAS_IMPORT: u8 = 4;
 
 impl CommandHeader {
     /// Size of the longest encoded header.
@@ -77,7 +91,9 @@ impl CommandHeader {
 
     /// Level, kind, flags, origin, token and stamp, then the optional fields that the flags name; numbers big-endian.
     pub fn encode(&self) -> Bytes {
-        let flags = self.correction.map_or(0, |_| HAS_CORRECTION) | self.transaction.map_or(0, |_| HAS_TRANSACTION);
+        let flags = self.correction.map_or(0, |_| HAS_CORRECTION)
+            | self.transaction.map_or(0, |_| HAS_TRANSACTION)
+            | self.import.map_or(0, |_| HAS_IMPORT);
         let mut out = Vec::with_capacity(Self::BYTES_MAX);
         out.put(&[self.level.0, self.kind, flags]);
         out.put_u64(self.origin.0);
@@ -89,6 +105,9 @@ impl CommandHeader {
         if let Some(tag) = self.transaction {
             tag.encode(&mut out);
         }
+        if let Some(tag) = self.import {
+            tag.encode(&mut out);
+        }
         out.into()
     }
 
@@ -97,7 +116,7 @@ impl CommandHeader {
         let level = from.u8()?;
         let level = FeatureLevel::supported(level).ok_or(HeaderError::Level(level))?;
         let (kind, flags) = (from.u8()?, from.u8()?);
-        if flags & !(HAS_CORRECTION | HAS_TRANSACTION) != 0 {
+        if flags & !(HAS_CORRECTION | HAS_TRANSACTION) != 0 && flags != HAS_IMPORT {
             return Err(CodecError::Value("a flag").into());
         }
         let (origin, token, stamp) = (ReplicaId(from.u64()?), WaiterToken(from.u64()?), Wall(from.i64()?));
@@ -106,8 +125,9 @@ impl CommandHeader {
             0 => None,
             _ => Some(TransactionTag::decode(&mut from)?),
         };
+        let import = if flags == HAS_IMPORT { Some(from.read()?) } else { None };
         from.finish()?;
-        Ok(Self { level, kind, origin, token, stamp, correction, transaction })
+        Ok(Self { level, kind, origin, token, stamp, correction, transaction, import })
     }
 }
 
@@ -227,6 +247,7 @@ mod tests {
         stamp: Wall(-2),
         correction: None,
         transaction: None,
+        import: None,
     };
 
     /// Entries on disk and replicas of other builds hold these bytes: a change of the format needs a new level.

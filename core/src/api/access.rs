@@ -91,6 +91,17 @@ impl Access<'_> {
             .ok_or(ErrorCode::ClusterAuthorizationFailed)
     }
 
+    /// Checks that the user is a super user. Without security, everybody is.
+    pub(super) fn super_user(self) -> Result<(), ErrorCode> {
+        self.cluster(Operation::Alter)?;
+        let Some(config) = &self.broker.config.security else { return Ok(()) };
+        if matches!(self.decide(config, Operation::Alter, Resource::Cluster, CLUSTER_NAME), Verdict::SuperUser) {
+            return Ok(());
+        }
+        self.broker.security.audit().record(self.context, Outcome::Refused, "SuperUser", "", "it is no super user");
+        Err(ErrorCode::ClusterAuthorizationFailed)
+    }
+
     /// An idempotent producer needs IdempotentWrite on the cluster, or a topic that it may write to (KIP-679).
     pub(super) fn idempotent_write(self) -> Result<(), ErrorCode> {
         let is_open = self.broker.config.security.as_ref().is_none_or(|config| config.allow_without_acl);
@@ -148,7 +159,14 @@ impl Access<'_> {
     /// Changes to users and ACLs are checked even in migration mode, or a client could grant itself lasting access.
     fn is_enforced(self, config: &SecurityConfig) -> bool {
         config.mode == Mode::On
-            || matches!(self.context.api, ApiKey::CreateAcls | ApiKey::DeleteAcls | ApiKey::AlterUserScramCredentials)
+            || matches!(
+                self.context.api,
+                ApiKey::CreateAcls
+                    | ApiKey::DeleteAcls
+                    | ApiKey::AlterUserScramCredentials
+                    | ApiKey::ExportUsers
+                    | ApiKey::ImportUsers
+            )
     }
 
     fn assert_in_table(self, operation: Operation, resource: Resource) {

@@ -10,8 +10,9 @@ use crate::{
     coordinators::Write,
     ids::{GroupId, LeaderEpoch, Offset, ProducerId, Waiter},
     limits::BATCH_SHARED_BYTES_MIN,
+    metadata::topic::MirrorState,
     participant::ProducerIdentity,
-    partition::{Invalid, PartitionCommand, Rules, Valid},
+    partition::{PartitionCommand, Rules, Valid},
     replicas::{Machine, Proposal, ProposalOrigin},
     requests::{Holder, Outcome, Unvalidated},
     session::RequestContext,
@@ -41,25 +42,22 @@ pub(crate) fn append(
     let group = group_to_append(broker, topic, index)?;
     let topic = broker.cluster.image().topic_by_name(topic).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     if topic.is_internal() {
-        return Err(Refusal {
-            message: Some("this is an internal topic, which takes no records".to_owned()),
-            ..ErrorCode::InvalidTopicException.into()
-        });
+        let message = "this is an internal topic, which takes no records";
+        return Err(Refusal::explained(ErrorCode::InvalidTopicException, message));
+    }
+    let mirror = topic.mirror.as_ref().and_then(|_| broker.replicas.partition_state(group)?.mirror_state(topic));
+    if let Some(error) = mirror.and_then(MirrorState::produce_error) {
+        broker.replicas.batch_refused(group, &records);
+        return Err(Refusal::explained(error, "the topic is a mirror, and takes records once it is promoted"));
     }
     let rules = Rules { record_errors_max, ..Rules::of(&topic.configs) };
     if let Some(sentence) = broker.replicas.refuses_batch(&broker.network, group, &records) {
-        return Err(Refusal { message: Some(sentence.to_owned()), ..ErrorCode::KafkaStorageError.into() });
+        return Err(Refusal::explained(ErrorCode::KafkaStorageError, sentence));
     }
     let wall = broker.network.wall(now);
     let valid = broker.decompression.validate(context, wall, Unvalidated { part: waiter.part, records, rules });
-    let Valid { batch, max_timestamp } = valid.map_err(|Invalid { code: error, message, records }| Refusal {
-        message: Some(message),
-        records,
-        ..error.into()
-    })?;
-    // Copy a small batch, so that it does not keep a much larger frame alive.
-    let shared = batch.len() >= BATCH_SHARED_BYTES_MIN || batch.len() * 2 >= context.frame_bytes;
-    let batch = if shared { batch } else { Bytes::copy_from_slice(&batch) };
+    let Valid { batch, max_timestamp } = valid?;
+    let batch = detached_if_small(batch, context);
     let header = BatchHeader::parse(&batch).expect("it was just validated");
     check_producer_id(broker, context, &header, transactional_id)?;
     let command = PartitionCommand::Append(batch);
@@ -69,9 +67,11 @@ pub(crate) fn append(
         broker.replicas.queue_proposal(&broker.network, group, proposal);
         return Ok(());
     }
-    let refusal = |error: ErrorCode, message: &str| Refusal { message: Some(message.to_owned()), ..error.into() };
     let id = transactional_id.ok_or_else(|| {
-        refusal(ErrorCode::TransactionalIdAuthorizationFailed, "a transactional batch needs a transactional id")
+        Refusal::explained(
+            ErrorCode::TransactionalIdAuthorizationFailed,
+            "a transactional batch needs a transactional id",
+        )
     })?;
     let producer = ProducerIdentity::new(header.producer.id, header.producer.epoch);
     let version = if context.version >= JOINS_TRANSACTION_FROM { 2 } else { 1 };
@@ -80,7 +80,10 @@ pub(crate) fn append(
     // has an old producer epoch.
     if version == 1 && !broker.coordinators.admits_request(&broker.replicas, group, id, producer, context, fingerprint)
     {
-        return Err(refusal(ErrorCode::NotEnoughReplicas, "send the batch again to confirm this connection"));
+        return Err(Refusal::explained(
+            ErrorCode::NotEnoughReplicas,
+            "send the batch again to confirm this connection",
+        ));
     }
     broker.coordinators.write_in_transaction(
         host!(broker, coordinators),
@@ -90,6 +93,12 @@ pub(crate) fn append(
         Write::Batch(proposal),
     );
     Ok(())
+}
+
+/// Copies small records, so that they do not keep a much larger frame alive.
+pub(super) fn detached_if_small(records: Bytes, context: &RequestContext) -> Bytes {
+    let shared = records.len() >= BATCH_SHARED_BYTES_MIN || records.len() * 2 >= context.frame_bytes;
+    if shared { records } else { Bytes::copy_from_slice(&records) }
 }
 
 /// Refuses a producer id that belongs to another user, with Kafka's error for an unauthorized idempotent write
@@ -114,7 +123,7 @@ fn check_producer_id(
 
 /// The group of a partition that this node leads, even if it does not serve yet. Batches are then queued rather than
 /// refused, because the client may already have sent the next one.
-fn group_to_append(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, Refusal> {
+pub(super) fn group_to_append(broker: &Broker, topic: &str, index: i32) -> Result<GroupId, Refusal> {
     match views::unserved(broker, topic, index, LeaderEpoch::UNKNOWN) {
         Some(group) => Ok(group),
         None => broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, LeaderEpoch::UNKNOWN),
@@ -129,8 +138,8 @@ pub(super) fn delete_records(
     waiter: Waiter,
 ) -> Result<(), Refusal> {
     let group = broker.cluster.led_group(&broker.network, &broker.replicas, topic, index, LeaderEpoch::UNKNOWN)?;
-    let configs = broker.cluster.image().topic_by_name(topic).map(|topic| &topic.configs);
-    if configs.is_some_and(|configs| !configs.deletes_old_records()) {
+    let topic = broker.cluster.image().topic_by_name(topic);
+    if topic.is_some_and(|topic| topic.is_mirror() || !topic.configs.deletes_old_records()) {
         return Err(ErrorCode::PolicyViolation.into());
     }
     let Machine::Partition(partition) = &broker.replicas[&group].machine else {

@@ -135,6 +135,10 @@ fn plan(
 ) -> Result<AddPartitions, ControllerError> {
     let topic = broker.image().topic_by_name(&asked.name).cloned();
     let topic = topic.ok_or_else(|| ControllerError::from(ErrorCode::UnknownTopicOrPartition))?;
+    if topic.is_mirror() {
+        let message = "the topic is a mirror: add the partitions at its source, or promote it";
+        return Err(ControllerError::new(ErrorCode::PolicyViolation, message));
+    }
     if asked.count > TOPIC_PARTITIONS_MAX {
         return Err(crate::metadata::refusal::Refusal::InvalidPartitions.into());
     }

@@ -39,6 +39,7 @@ mod fetch;
 mod find_coordinator;
 mod groups;
 mod heartbeat;
+mod import;
 mod init_producer_id;
 mod join_group;
 mod leave_group;
@@ -48,6 +49,7 @@ mod list_offsets;
 mod list_transactions;
 mod member_heartbeat;
 mod metadata;
+mod mirrors;
 mod new_leaders;
 mod nodes;
 mod offset_commit;
@@ -97,7 +99,6 @@ use crate::{
 };
 
 pub(crate) use self::{
-    produce::offload,
     quotas::{over_byte_rate_until, throttled_until},
     wait::{Pending, Progress},
 };
@@ -107,6 +108,11 @@ pub(crate) use self::{
 const REQUEST_COMPARISON_BYTES_MAX: usize = 128 << 20;
 /// The minimum time that a request waits for a linearizable metadata read.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);
+
+/// Queues a job that validates the request's batches, if they are worth one. The caller then pauses the request.
+pub(crate) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool {
+    produce::offload(broker, now, request) || import::offload(broker, request)
+}
 
 pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Progress {
     if !access(broker, &request.context).admits(now) {

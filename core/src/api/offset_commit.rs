@@ -1,17 +1,22 @@
 //! OffsetCommit: stores the offsets of a group member or standalone consumer. Responds once a majority has synced them.
+//!
+//! With [`MIRROR_GENERATION`], a mirror copies offsets. That needs Alter on the cluster, and touches only mirror topics.
 
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
         OffsetCommitRequest, OffsetCommitResponse,
         offset_commit::{
-            OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
+            MIRROR_GENERATION, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponsePartition,
             OffsetCommitResponseTopic,
         },
     },
 };
 
-use super::{Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, views, wait};
+use super::{
+    Operation, Progress, RequestContext, access, done, groups, groups::GroupEvent, security_changes::confirmed, views,
+    wait,
+};
 use crate::{
     broker::Broker,
     coordinator::group::{
@@ -30,12 +35,52 @@ use crate::{
 const MEMBER_EPOCH_FROM: i16 = 9;
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: OffsetCommitRequest) -> Progress {
+    if request.generation_id_or_member_epoch == MIRROR_GENERATION {
+        return match access(broker, context).cluster(Operation::Alter) {
+            // Stale metadata would drop the offsets of a new mirror, and take those of a promoted one.
+            Ok(()) => confirmed(broker, now, context, request, |broker, now, context, request, ready| {
+                copy(broker, now, context, request, ready.map_err(|(code, _)| code))
+            }),
+            refused => copy(broker, now, context, request, refused),
+        };
+    }
     let authorized = access(broker, context).group(Operation::Read, &request.group_id);
-    let (results, topics) = positions(broker, context, authorized, &request.topics);
+    let positions = positions(broker, context, authorized, &request.topics);
+    store(broker, now, context, &request, positions)
+}
+
+/// Commits the offsets of a mirror. Those of other topics succeed without effect.
+fn copy(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    mut request: OffsetCommitRequest,
+    ready: Result<(), ErrorCode>,
+) -> Progress {
+    // Drop metadata that is too long, because a part of it could mislead its reader. The offset matters more.
+    for partition in request.topics.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        partition.committed_metadata.take_if(|metadata| metadata.len() > OFFSET_METADATA_BYTES_MAX);
+    }
+    // A mirror must not pass for a member.
+    request.member_id = Default::default();
+    let positions = collect(&request.topics, |topic| {
+        let name = ready.map(|()| groups::topic_name(broker, context, &topic.name, topic.topic_id))?;
+        Ok(name.ok().and_then(|name| broker.image().topic_by_name(name)).map(AsRef::as_ref).filter(|it| it.is_mirror()))
+    });
+    store(broker, now, context, &request, positions)
+}
+
+fn store(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    request: &OffsetCommitRequest,
+    (results, topics): (Vec<OffsetCommitResponseTopic>, Positions),
+) -> Progress {
     if topics.is_empty() {
         return finish(context, results, ErrorCode::None);
     }
-    match commit(broker, now, context, &request, topics) {
+    match commit(broker, now, context, request, topics) {
         Ok(()) => wait(results, |_, _, context, results, GroupEvent { outcome }| {
             finish(context, results, outcome.err().unwrap_or(ErrorCode::None))
         }),
@@ -51,33 +96,40 @@ pub(super) fn positions(
     authorized: Result<(), ErrorCode>,
     sent: &[OffsetCommitRequestTopic],
 ) -> (Vec<OffsetCommitResponseTopic>, Positions) {
+    collect(sent, |topic| {
+        let name = authorized.and_then(|()| groups::topic_name(broker, context, &topic.name, topic.topic_id))?;
+        access(broker, context).topic(Operation::Read, name)?;
+        broker.image().topic_by_name(name).map(|known| Some(&**known)).ok_or(ErrorCode::UnknownTopicOrPartition)
+    })
+}
+
+/// As [`positions`]. If `find` returns no topic, its offsets are ignored.
+fn collect<'a>(
+    sent: &[OffsetCommitRequestTopic],
+    find: impl Fn(&OffsetCommitRequestTopic) -> Result<Option<&'a Topic>, ErrorCode>,
+) -> (Vec<OffsetCommitResponseTopic>, Positions) {
     let (mut results, mut topics) = (Vec::new(), Vec::new());
     for topic in sent {
-        let name = authorized.and_then(|()| groups::topic_name(broker, context, &topic.name, topic.topic_id));
-        let authorized = name.and_then(|name| access(broker, context).topic(Operation::Read, name));
-        let name = name.unwrap_or_default();
-        let known = broker.image().topic_by_name(name).map(AsRef::as_ref);
+        let known = find(topic);
         let mut taken = Vec::new();
         let partitions = topic.partitions.iter().map(|partition| {
-            let result = authorized.and_then(|()| position(known, partition)).map(|position| taken.push(position));
+            let position = known.and_then(|known| known.map(|known| position(known, partition)).transpose());
+            let result = position.map(|position| taken.extend(position));
             let error_code = result.err().unwrap_or(ErrorCode::None);
             OffsetCommitResponsePartition { partition_index: partition.partition_index, error_code }
         });
         let partitions = partitions.collect();
         results.push(OffsetCommitResponseTopic { name: topic.name.clone(), topic_id: topic.topic_id, partitions });
-        if !taken.is_empty() {
-            topics.push((name.into(), taken));
+        if let (Ok(Some(known)), false) = (known, taken.is_empty()) {
+            topics.push((known.name.as_str().into(), taken));
         }
     }
     (results, topics)
 }
 
-fn position(
-    topic: Option<&Topic>,
-    asked: &OffsetCommitRequestPartition,
-) -> Result<(PartitionIndex, Position), ErrorCode> {
+fn position(topic: &Topic, asked: &OffsetCommitRequestPartition) -> Result<(PartitionIndex, Position), ErrorCode> {
     let index = PartitionIndex(asked.partition_index);
-    let partition = topic.and_then(|topic| topic.partition(index)).ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    let partition = topic.partition(index).ok_or(ErrorCode::UnknownTopicOrPartition)?;
     let metadata = asked.committed_metadata.as_deref().unwrap_or_default();
     if metadata.len() > OFFSET_METADATA_BYTES_MAX {
         return Err(ErrorCode::OffsetMetadataTooLarge);

@@ -60,12 +60,12 @@ waits_for! {
 
 /// Queues a job that validates the request's compressed batches, if they are worth one. The caller then pauses the
 /// request until the job ends.
-pub(crate) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool {
+pub(super) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool {
     let context = &request.context;
     if context.api != ApiKey::Produce || request.prepared.is_some() {
         return false;
     }
-    let bytes_min = if rare!(SmallBatchOffloaded) { 1 } else { OFFLOADED_BYTES_MIN };
+    let bytes_min = offloaded_bytes_min();
     if context.frame_bytes < bytes_min || broker.config.requires_login() && context.client.user_id().is_none() {
         return false;
     }
@@ -91,6 +91,10 @@ pub(crate) fn offload(broker: &mut Broker, now: Now, request: &Request) -> bool 
         broker.decompression.offload(&mut broker.ids, context, broker.network.wall(now), batches);
     }
     is_worth_a_job
+}
+
+pub(super) fn offloaded_bytes_min() -> usize {
+    if rare!(SmallBatchOffloaded) { 1 } else { OFFLOADED_BYTES_MIN }
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: ProduceRequest) -> Progress {

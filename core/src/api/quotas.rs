@@ -66,7 +66,7 @@ pub(super) fn charge_request(broker: &mut Broker, now: Now, context: &RequestCon
 /// The time until which a byte rate quota delays reading and starting a request, if it does.
 pub(crate) fn over_byte_rate_until(broker: &Broker, now: Now, client: &Client, api: ApiKey) -> Option<Monotonic> {
     let key = match api {
-        ApiKey::Produce => QuotaKey::ProducerBytes,
+        ApiKey::Produce | ApiKey::Import => QuotaKey::ProducerBytes,
         ApiKey::Fetch | ApiKey::ShareFetch => QuotaKey::ConsumerBytes,
         _ => return None,
     };

@@ -1,4 +1,4 @@
-//! Helpers for the APIs that change ACLs, users and quotas.
+//! Helpers for the APIs that change ACLs, users and quotas. Mirrors use its waits too.
 //!
 //! Invariant: a change is acknowledged once every reachable node enforces it, and the response lists the unreachable
 //! nodes. A client may repeat a change that timed out.
@@ -25,6 +25,9 @@ const NODES_WAIT: Duration = Duration::from_secs(5);
 
 /// Why a part of a request failed.
 pub(super) type Invalid = (ErrorCode, &'static str);
+
+/// Goes on with a request `R`, or fails it for the given reason.
+pub(super) type Continuation<R> = fn(&mut Broker, Now, &RequestContext, R, Result<(), Invalid>) -> Progress;
 
 /// A response with a result for each part of its request.
 pub(super) trait Results: Message + Send + 'static {
@@ -55,7 +58,7 @@ pub(super) fn confirmed<R: Send + 'static>(
     now: Now,
     context: &RequestContext,
     request: R,
-    next: fn(&mut Broker, Now, &RequestContext, R, Result<(), Invalid>) -> Progress,
+    next: Continuation<R>,
 ) -> Progress {
     broker.cluster.controller_client_mut().confirm_metadata(context.id);
     broker.waits.set_deadline(context.id, now.monotonic + CONFIRM_WAIT);
@@ -80,6 +83,17 @@ pub(super) fn submit<R: Results>(
     now: Now,
     context: &RequestContext,
     changes: Vec<Change>,
+    response: R,
+) -> Progress {
+    submit_as(broker, now, context, (MetadataCommand::AlterSecurity, changes), response)
+}
+
+/// As [`submit`], with another command that takes changes.
+pub(super) fn submit_as<R: Results>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    (command, changes): (impl FnOnce(AlterSecurity) -> MetadataCommand, Vec<Change>),
     mut response: R,
 ) -> Progress {
     if !response.results().any(|(code, _)| is_open(*code)) {
@@ -89,7 +103,7 @@ pub(super) fn submit<R: Results>(
         return await_propagation(broker, now, context, response);
     }
     changes.iter().for_each(|change| audit(broker, context, change));
-    let command = MetadataCommand::AlterSecurity(AlterSecurity(changes));
+    let command = command(AlterSecurity(changes));
     match broker.cluster.controller_client_mut().call(now.monotonic, command, Waiter { request: context.id, part: 0 }) {
         Ok(()) => wait(response, |broker, now, context, response, Decided::Controller { outcome }| match outcome {
             Ok(_) => await_propagation(broker, now, context, response),
@@ -99,7 +113,13 @@ pub(super) fn submit<R: Results>(
     }
 }
 
-fn await_propagation<R: Results>(broker: &mut Broker, now: Now, context: &RequestContext, response: R) -> Progress {
+/// Responds once all reachable nodes have caught up with the image of this node.
+pub(super) fn await_propagation<R: Results>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    response: R,
+) -> Progress {
     broker.security.await_all_nodes(&mut broker.network, &broker.cluster, now, context.id);
     broker.waits.set_deadline(context.id, now.monotonic + NODES_WAIT);
     wait(response, |_, _, context, response, event| match event {

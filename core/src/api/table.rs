@@ -56,7 +56,7 @@ table! {
     Fetch: fetch::start, [Read Topic], Records, Drop;
     ListOffsets: list_offsets::start, [Describe Topic], Responses, Drop;
     Metadata: metadata::start, [Describe Topic, Create Topic, Create Cluster], Responses, Drop;
-    OffsetCommit: offset_commit::start, [Read Group, Read Topic], Proposals, Run;
+    OffsetCommit: offset_commit::start, [Read Group, Read Topic, Alter Cluster], Proposals, Run;
     OffsetFetch: offset_fetch::start, [Describe Group, Describe Topic], Responses, Drop;
     FindCoordinator: find_coordinator::start, [Describe Group, Describe TransactionalId], Responses, Drop;
     JoinGroup: join_group::start, [Read Group], Responses, Drop;
@@ -118,6 +118,11 @@ table! {
     UnpinPartitions: reassignments::unpin, [Alter Cluster], Responses, Drop;
     CheckStop: check_stop::start, [Describe Cluster], Responses, Drop;
     DescribeReplicas: describe_replicas::start, [Describe Cluster], Responses, Drop;
+    AlterMirror: mirrors::alter, [Alter Cluster], Responses, Drop;
+    DescribeMirrors: mirrors::describe, [Describe Cluster], Responses, Drop;
+    Import: import::start, [Alter Cluster], Proposals, Drop;
+    ExportUsers: users::export, [Alter Cluster], Responses, Drop;
+    ImportUsers: users::import, [Alter Cluster], Responses, Drop;
 }
 
 #[cfg(test)]

@@ -1,16 +1,21 @@
 //! DescribeUserScramCredentials and AlterUserScramCredentials: the users that log in with a password (KIP-554).
 //!
 //! Unlike Kafka 4.4, one request may change both mechanisms of a user. All changes of one user are made, or none.
+//!
+//! ExportUsers and ImportUsers copy the stored credentials between clusters. They allow guessing passwords and posing as
+//! the server, so both need a super user.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
         AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, DescribeUserScramCredentialsRequest,
-        DescribeUserScramCredentialsResponse,
+        DescribeUserScramCredentialsResponse, ExportUsersRequest, ExportUsersResponse, ImportUsersRequest,
+        ImportUsersResponse,
         alter_user_scram_credentials::{AlterUserScramCredentialsResult, ScramCredentialUpsertion},
         describe_user_scram_credentials::{CredentialInfo, DescribeUserScramCredentialsResult},
+        export_users::StoredCredential,
     },
     sasl::{
         Secret,
@@ -21,13 +26,16 @@ use kauri_protocol::{
 
 use super::{
     Operation, Progress, RequestContext, access, done,
-    security_changes::{Invalid, Results, confirmed, result_of, submit},
+    security_changes::{Continuation, Invalid, Results, confirmed, result_of, submit, submit_as},
 };
 use crate::{
     broker::Broker,
     ids::ImageVersion,
     limits::SECURITY_NAME_BYTES_MAX,
-    metadata::security::{Change, Credential},
+    metadata::{
+        MetadataCommand,
+        security::{Change, Credential},
+    },
     session::is_user_name,
     time::Now,
 };
@@ -69,17 +77,73 @@ pub(super) fn alter(
     context: &RequestContext,
     request: AlterUserScramCredentialsRequest,
 ) -> Progress {
-    let refusal = match access(broker, context).cluster(Operation::Alter) {
+    let authorized = access(broker, context).cluster(Operation::Alter);
+    if_secure(broker, now, context, (authorized, request), change)
+}
+
+pub(super) fn export(broker: &mut Broker, now: Now, context: &RequestContext, request: ExportUsersRequest) -> Progress {
+    if broker.config.security.is_none() {
+        return done(context, &ExportUsersResponse::default());
+    }
+    let authorized = access(broker, context).super_user();
+    if_secure(broker, now, context, (authorized, request), |broker, _, context, request, ready| {
+        let (error_code, error_message) = result_of(&ready);
+        let mut response = ExportUsersResponse { error_code, error_message, ..Default::default() };
+        let wanted: Option<BTreeSet<&str>> = request.users.as_ref().map(|it| it.iter().map(Str::as_str).collect());
+        let is_wanted = |user: &str| ready.is_ok() && wanted.as_ref().is_none_or(|wanted| wanted.contains(user));
+        for (user, own) in broker.image().security().users().iter().filter(|(user, _)| is_wanted(user)) {
+            response.credentials.extend(own.iter().map(|(hash, it)| StoredCredential {
+                user: Str::from(&**user),
+                mechanism: *hash as i8,
+                iterations: it.iterations.cast_signed(),
+                salt: it.salt.clone().into(),
+                stored_key: it.keys.stored.expose().to_vec().into(),
+                server_key: it.keys.server.expose().to_vec().into(),
+            }));
+        }
+        if ready.is_ok() {
+            let count = format!("{} credentials", response.credentials.len());
+            broker.security.audit().record_change(context, "ExportUsers", "User:*", &count);
+        }
+        done(context, &response)
+    })
+}
+
+pub(super) fn import(broker: &mut Broker, now: Now, context: &RequestContext, request: ImportUsersRequest) -> Progress {
+    if broker.config.security.is_none() && request.credentials.is_empty() {
+        return done(context, &ImportUsersResponse::default());
+    }
+    let authorized = access(broker, context).super_user();
+    if_secure(broker, now, context, (authorized, request), |broker, now, context, request, ready| {
+        let changes = ready.and_then(|()| request.credentials.iter().map(parse_stored).collect::<Result<Vec<_>, _>>());
+        let (error_code, error_message) = result_of(&changes);
+        let (mut changes, users) = (changes.unwrap_or_default(), broker.image().security().users());
+        // Apply checks this again. Here it spares the log and the audit the repetitions of a mirror.
+        changes.retain(|change| matches!(change, Change::Credential { user, .. } if !users.contains_key(user)));
+        let response = ImportUsersResponse { error_code, error_message, ..Default::default() };
+        submit_as(broker, now, context, (MetadataCommand::ImportUsers, changes), response)
+    })
+}
+
+/// Calls `next` after a linearizable metadata read, or at once with the reason why credentials may not be sent here.
+fn if_secure<R: Send + 'static>(
+    broker: &mut Broker,
+    now: Now,
+    context: &RequestContext,
+    (authorized, request): (Result<(), ErrorCode>, R),
+    next: Continuation<R>,
+) -> Progress {
+    let refusal = match authorized {
         Err(code) => (code, code.message()),
         Ok(()) if broker.config.security.is_none() => {
             (ErrorCode::SecurityDisabled, "this cluster has no users: give its nodes a cluster_key")
         }
         Ok(()) if !context.client.is_tls => {
-            (ErrorCode::UnacceptableCredential, "connect with TLS: the request is enough to log in with")
+            (ErrorCode::UnacceptableCredential, "connect with TLS: credentials must not cross the network in plaintext")
         }
-        Ok(()) => return confirmed(broker, now, context, request, change),
+        Ok(()) => return confirmed(broker, now, context, request, next),
     };
-    change(broker, now, context, request, Err(refusal))
+    next(broker, now, context, request, Err(refusal))
 }
 
 fn change(
@@ -121,22 +185,50 @@ fn parse(
     mechanism: i8,
     upsertion: Option<&ScramCredentialUpsertion>,
 ) -> Result<(Hash, Option<Credential>), Invalid> {
-    let unacceptable = |message| (ErrorCode::UnacceptableCredential, message);
-    if !is_user_name(user) {
-        return Err(unacceptable("a user name has 1 to 1024 bytes, and is not kauri-admin, ANONYMOUS or *"));
-    }
-    let hash =
-        Hash::from_code(mechanism).ok_or((ErrorCode::UnsupportedSaslMechanism, "there is no such SCRAM mechanism"))?;
+    let hash = parse_names(user, mechanism)?;
     let Some(ScramCredentialUpsertion { iterations, salt, salted_password, .. }) = upsertion else {
         return broker.image().security().credential(user, hash).map(|_| (hash, None)).ok_or(NOT_FOUND);
     };
-    let iterations = u32::try_from(*iterations).ok().filter(|count| ITERATIONS.contains(count));
-    let iterations = iterations.ok_or(unacceptable("iterations must lie between 4096 and 16384"))?;
-    if !(1..=SECURITY_NAME_BYTES_MAX).contains(&salt.len()) || salted_password.len() != hash.bytes() {
-        return Err(unacceptable("a salt has 1 to 1024 bytes, and a salted password is as long as a hash"));
+    if salted_password.len() != hash.bytes() {
+        return Err(unacceptable("a salted password is as long as a hash"));
     }
-    let keys = Keys::new(hash, &Secret::new(&salted_password[..]));
-    Ok((hash, Some(Credential { salt: salt.to_vec(), iterations, keys, since: ImageVersion(0) })))
+    Ok((hash, Some(credential(*iterations, salt, Keys::new(hash, &Secret::new(&salted_password[..])))?)))
+}
+
+fn parse_stored(stored: &StoredCredential) -> Result<Change, Invalid> {
+    let hash = parse_names(&stored.user, stored.mechanism)?;
+    if [stored.stored_key.len(), stored.server_key.len()] != [hash.bytes(); 2] {
+        return Err(unacceptable("a key is as long as a hash"));
+    }
+    let keys = Keys { stored: Secret::new(&stored.stored_key[..]), server: Secret::new(&stored.server_key[..]) };
+    let credential = Some(credential(stored.iterations, &stored.salt, keys)?);
+    Ok(Change::Credential { user: stored.user.as_str().into(), hash, credential })
+}
+
+fn parse_names(user: &str, mechanism: i8) -> Result<Hash, Invalid> {
+    if !is_user_name(user) {
+        return Err(unacceptable("a user name has 1 to 1024 bytes, and is not kauri-admin, ANONYMOUS or *"));
+    }
+    Hash::from_code(mechanism).ok_or((ErrorCode::UnsupportedSaslMechanism, "there is no such SCRAM mechanism"))
+}
+
+fn credential(iterations: i32, salt: &[u8], keys: Keys) -> Result<Credential, Invalid> {
+    let iterations = u32::try_from(iterations).ok().filter(|count| ITERATIONS.contains(count));
+    let iterations = iterations.ok_or(unacceptable("iterations must lie between 4096 and 16384"))?;
+    if !(1..=SECURITY_NAME_BYTES_MAX).contains(&salt.len()) {
+        return Err(unacceptable("a salt has 1 to 1024 bytes"));
+    }
+    Ok(Credential { salt: salt.to_vec(), iterations, keys, since: ImageVersion(0) })
+}
+
+fn unacceptable(message: &'static str) -> Invalid {
+    (ErrorCode::UnacceptableCredential, message)
+}
+
+impl Results for ImportUsersResponse {
+    fn results(&mut self) -> impl Iterator<Item = (&mut ErrorCode, &mut Option<Str>)> {
+        std::iter::once((&mut self.error_code, &mut self.error_message))
+    }
 }
 
 impl Results for AlterUserScramCredentialsResponse {

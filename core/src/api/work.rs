@@ -28,7 +28,7 @@ pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration 
     let base = match context.api {
         Produce | Fetch | ListOffsets | Heartbeat | OffsetCommit | FindCoordinator | ApiVersions
         | AddPartitionsToTxn | AddOffsetsToTxn | TxnOffsetCommit | EndTxn => REQUEST,
-        ApiKey::ShareFetch | ApiKey::ShareAcknowledge => REQUEST,
+        ApiKey::ShareFetch | ApiKey::ShareAcknowledge | ApiKey::Import => REQUEST,
         // Only a heartbeat that lists topics or partitions may take long.
         ConsumerGroupHeartbeat | ApiKey::ShareGroupHeartbeat if elements == 0 => REQUEST,
         _ => SEARCH,

@@ -13,6 +13,7 @@ use crate::{
     ids::{GroupId, LeaderEpoch, NodeId, Offset, PartitionIndex},
     metadata::{Node, Topic},
     network::Network,
+    partition::Invalid,
     replicas::{Partition, Replica, Replicas, is_electable},
 };
 
@@ -69,6 +70,18 @@ pub(crate) struct Refusal {
     pub(crate) leader: Option<Leader>,
     /// The invalid records of the batch (KIP-467).
     pub(crate) records: Vec<BatchIndexAndErrorMessage>,
+}
+
+impl Refusal {
+    pub(crate) fn explained(error: ErrorCode, message: &str) -> Self {
+        Self { message: Some(message.to_owned()), ..error.into() }
+    }
+}
+
+impl From<Invalid> for Refusal {
+    fn from(Invalid { code, message, records }: Invalid) -> Self {
+        Self { message: Some(message), records, ..code.into() }
+    }
 }
 
 impl From<ErrorCode> for Refusal {

@@ -98,21 +98,30 @@ impl Replicas {
         self.full_disks.segments_full = is_full;
     }
 
-    /// The reason to refuse a batch for lack of disk space, if any. After a refusal, the same producer's later batches
-    /// in flight are refused too.
-    pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
+    /// The reason to refuse batches for lack of disk space, if any.
+    pub(crate) fn lacks_room(&self, network: &Network, group: GroupId) -> Option<&'static str> {
         let is_empty = || self.replicas[&group].partition().is_some_and(|own| own.state.next_offset().0 == 0);
-        let full = if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
+        if self.has_full_disk() || rare!(BatchRefused) || (rare!(FirstBatchRefused) && is_empty()) {
             Some("the disk of this broker is full")
         } else if !self.majority_has_room(network, &self.replicas[&group]) {
             Some("the disks of most replicas of this partition are full")
         } else {
             None
-        };
+        }
+    }
+
+    /// As [`Self::lacks_room`]. After a refusal, the same producer's later batches in flight are refused too.
+    pub(crate) fn refuses_batch(&mut self, network: &Network, group: GroupId, records: &Bytes) -> Option<&'static str> {
+        let full = self.lacks_room(network, group);
         let refused = &mut self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches;
         let full = full.inspect(|_| refused.insert(records));
-        let behind = "an earlier batch of this producer was refused because a disk was full";
+        let behind = "an earlier batch of this producer was refused, and must be sent again first";
         full.or_else(|| refused.holds_back(records).then_some(behind))
+    }
+
+    /// Remembers a batch that was refused with a retriable error for another reason than disk space.
+    pub(crate) fn batch_refused(&mut self, group: GroupId, records: &Bytes) {
+        self.replicas.get_mut(&group).expect("it was just found to lead").refused_batches.insert(records);
     }
 
     pub(crate) fn check_coordinator_room(&self, network: &Network, partition: GroupId) -> Result<(), ErrorCode> {

@@ -11,7 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::replica::ProposalOrigin;
-use crate::{command::TransactionTag, ids::GroupId, limits::SHARD_PROPOSED_BYTES_MAX};
+use crate::{
+    command::{ImportTag, TransactionTag},
+    ids::GroupId,
+    limits::SHARD_PROPOSED_BYTES_MAX,
+};
 
 #[derive(Debug)]
 pub(crate) struct Proposal {
@@ -20,12 +24,13 @@ pub(crate) struct Proposal {
     /// See [`CommandHeader::correction`](crate::command::CommandHeader::correction).
     pub(crate) correction: Option<i64>,
     pub(crate) transaction: Option<TransactionTag>,
+    pub(crate) import: Option<ImportTag>,
     pub(crate) owner: ProposalOrigin,
 }
 
 impl Proposal {
     pub(crate) fn new(kind: u8, data: Bytes, owner: ProposalOrigin) -> Self {
-        Self { kind, data, correction: None, transaction: None, owner }
+        Self { kind, data, correction: None, transaction: None, import: None, owner }
     }
 }
 

@@ -382,6 +382,6 @@ fn first_with_data(replica: &Replica, message: &RaftMessage) -> Option<usize> {
 /// Whether an entry holds client data. Deletions and membership changes are small, and accepted even on a full disk.
 fn holds_data(replica: &Replica, entry: &RaftEntry) -> bool {
     let header = CommandHeader::decode(&entry.context);
-    is_command(entry)
-        && (replica.partition().is_none() || !header.is_ok_and(|header| !PartitionCommand::is_batch(header.kind)))
+    let is_small = header.is_ok_and(|header| !PartitionCommand::is_batch(header.kind) || entry.data.is_empty());
+    is_command(entry) && (replica.partition().is_none() || !is_small)
 }

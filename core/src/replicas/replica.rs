@@ -77,7 +77,7 @@ pub(crate) struct Proposed {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProposalOrigin {
     Nobody,
-    /// One partition of a client's request to append a batch, or to delete records.
+    /// One partition of a client's request to append or import batches, or to delete records.
     Produce(Waiter),
     /// A call of this node to the metadata group.
     Call(u64),
@@ -99,10 +99,11 @@ pub(crate) enum ProposalOrigin {
     },
 }
 
-/// Whether the proposal is a record batch.
+/// Whether the proposal holds record batches. An import may hold none.
 fn is_batch(proposal: &Proposal) -> bool {
     matches!(proposal.owner, ProposalOrigin::Produce(_) | ProposalOrigin::ShareGroups(_))
         && PartitionCommand::is_batch(proposal.kind)
+        && !proposal.data.is_empty()
 }
 
 impl Replica {
@@ -216,21 +217,21 @@ impl Replica {
             }
             let first_token = self.next_token + 1;
             let (level, origin) = (self.machine.level().max(cluster_level), self.group.replica());
-            let entry = |kind, token, (correction, transaction), data| {
-                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction };
+            let entry = |kind, token, (correction, transaction, import), data| {
+                let header = CommandHeader { kind, level, origin, token, stamp: wall, correction, transaction, import };
                 (header.encode(), data)
             };
-            let has_batch = self.queue.iter().take(count).any(is_batch);
+            let has_batch = self.queue.iter().take(count).any(|it| is_batch(it) || it.import.is_some());
             let configuration = topic.filter(|_| has_batch).and_then(|topic| self.outdated_configuration(topic));
             let configured = configuration.as_ref().and(topic).map(|topic| topic.configs_version);
             let configuration = configuration
-                .map(|command| entry(command.kind(), WaiterToken::NONE, (None, None), command.into_data()));
+                .map(|command| entry(command.kind(), WaiterToken::NONE, (None, None, None), command.into_data()));
             let queued = self.queue.iter().take(count).zip(first_token..);
             let queued = queued.map(|(proposal, token)| {
                 entry(
                     proposal.kind,
                     WaiterToken(token),
-                    (proposal.correction, proposal.transaction),
+                    (proposal.correction, proposal.transaction, proposal.import),
                     proposal.data.clone(),
                 )
             });
@@ -261,14 +262,16 @@ impl Replica {
     fn outdated_configuration(&self, topic: &Topic) -> Option<PartitionCommand> {
         let is_proposed = self.configured.is_some_and(|version| version >= topic.configs_version);
         let partition = self.partition().filter(|_| !is_proposed)?;
-        partition.state.configure(topic.configs_version, &topic.configs)
+        partition.state.configure(topic)
     }
 
     /// Refuses the queued record batches because disks are full. Their producers retry.
     pub(super) fn refuse_batches(&mut self) {
         for proposal in self.queue.iter().filter(|proposal| is_batch(proposal)) {
             self.refused.push(proposal.owner);
-            self.refused_batches.insert(&proposal.data);
+            if proposal.import.is_none() {
+                self.refused_batches.insert(&proposal.data);
+            }
         }
         self.queue.retain(|proposal| !is_batch(proposal));
     }

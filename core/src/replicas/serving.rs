@@ -114,6 +114,7 @@ impl Replicas {
             stamp,
             correction: None,
             transaction: None,
+            import: None,
         };
         if replica.group.propose(vec![(header.encode(), data)]).is_err() {
             // A leader transfer or too many unapplied entries block the proposal. Retry at the next tick.

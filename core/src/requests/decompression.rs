@@ -3,10 +3,11 @@
 //!
 //! A request with much compressed data is validated by a job before it starts, while its connection pauses. The shard
 //! validates all other batches itself, and also those that a job found invalid. So a job only saves time: the response
-//! is the same without it.
+//! is the same without it. The job of an import is different: its errors are final, and each batch has a budget of its
+//! own, because only administrators import and they cannot split the source's batches.
 //!
-//! Invariants: a request decompresses to at most a fixed size plus a multiple of its own size. Once the shard has
-//! decompressed [`UNPACKED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
+//! Invariants: a Produce request decompresses to at most a fixed size plus a multiple of its own size. Once the shard
+//! has decompressed [`UNPACKED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +17,7 @@ use crate::{
     ids::{ConnectionId, OperationId},
     io::{Effects, Job, JobOutput, OperationIds},
     limits::UNPACKED_BYTES_MAX,
-    partition::{Invalid, Rules, Valid, validate},
+    partition::{Invalid, Rules, Valid, validate, validate_import},
     session::RequestContext,
     time::Wall,
 };
@@ -43,6 +44,8 @@ struct Validated {
     unpacked_bytes: usize,
     /// The parts that a job found valid, with the rules that it applied.
     parts: BTreeMap<u32, (Rules, Option<i64>)>,
+    /// What a job found for each part of an import.
+    imports: Vec<Result<(), Invalid>>,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +75,15 @@ impl Decompression {
                 validated.parts.insert(part, (rules, valid.max_timestamp));
             }
             validated
+        });
+        self.queued.push_back((context.id.connection, job));
+    }
+
+    /// As [`Self::offload`], with the records of all parts of an Import request.
+    pub(crate) fn offload_imports(&mut self, ids: &mut OperationIds, context: &RequestContext, parts: Vec<Bytes>) {
+        let job = Job::new(ids.next_id(), move || {
+            let imports = parts.into_iter().map(|records| validate_import(records, &mut 0)).collect();
+            Validated { imports, ..Validated::default() }
         });
         self.queued.push_back((context.id.connection, job));
     }
@@ -117,6 +129,12 @@ impl Decompression {
         self.request.unpacked_bytes += bytes;
         self.turn_bytes = self.turn_bytes.saturating_add(bytes);
         result
+    }
+
+    /// Validates the batches of a part of the current Import request, unless its job did.
+    pub(crate) fn validate_import(&mut self, part: u32, records: &Bytes) -> Result<(), Invalid> {
+        let of_job = self.request.imports.get(part as usize).cloned();
+        of_job.unwrap_or_else(|| validate_import(records.clone(), &mut self.turn_bytes))
     }
 
     /// Whether a request with records may start in this turn.

@@ -380,10 +380,11 @@ impl Sessions {
         if !self.admission.begin_review(now.monotonic) {
             return None;
         }
-        // Only Produce and Fetch may start before their throttle ends, because their quota also limits socket reads.
+        // Only requests with records may start before their throttle ends: their quota also limits socket reads.
         // For any other API, a client could evade its quota by sending large requests.
-        let has_gate =
-            |request: &Request| matches!(request.context.api, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch);
+        let has_gate = |request: &Request| {
+            matches!(request.context.api, ApiKey::Produce | ApiKey::Import | ApiKey::Fetch | ApiKey::ShareFetch)
+        };
         let throttled =
             |gated| self.throttled.iter().filter(move |(_, request)| has_gate(request) == gated).map(|(key, _)| *key);
         let parked: BTreeSet<ConnectionId> = throttled(false).map(|(.., id)| id).collect();

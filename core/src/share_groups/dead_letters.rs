@@ -281,6 +281,9 @@ fn target(host: &Host<'_>, (partition, group): &Key) -> Result<(GroupId, usize),
     let image = host.cluster.image();
     let name = image.group_config(group.as_str()).dead_letter_topic().ok_or("this node's metadata is behind")?;
     let topic = image.topic_by_name(name).ok_or("the topic does not exist: create it")?;
+    if topic.is_mirror() {
+        return Err("the topic is a mirror: promote it");
+    }
     if !topic.configs.accepts_dead_letters() {
         return Err("the topic is not enabled: set errors.deadletterqueue.group.enable=true on it");
     }

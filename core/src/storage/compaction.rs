@@ -141,6 +141,7 @@ impl Compactions {
                 // After a failure, the disk may still have room for a shorter pass without a scratch file.
                 may_spill: !self.due.has_failed(group),
                 secret: self.secrets.bytes16(),
+                imported_until: partition.state.imported().until,
             };
             let from = partition.log.compacted_until();
             partition.log.begin_pass(target, settings);

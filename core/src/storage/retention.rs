@@ -68,6 +68,10 @@ impl Storage {
                 self.writer.scheduler.touch(*id);
             }
             let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
+            if topic.is_mirror() {
+                // Imports carry the source's log start.
+                continue;
+            }
             let retention = retention(&topic.configs, agreed);
             let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
             let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());

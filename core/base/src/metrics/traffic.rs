@@ -32,7 +32,7 @@ impl Traffic {
 
     /// Counts a completed request, with the sizes of its frame and of its response.
     pub fn answered(&mut self, now: Now, api: ApiKey, time: Duration, bytes_in: usize, bytes_out: usize) {
-        if api == ApiKey::Produce {
+        if matches!(api, ApiKey::Produce | ApiKey::Import) {
             let interval = self.at(now.wall.0);
             interval.produced_bytes += bytes_in;
             interval.produce_times.record(time);

@@ -385,29 +385,29 @@ impl PartitionLog {
         self.tail.release(self.writeback.synced(), keep);
     }
 
-    /// Reads batches from `read.from` on, skipping compacted offsets. Batches in memory are not copied.
-    pub fn read(&mut self, read: Read) -> ReadResult {
+    /// Reads batches from `read.from` on, skipping compacted offsets and fillers. Batches in memory are not copied.
+    pub fn read(&mut self, mut read: Read) -> ReadResult {
         if read.from < self.log_start || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
         }
-        if let Some(batches) = read_rescued(&self.segments, &self.compacted, read) {
+        if let Some(batches) = read_rescued(&self.segments, &self.compacted, &mut read) {
             return ReadResult::Ready(batches);
         }
-        self.search(read.from, self.goal(read))
+        self.search(read.from, Goal::Batches(self.limits(read)))
     }
 
-    /// Like [`PartitionLog::read`], for state transfer: ignores compaction and the log start offset.
+    /// Like [`PartitionLog::read`], for state transfer: returns fillers, and ignores compaction and the log start.
     pub fn read_kept(&mut self, read: Read) -> ReadResult {
         if read.from < self.segments.begin().offset || read.from > self.next_offset() {
             return ReadResult::OutOfRange;
         }
-        let goal = self.goal(read);
+        let goal = Goal::Batches(ReadLimits { skips_fillers: false, ..self.limits(read) });
         self.reader().look_for(read.from, goal)
     }
 
-    fn goal(&self, read: Read) -> Goal {
+    fn limits(&self, read: Read) -> ReadLimits {
         let Read { upper, max_bytes, at_least_one, .. } = read;
-        Goal::Batches(ReadLimits { upper: upper.min(self.next_offset()), max_bytes, at_least_one })
+        ReadLimits { upper: upper.min(self.next_offset()), max_bytes, at_least_one, skips_fillers: true }
     }
 
     fn reader(&mut self) -> Reader<'_> {

@@ -152,6 +152,12 @@ record! {
             group_config::GROUP_CONFIGS_BYTES_MAX >> 20
         )]
         GroupConfigsFull = 49,
+        #[error("a topic of this name exists already, and is no mirror of this source: delete it, or leave it out")]
+        OtherSource = 50,
+        #[error("the topic was promoted, and cannot become a mirror again")]
+        Promoted = 51,
+        #[error("the source's leader epoch leaves no room for the terms of a mirror")]
+        SourceEpochTooHigh = 52,
     }
 }
 
@@ -181,7 +187,7 @@ impl Refusal {
             Self::StaleBoot { .. } => ErrorCode::StaleBrokerEpoch,
             Self::InvalidEndpoint => ErrorCode::InvalidRegistration,
             Self::InvalidTopicName | Self::TopicNameCollision(_) => ErrorCode::InvalidTopicException,
-            Self::TopicExists | Self::TopicIdInUse(_) => ErrorCode::TopicAlreadyExists,
+            Self::TopicExists | Self::TopicIdInUse(_) | Self::OtherSource => ErrorCode::TopicAlreadyExists,
             Self::UnknownTopic(_) => ErrorCode::UnknownTopicId,
             Self::InvalidPartitions | Self::TooManyPartitions | Self::HasPartitions(_) => ErrorCode::InvalidPartitions,
             Self::InvalidReplicationFactor { .. } | Self::TooFewActiveNodes { .. } => {
@@ -206,6 +212,8 @@ impl Refusal {
             Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::GroupConfigsFull | Self::ShareFull => {
                 ErrorCode::PolicyViolation
             }
+            Self::Promoted => ErrorCode::PolicyViolation,
+            Self::SourceEpochTooHigh => ErrorCode::InvalidRequest,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
         }
     }

@@ -58,7 +58,7 @@ pub enum MetadataIntent {
 /// New topics start this many terms above a deleted topic's last known term, to allow for unseen elections.
 const TERMS_SKIPPED: u64 = 16;
 /// Leaves room for later terms, which must fit into a leader epoch of 31 bits.
-const FIRST_TERM_MAX: u64 = 1 << 30;
+pub(super) const FIRST_TERM_MAX: u64 = 1 << 30;
 /// Far more ids than a lost log can have allocated, and a tiny part of the id space.
 const IDS_SKIPPED: u64 = 1 << 32;
 /// Above any cluster's average rate of id allocation. The 43 bits of a producer id last 69 years at this rate.

@@ -9,6 +9,7 @@ use kauri_base::{
     codec::{Codec, CodecError, Decoder},
     ids::{ImageVersion, MachineKind, PartitionIndex, TopicId, UserId},
 };
+use kauri_protocol::ErrorCode;
 
 use super::{partition::Partition, refusal::Refusal, topic_config::TopicConfigs};
 
@@ -26,7 +27,7 @@ record! {
         pub name: TopicName,
         /// The state machine that the topic's partitions run.
         pub machine: MachineKind,
-        /// The image version of the last change to `configs`. Partitions compare it with their applied version.
+        /// The image version of the last change to `configs` or `mirror`. Partitions compare it with their own.
         pub configs_version: ImageVersion,
         pub configs: TopicConfigs,
         /// Its creator named no replication factor, so the factor grows with the cluster.
@@ -35,6 +36,41 @@ record! {
         pub partitions: Vec<Partition>,
         /// The user who created or last enlarged the topic, and whose share of the metadata is charged.
         pub owner: Option<UserId>,
+        /// Set if the topic was created as a mirror. It stays after promotion.
+        pub mirror: Option<Mirror>,
+    }
+
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Mirror {
+        pub source: MirrorSource,
+        pub state: MirrorState,
+    }
+
+    /// The topic that a mirror copies.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct MirrorSource {
+        pub cluster: Arc<str>,
+        pub topic: TopicId,
+    }
+
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub enum MirrorState {
+        Mirroring = 1,
+        /// As `Mirroring`, but producers wait.
+        Promoting = 2,
+        /// The topic is ordinary. This state is final.
+        Promoted = 3,
+    }
+}
+
+impl MirrorState {
+    /// The error that a producer gets in this state.
+    pub fn produce_error(self) -> Option<ErrorCode> {
+        match self {
+            Self::Mirroring => Some(ErrorCode::PolicyViolation),
+            Self::Promoting => Some(ErrorCode::NotEnoughReplicas),
+            Self::Promoted => None,
+        }
     }
 }
 
@@ -92,6 +128,21 @@ impl Topic {
     /// Whether its partitions hold the state of a coordinator instead of records.
     pub fn is_internal(&self) -> bool {
         self.machine != MachineKind::PARTITION
+    }
+
+    pub fn mirror_state(&self) -> Option<MirrorState> {
+        self.mirror.as_ref().map(|mirror| mirror.state)
+    }
+
+    /// Whether imports, and nothing else, change the topic's logs.
+    pub fn is_mirror(&self) -> bool {
+        self.mirror_state().is_some_and(|state| state != MirrorState::Promoted)
+    }
+
+    /// The topic's state, if a mirror of `source` may alter it. A promoted topic may only be promoted again.
+    pub fn check_mirror(&self, source: &MirrorSource, wanted: Option<MirrorState>) -> Result<MirrorState, Refusal> {
+        let state = self.mirror.as_ref().filter(|mirror| mirror.source == *source).ok_or(Refusal::OtherSource)?.state;
+        if state == MirrorState::Promoted && wanted != Some(state) { Err(Refusal::Promoted) } else { Ok(state) }
     }
 
     pub fn partition(&self, index: PartitionIndex) -> Option<&Partition> {

@@ -186,6 +186,18 @@ impl TopicConfigs {
         Ok(())
     }
 
+    /// Takes a value that is in force at the source of a mirror. It becomes an override if it is one there, or if it
+    /// differs from the default here. Returns false if the name or the value is refused.
+    pub fn adopt(&mut self, name: &str, value: &str, is_override: bool) -> bool {
+        let Some(key) = find(name) else { return false };
+        // The only lists are those of throttled replicas, which name the source's brokers.
+        if matches!(key.kind, List) {
+            return true;
+        }
+        let is_default = key.kind.canonical(value).is_some_and(|it| Some(it) == key.kind.canonical(self.value(key)));
+        is_default && !is_override || self.set(key, Some(value)).is_ok()
+    }
+
     /// Uses these defaults from now on.
     pub fn inherit(&mut self, defaults: &TopicDefaults) {
         self.defaults = defaults.clone();

@@ -30,6 +30,11 @@ impl LeaderEpochs {
         }
     }
 
+    /// The newest epoch; unknown if there is none.
+    pub(super) fn last(&self) -> LeaderEpoch {
+        self.0.last().map_or(LeaderEpoch::UNKNOWN, |&(epoch, _)| epoch)
+    }
+
     /// The first offset of the newest epoch.
     pub(super) fn last_start(&self) -> Offset {
         self.0.last().map_or(Offset(0), |&(_, start)| start)

@@ -7,6 +7,7 @@
 mod aborted;
 mod compactions;
 mod epochs;
+mod import;
 mod producers;
 mod refused;
 pub mod share;
@@ -17,6 +18,7 @@ mod write_times;
 pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
+pub use import::{Imported, check_import, validate_import};
 pub use producers::{KnownProducer, Producers, Verdict};
 pub use refused::RefusedBatches;
 pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState};

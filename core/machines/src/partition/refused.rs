@@ -1,4 +1,4 @@
-//! Batches that a leader refused before they reached the log, because a disk was full.
+//! Batches that a leader refused before they reached the log, because a disk was full or a mirror was being promoted.
 //!
 //! The replicated state does not see such a batch. If the producer's later batches kept reaching the log, the state
 //! would treat the sequence gap as final (see [`super::producers`]). So the leader refuses those as well.

@@ -11,17 +11,17 @@ use kauri_base::{
 use kauri_log::segment::{AppliedBatch, Compaction};
 use kauri_protocol::{
     error::ErrorCode,
-    records::{BatchHeader, BatchView, TimestampType},
+    records::{BatchHeader, BatchView, Batches, TimestampType},
 };
 use kauri_replication::command::{ApplyOutput, Entry, StateMachine};
 
 use super::{
-    Aborted, AbortedIndex, Compactions, LeaderEpochs, Producers, Verdict, WriteTimes,
+    Aborted, AbortedIndex, Compactions, Imported, LeaderEpochs, Producers, Verdict, WriteTimes,
     aborted::marker_batch,
     share::{ShareCommand, ShareStates, Span},
 };
 use crate::{
-    metadata::TopicConfigs,
+    metadata::{Topic, topic::MirrorState},
     participant::{Marker, OpenTransaction, ProducerIdentity, Transactions},
 };
 
@@ -47,6 +47,8 @@ record! {
         EndTransaction { marker: Marker, page_rows: u16 } = 6,
         /// Changes the delivery states of share groups. It takes no offset.
         Share(Vec<ShareCommand>) = 7,
+        /// Any number of batches of another log. The entry's header has the other fields of the import.
+        Import(Bytes) = IMPORT,
     }
 
     /// The topic settings that affect apply. They are replicated as a command, so all replicas agree on them.
@@ -54,6 +56,8 @@ record! {
     pub struct ApplyConfig {
         pub message_bytes_max: u32,
         pub log_append_time: bool,
+        /// `None` if the topic never was a mirror.
+        pub mirror: Option<MirrorState>,
     }
 }
 
@@ -64,6 +68,7 @@ pub struct AppendOutcome {
     /// Set if the topic uses `LogAppendTime`.
     pub log_append_time: Option<Wall>,
     pub log_start_offset: Offset,
+    pub imported: Imported,
 }
 
 /// The replicated state of one partition, without its records.
@@ -83,10 +88,12 @@ pub struct PartitionState {
     aborted: AbortedIndex,
     write_times: WriteTimes,
     shares: ShareStates,
+    imported: Imported,
 }
 
-/// The payload of this command is the producer's batch itself, without a length before it.
+/// The payload of these commands is the batches themselves, without a length before them.
 const APPEND: u8 = 1;
+const IMPORT: u8 = 8;
 
 impl PartitionCommand {
     /// The command kind for the entry header.
@@ -96,7 +103,7 @@ impl PartitionCommand {
 
     /// The payload of the entry. A batch is not copied.
     pub fn into_data(self) -> Bytes {
-        if let Self::Append(batch) = self {
+        if let Self::Append(batch) | Self::Import(batch) = self {
             return batch;
         }
         let mut out = Vec::new();
@@ -104,20 +111,26 @@ impl PartitionCommand {
         Bytes::from(out)
     }
 
-    /// Whether this command kind carries a producer's batch. A node with a full disk refuses such commands.
+    /// Whether this command kind has batches as its payload. A node with a full disk refuses a payload of this kind.
     pub fn is_batch(kind: u8) -> bool {
-        kind == APPEND
+        matches!(kind, APPEND | IMPORT)
     }
 
     /// How many records a command adds if it is accepted, by its kind and payload.
-    pub fn record_count(kind: u8, data: &[u8]) -> u32 {
-        let header = (kind == APPEND).then(|| BatchHeader::parse(data).ok()).flatten();
-        header.map_or(0, |header| u32::try_from(header.record_count).unwrap_or(0))
+    pub fn record_count(kind: u8, data: &Bytes) -> u32 {
+        Self::batches(kind, data).map(|batch| batch.header().record_count.unsigned_abs()).fold(0, u32::saturating_add)
+    }
+
+    /// The batches in the payload of a command.
+    pub fn batches(kind: u8, data: &Bytes) -> impl Iterator<Item = BatchView> + use<> {
+        Batches::new(if Self::is_batch(kind) { data.clone() } else { Bytes::new() }).map_while(Result::ok)
     }
 
     pub fn decode(kind: u8, data: &Bytes) -> Result<Self, CodecError> {
-        if kind == APPEND {
-            return Ok(Self::Append(data.clone()));
+        match kind {
+            APPEND => return Ok(Self::Append(data.clone())),
+            IMPORT => return Ok(Self::Import(data.clone())),
+            _ => {}
         }
         let mut from = Decoder::new(data);
         let command = Self::decode_fields(kind, &mut from)?;
@@ -127,10 +140,11 @@ impl PartitionCommand {
 }
 
 impl ApplyConfig {
-    pub fn of(configs: &TopicConfigs) -> Self {
+    pub fn of(topic: &Topic) -> Self {
         Self {
-            message_bytes_max: configs.max_message_bytes(),
-            log_append_time: configs.timestamp_type() == TimestampType::LogAppendTime,
+            message_bytes_max: topic.configs.max_message_bytes(),
+            log_append_time: topic.configs.timestamp_type() == TimestampType::LogAppendTime,
+            mirror: topic.mirror_state(),
         }
     }
 }
@@ -173,6 +187,16 @@ impl PartitionState {
         &self.shares
     }
 
+    pub fn imported(&self) -> Imported {
+        self.imported
+    }
+
+    /// The state of the mirror that the next batch will meet: that of `topic`, unless a newer one is applied.
+    pub fn mirror_state(&self, topic: &Topic) -> Option<MirrorState> {
+        let applied = self.configured.filter(|(version, _)| *version > topic.configs_version);
+        applied.map_or(topic.mirror_state(), |(_, config)| config.mirror)
+    }
+
     pub fn write_times(&self) -> &WriteTimes {
         &self.write_times
     }
@@ -200,10 +224,15 @@ impl PartitionState {
         self.configured.map(|(version, _)| version)
     }
 
-    /// The command that sets `configs`; `None` if this version or a newer one is already applied.
-    pub fn configure(&self, version: ImageVersion, configs: &TopicConfigs) -> Option<PartitionCommand> {
+    /// The command that sets the topic's configuration; `None` if its version or a newer one is already applied.
+    pub fn configure(&self, topic: &Topic) -> Option<PartitionCommand> {
+        let version = topic.configs_version;
         let outdated = self.configured_version().is_none_or(|known| known < version);
-        outdated.then(|| PartitionCommand::Configure { version, config: ApplyConfig::of(configs) })
+        outdated.then(|| PartitionCommand::Configure { version, config: ApplyConfig::of(topic) })
+    }
+
+    fn outcome(&self, base_offset: Offset, log_append_time: Option<Wall>) -> AppendOutcome {
+        AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start, imported: self.imported }
     }
 
     fn append(
@@ -213,6 +242,9 @@ impl PartitionState {
         batches: &mut Vec<AppliedBatch>,
     ) -> Result<AppendOutcome, ErrorCode> {
         let (_, config) = self.configured.expect("a leader puts a Configure ahead of its first batch");
+        if let Some(error) = config.mirror.and_then(MirrorState::produce_error) {
+            return Err(error);
+        }
         let allocation_bytes = batch.len();
         let view = BatchView::new(batch).expect("a leader proposes only batches that it has checked");
         let header = *view.header();
@@ -225,7 +257,7 @@ impl PartitionState {
             match self.judge(&header, entry) {
                 Verdict::Accept => {}
                 Verdict::Duplicate { base_offset, log_append_time } => {
-                    return Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start });
+                    return Ok(self.outcome(base_offset, log_append_time));
                 }
                 Verdict::Reject(error) => return Err(error),
             }
@@ -274,7 +306,42 @@ impl PartitionState {
             leader_epoch,
             allocation_bytes,
         });
-        Ok(AppendOutcome { base_offset, log_append_time, log_start_offset: self.log_start })
+        Ok(self.outcome(base_offset, log_append_time))
+    }
+
+    /// Takes an import only if it begins at the log's end, so that retries and racing mirrors store nothing twice.
+    fn import(
+        &mut self,
+        entry: &Entry,
+        records: Bytes,
+        batches: &mut Vec<AppliedBatch>,
+    ) -> Result<AppendOutcome, ErrorCode> {
+        let (_, config) = self.configured.expect("a leader puts a Configure ahead of its first import");
+        if config.mirror.is_none_or(|state| state == MirrorState::Promoted) {
+            return Err(ErrorCode::PolicyViolation);
+        }
+        let tag = entry.header.import.expect("a leader proposes an import with its tag");
+        if tag.from == self.next_offset {
+            let imported = self.imported.extend(tag, records, &mut self.epochs);
+            self.next_offset = self.imported.until;
+            if imported.iter().any(|batch| batch.max_timestamp < 0) {
+                self.write_times.mark(self.next_offset, entry.header.stamp);
+            }
+            batches.extend(imported);
+            self.advance_log_start(tag.log_start);
+        }
+        Ok(self.outcome(tag.from, None))
+    }
+
+    fn advance_log_start(&mut self, to: Offset) {
+        self.log_start = self.log_start.max(to);
+        self.epochs.forget_before(self.log_start);
+        self.aborted.forget_before(self.log_start);
+        self.write_times.forget_before(self.log_start);
+        self.shares.follow_log_start(self.log_start);
+        if self.log_start >= self.imported.until {
+            self.imported.last_epoch = LeaderEpoch::UNKNOWN;
+        }
     }
 
     /// Checks a batch with a producer id: its epoch, whether it is a duplicate, its transaction, its sequence.
@@ -379,6 +446,10 @@ impl StateMachine for PartitionState {
                 let outcome = self.append(entry, batch, &mut out.batches);
                 out.respond(entry, outcome);
             }
+            PartitionCommand::Import(records) => {
+                let outcome = self.import(entry, records, &mut out.batches);
+                out.respond(entry, outcome);
+            }
             PartitionCommand::Configure { version, config } => {
                 if self.configured_version().is_none_or(|known| known < version) {
                     self.configured = Some((version, config));
@@ -390,13 +461,8 @@ impl StateMachine for PartitionState {
                     out.respond(entry, Err(ErrorCode::OffsetOutOfRange));
                     return;
                 }
-                self.log_start = self.log_start.max(to);
-                self.epochs.forget_before(self.log_start);
-                self.aborted.forget_before(self.log_start);
-                self.write_times.forget_before(self.log_start);
-                self.shares.follow_log_start(self.log_start);
-                let (base_offset, log_start_offset) = (self.log_start, self.log_start);
-                out.respond(entry, Ok(AppendOutcome { base_offset, log_append_time: None, log_start_offset }));
+                self.advance_log_start(to);
+                out.respond(entry, Ok(self.outcome(self.log_start, None)));
             }
             PartitionCommand::Compact(next) => {
                 if next.until <= self.compactable_end() {
@@ -411,15 +477,12 @@ impl StateMachine for PartitionState {
             PartitionCommand::Share(commands) => {
                 let log = Span::new(self.log_start, self.next_offset);
                 commands.into_iter().for_each(|command| self.shares.apply(command, log));
-                let outcome =
-                    AppendOutcome { base_offset: log.end, log_append_time: None, log_start_offset: log.start };
-                out.respond(entry, Ok(outcome));
+                out.respond(entry, Ok(self.outcome(log.end, None)));
             }
             PartitionCommand::EndTransaction { marker, page_rows } => {
                 let base_offset = self.next_offset;
                 out.batches.extend(self.end_transaction(entry, marker, page_rows));
-                let outcome = AppendOutcome { base_offset, log_append_time: None, log_start_offset: self.log_start };
-                out.respond(entry, Ok(outcome));
+                out.respond(entry, Ok(self.outcome(base_offset, None)));
             }
         }
     }
@@ -439,6 +502,7 @@ impl StateMachine for PartitionState {
         self.aborted.encode(out);
         self.write_times.encode(out);
         self.shares.encode(out);
+        self.imported.encode(out);
     }
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
@@ -455,9 +519,11 @@ impl StateMachine for PartitionState {
             aborted: from.read()?,
             write_times: from.read()?,
             shares: from.read()?,
+            imported: from.read()?,
         };
         state.find_first_unstable();
-        let ends = [state.log_start, state.compactions.newest().until, state.last_stable_offset()];
+        let ends =
+            [state.log_start, state.compactions.newest().until, state.last_stable_offset(), state.imported.until];
         if state.log_start < Offset(0) || ends.iter().any(|end| *end > state.next_offset) {
             return Err(CodecError::Value("the offsets of a partition"));
         }
@@ -495,7 +561,7 @@ mod tests {
     }
 
     fn configure(version: u64, message_bytes_max: u32, log_append_time: bool) -> PartitionCommand {
-        let config = ApplyConfig { message_bytes_max, log_append_time };
+        let config = ApplyConfig { message_bytes_max, log_append_time, mirror: None };
         PartitionCommand::Configure { version: ImageVersion(version), config }
     }
 

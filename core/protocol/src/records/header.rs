@@ -11,7 +11,7 @@ pub const HEADER_BYTES: usize = 61;
 /// Bytes of a batch that its length field does not count: base offset and the length itself.
 pub(super) const LENGTH_OVERHEAD: usize = 12;
 /// Where the checksum's coverage begins.
-pub(super) const CHECKSUM_START: usize = 21;
+pub const CHECKSUM_START: usize = 21;
 const MAGIC: i8 = 2;
 /// One byte each for length, attributes, timestamp delta, offset delta, key length, value length, header count.
 const RECORD_BYTES_MIN: usize = 7;

@@ -24,7 +24,7 @@ pub use batch::{BatchView, Batches};
 pub use builder::{BatchBuilder, BatchKind};
 pub use compression::Compression;
 pub use failure::BatchError;
-pub use header::{Attributes, BatchHeader, HEADER_BYTES, NO_PRODUCER, Producer, TimestampType};
+pub use header::{Attributes, BatchHeader, CHECKSUM_START, HEADER_BYTES, NO_PRODUCER, Producer, TimestampType};
 pub use record::{Header, Headers, Record, RecordIter};
 pub use retain::{Keyed, Retained};
 pub use validation::RecordSummary;

@@ -31,6 +31,20 @@ impl BatchView {
         unpack_bytes: &mut usize,
         visit: impl FnMut(RecordSummary),
     ) -> Result<(), BatchError> {
+        self.validate(unpack_bytes, 0, visit)
+    }
+
+    /// As [`BatchView::validate_records`], for a batch that compaction may have thinned: offsets only have to ascend.
+    pub fn validate_sparse_records(&self, unpack_bytes: &mut usize) -> Result<(), BatchError> {
+        self.validate(unpack_bytes, i32::MAX, |_| {})
+    }
+
+    fn validate(
+        &self,
+        unpack_bytes: &mut usize,
+        gap_max: i32,
+        visit: impl FnMut(RecordSummary),
+    ) -> Result<(), BatchError> {
         let header = self.header();
         let compression = header.attributes.compression()?;
         let body = &self.bytes()[HEADER_BYTES..];
@@ -41,7 +55,7 @@ impl BatchView {
         if limit_bytes == 0 {
             return Err(BatchError::OverLimit { limit_bytes });
         }
-        let result = compression.stream(body, Validation { header, compression, left, limit_bytes, visit });
+        let result = compression.stream(body, Validation { header, compression, left, limit_bytes, gap_max, visit });
         result.inspect_err(|_| *left = left.saturating_sub(READ_AHEAD_BYTES_MAX))
     }
 }
@@ -51,6 +65,8 @@ struct Validation<'a, V> {
     compression: Compression,
     left: &'a mut usize,
     limit_bytes: usize,
+    /// The most offsets that may be missing before a record.
+    gap_max: i32,
     visit: V,
 }
 
@@ -58,10 +74,13 @@ impl<V: FnMut(RecordSummary)> BodyVisitor for Validation<'_, V> {
     type Output = ();
 
     fn read(self, body: impl BufRead) -> Result<(), BatchError> {
-        let Self { header, compression, left, limit_bytes, mut visit } = self;
+        let Self { header, compression, left, limit_bytes, gap_max, mut visit } = self;
         let mut fields = Fields { body, compression, left: *left, limit_bytes };
-        let result = (0..header.record_count).try_for_each(|index| {
-            visit(fields.record(index, header)?);
+        let mut last = -1;
+        let result = (0..header.record_count).try_for_each(|_| {
+            let record = fields.record(last, gap_max, header)?;
+            last = record.index;
+            visit(record);
             Ok(())
         });
         let result = result.and_then(|()| match fields.buffer()?.len() {
@@ -83,7 +102,8 @@ struct Fields<B> {
 }
 
 impl<B: BufRead> Fields<B> {
-    fn record(&mut self, index: i32, header: &BatchHeader) -> Result<RecordSummary, BatchError> {
+    /// Reads the record after the one with offset delta `last`.
+    fn record(&mut self, last: i32, gap_max: i32, header: &BatchHeader) -> Result<RecordSummary, BatchError> {
         let base_timestamp = header.base_timestamp;
         let length = i64::from(self.varint_i32()?);
         let before = self.left;
@@ -91,7 +111,7 @@ impl<B: BufRead> Fields<B> {
         self.skip(1)?;
         let timestamp_delta = self.varint()?;
         let offset_delta = self.varint_i32()?;
-        if offset_delta != index || offset_delta > header.last_offset_delta {
+        if offset_delta <= last || offset_delta - 1 - last > gap_max || offset_delta > header.last_offset_delta {
             return Err(BatchError::InvalidOffsetDelta { delta: offset_delta });
         }
         let has_key = self.skip_nullable()?;
@@ -112,7 +132,7 @@ impl<B: BufRead> Fields<B> {
         let timestamp = base_timestamp
             .checked_add(timestamp_delta)
             .ok_or(BatchError::InvalidTimestamp { base: base_timestamp, delta: timestamp_delta })?;
-        Ok(RecordSummary { index, timestamp, has_key, bytes: before - self.left })
+        Ok(RecordSummary { index: offset_delta, timestamp, has_key, bytes: before - self.left })
     }
 
     fn buffer(&mut self) -> Result<&[u8], BatchError> {

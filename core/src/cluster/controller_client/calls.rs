@@ -283,6 +283,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             refused.iter().all(|(position, _)| (*position as usize) < command.partitions.len())
         }
         (MetadataCommand::FormCluster(_), MetadataOutcome::ClusterFormed)
+        | (MetadataCommand::AlterMirror(_), MetadataOutcome::MirrorAltered(_))
         | (MetadataCommand::FinalizeLevel(_), MetadataOutcome::LevelFinalized)
         | (MetadataCommand::ReportMoves(_), MetadataOutcome::MovesReported)
         | (
@@ -302,7 +303,8 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             MetadataCommand::AlterTopicConfigs(_)
             | MetadataCommand::AlterBrokerConfigs(_)
             | MetadataCommand::AlterGroupConfigs(_)
-            | MetadataCommand::AlterSecurity(_),
+            | MetadataCommand::AlterSecurity(_)
+            | MetadataCommand::ImportUsers(_),
             MetadataOutcome::ConfigsAltered,
         ) => true,
         (
@@ -310,6 +312,7 @@ fn fits(command: &MetadataCommand, outcome: &MetadataOutcome) -> bool {
             MetadataOutcome::ClusterFormed
             | MetadataOutcome::NodeRegistered { .. }
             | MetadataOutcome::TopicCreated(_)
+            | MetadataOutcome::MirrorAltered(_)
             | MetadataOutcome::TopicDeleted(_)
             | MetadataOutcome::ProducerIds { .. }
             | MetadataOutcome::LivenessSet

@@ -106,11 +106,12 @@ pub(crate) fn partition_of<'a>(image: &'a MetadataImage, given_up: &GivenUp) -> 
 /// The unapplied batches in a partition's log. The last leader may have acknowledged them to clients.
 fn unapplied_batches(replica: &Replica) -> impl Iterator<Item = BatchView> {
     let group = &replica.group;
-    (group.applied().0 + 1..=group.log().last_log_index().0).filter_map(move |index| {
+    let entries = (group.applied().0 + 1..=group.log().last_log_index().0).filter_map(move |index| {
         let Stored::InMemory(payload) = group.stored(LogIndex(index), 0) else { return None };
         let header = CommandHeader::decode(&payload.context).ok()?;
-        BatchView::new(payload.data).ok().filter(|_| PartitionCommand::is_batch(header.kind))
-    })
+        Some(PartitionCommand::batches(header.kind, &payload.data))
+    });
+    entries.flatten()
 }
 
 fn name_of(image: &MetadataImage, given_up: &GivenUp) -> String {

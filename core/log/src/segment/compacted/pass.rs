@@ -5,7 +5,7 @@
 //!
 //! Invariant: the result depends only on the log and the [`Compaction`], not on earlier passes or available memory. A
 //! record is removed only if its key recurs below `until`, or if it is a tombstone below `tombstones`. Keyless records
-//! and malformed batches stay. Markers and aborted batches are removed and supersede nothing.
+//! and malformed batches stay. Markers, empty and aborted batches are removed and supersede nothing.
 
 use bytes::Bytes;
 use kauri_base::{ids::Offset, limits::COMPACTION_RECORDS_BYTES_MAX};
@@ -28,7 +28,7 @@ const READ_BYTES_MIN: usize = 32 << 10;
 const STEP_RECORDS_MAX: usize = 1 << 19;
 const STEP_BYTES_MAX: usize = 64 << 20;
 
-/// The resources of a compaction pass.
+/// The resources of a compaction pass, and what it must know about the partition.
 #[derive(Clone, Copy, Debug)]
 pub struct PassSettings {
     /// Memory for keys. A single batch may exceed it.
@@ -37,6 +37,8 @@ pub struct PassSettings {
     pub may_spill: bool,
     /// Random bytes that no client knows.
     pub secret: [u8; 16],
+    /// Batches before this offset are imported, so they are committed even if they are transactional and lack a marker.
+    pub imported_until: Offset,
 }
 
 #[derive(Debug)]
@@ -231,7 +233,9 @@ impl Pass {
         let (header, base) = (batch.header(), Offset(batch.header().base_offset));
         match &self.transactions {
             _ if header.attributes.is_control() => return true,
-            None if header.attributes.is_transactional() && base >= self.compacted => {
+            None if header.attributes.is_transactional()
+                && base >= self.compacted.max(self.settings.imported_until) =>
+            {
                 (self.stage, self.from) = (Stage::Resolving(base), base);
                 self.transactions = Some(Transactions::default());
                 return false;
@@ -239,7 +243,7 @@ impl Pass {
             Some(transactions) if !transactions.is_committed(header) => return true,
             Some(_) | None => {}
         }
-        let PassSettings { memory_bytes, may_spill, secret } = self.settings;
+        let PassSettings { memory_bytes, may_spill, secret, .. } = self.settings;
         entries.clear();
         let visited = batch.visit_keys(COMPACTION_RECORDS_BYTES_MAX, |record| {
             output.record_bytes += record.bytes;
@@ -277,7 +281,7 @@ impl Pass {
 
     fn keep(&mut self, batch: &BatchView, output: &mut Output) {
         let is_aborted = self.transactions.as_ref().is_some_and(|all| all.is_aborted(batch.header()));
-        if batch.header().attributes.is_control() || is_aborted {
+        if batch.header().attributes.is_control() || is_aborted || batch.header().record_count == 0 {
             return;
         }
         let tombstones = if self.is_blind { Offset(0) } else { self.target.tombstones };

@@ -2,12 +2,20 @@
 //!
 //! Batches are validated before they are proposed, so a bad header means a bug if in memory, or damage if on disk.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use kauri_base::{
     ids::{LeaderEpoch, Offset},
     limits::{BATCH_BYTES_MAX, BATCH_SHARED_BYTES_MIN},
 };
-use kauri_protocol::records::{self, BatchError, HEADER_BYTES};
+use kauri_protocol::{
+    crc,
+    records::{self, Attributes, BatchError, HEADER_BYTES, NO_PRODUCER},
+};
+
+/// The base timestamp that tells a filler from an empty batch of Kafka's log cleaner, which has -1.
+const FILLER_MARK: i64 = i64::MIN;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
@@ -18,6 +26,8 @@ pub(crate) struct BatchHeader {
     /// Milliseconds since 1970.
     pub(crate) max_timestamp: i64,
     pub(crate) is_control: bool,
+    /// See [`AppliedBatch::filler`].
+    pub(crate) is_filler: bool,
     /// Length of the whole batch, header included.
     pub(crate) bytes: usize,
 }
@@ -47,6 +57,7 @@ impl BatchHeader {
             leader_epoch: LeaderEpoch(header.partition_leader_epoch),
             max_timestamp: header.max_timestamp,
             is_control: header.attributes.is_control(),
+            is_filler: AppliedBatch::is_filler(header),
             bytes: header.batch_bytes,
         })
     }
@@ -87,11 +98,47 @@ pub struct AppliedBatch {
     pub allocation_bytes: usize,
 }
 
+impl AppliedBatch {
+    /// A batch without records that takes the first of these offsets, fewer than 2^31 of them. It keeps a log dense
+    /// where imported batches leave a gap. Only state transfer reads fillers; all other reads skip them.
+    pub fn filler(offsets: Range<Offset>, leader_epoch: LeaderEpoch, max_timestamp: i64) -> Self {
+        let count = i32::try_from(offsets.end.0 - offsets.start.0).unwrap_or(i32::MAX);
+        assert!(count > 0, "a filler takes an offset");
+        let mut header = records::BatchHeader {
+            base_offset: offsets.start.0,
+            batch_bytes: HEADER_BYTES,
+            partition_leader_epoch: leader_epoch.0,
+            checksum: 0,
+            attributes: Attributes::default(),
+            last_offset_delta: count - 1,
+            base_timestamp: FILLER_MARK,
+            max_timestamp,
+            producer: NO_PRODUCER,
+            record_count: 0,
+        };
+        header.checksum = crc::of(&header.encode()[records::CHECKSUM_START..]);
+        Self {
+            header: Bytes::copy_from_slice(&header.encode()),
+            body: Bytes::new(),
+            base_offset: offsets.start,
+            records: count.unsigned_abs(),
+            max_timestamp,
+            leader_epoch,
+            allocation_bytes: HEADER_BYTES,
+        }
+    }
+
+    pub fn is_filler(header: &records::BatchHeader) -> bool {
+        header.record_count == 0 && header.base_timestamp == FILLER_MARK
+    }
+}
+
 pub(crate) fn check_header(batch: &AppliedBatch) {
     let header = BatchHeader::read(&batch.header).ok().flatten().expect("an applied batch has a header");
     assert_eq!(batch.header.len(), HEADER_BYTES, "the header is a slice of its own");
     let said = BatchHeader {
         is_control: header.is_control,
+        is_filler: header.is_filler,
         base_offset: batch.base_offset,
         next_offset: batch.base_offset.plus(batch.records),
         leader_epoch: batch.leader_epoch,

@@ -109,7 +109,7 @@ pub(crate) fn rescue_batches(
     let rescued = &mut segment.marks.rescued;
     rescued.attempts.insert(want.chunks.start, copied_bytes(want));
     for (header, batch) in intact_batches(&sources, first, is_anchored, end.offset) {
-        if epoch_at(Offset(header.next_offset.0 - 1)) == Some(header.leader_epoch)
+        if epoch_at(Offset(header.next_offset.0 - 1)).unwrap_or(LeaderEpoch::UNKNOWN) == header.leader_epoch
             && !rescued.batches.contains_key(&header.base_offset)
             && let Some(left) = budget.checked_sub(batch.len())
         {
@@ -127,15 +127,19 @@ pub(crate) fn rescue_batches(
     Some(lost)
 }
 
-/// The rescued batch that holds the first offset of the read, if there is one.
-pub(crate) fn read_rescued(segments: &Segments, compacted: &Compacted, read: Read) -> Option<Batches> {
-    let Read { from, upper, max_bytes, at_least_one } = read;
+/// The rescued batch that holds the first offset of the read, if there is one. Moves the read past rescued fillers.
+pub(crate) fn read_rescued(segments: &Segments, compacted: &Compacted, read: &mut Read) -> Option<Batches> {
+    let Read { from, upper, max_bytes, at_least_one } = *read;
     let (_, (header, batch)) =
         segments.get(segments.segment_of(from))?.marks.rescued.batches.range(..=from).next_back()?;
     if from >= header.next_offset || from < compacted.until() {
         return None;
     }
-    let mut selection = Selection::new(ReadLimits { upper, max_bytes, at_least_one });
+    if header.is_filler {
+        read.from = header.next_offset;
+        return read_rescued(segments, compacted, read);
+    }
+    let mut selection = Selection::new(ReadLimits { upper, max_bytes, at_least_one, skips_fillers: true });
     if selection.wants(header) {
         selection.take(batch.clone());
         selection.hold(batch.len());

@@ -202,32 +202,41 @@ impl ReadPlan {
 
     fn scan_batches(&self, bytes: &Bytes, mut at: usize, allowance: ReadLimits) -> Result<Scan, Damage> {
         let mut selection = Selection::new(allowance);
-        let mut taken_from = None;
+        // The start of the batches that are wanted and not taken yet, and the offset after the leading fillers.
+        let (mut run, mut from) = (None, self.from);
         loop {
+            let is_begun = run.is_some() || selection.taken() > 0;
             let header = match self.header(bytes, at)? {
                 Some(header) => header,
-                None if taken_from.is_some() => break,
+                None if is_begun => break,
+                // The batch after the fillers may be in the next segment.
+                None if from > self.from => return Ok(Scan::Passed { next: from }),
                 None => return Ok(self.short(at, HEADER_BYTES, self.from)),
             };
             if header.next_offset <= self.from {
                 at += header.bytes;
                 continue;
             }
+            if selection.skips(&header) {
+                run.take().into_iter().for_each(|start| selection.take(bytes.slice(start..at)));
+                (at, from) = (at + header.bytes, header.next_offset);
+                continue;
+            }
             let whole = header.bytes <= bytes.len() - at;
-            if !whole && taken_from.is_some() {
+            if !whole && is_begun {
                 break;
             }
             if !selection.wants(&header) {
                 break;
             }
             if !whole {
-                return Ok(self.short(at, header.bytes, self.from));
+                return Ok(self.short(at, header.bytes, from));
             }
-            taken_from.get_or_insert(at);
+            run.get_or_insert(at);
             at += header.bytes;
         }
-        if let Some(start) = taken_from {
-            selection.take(bytes.slice(start..at));
+        run.into_iter().for_each(|start| selection.take(bytes.slice(start..at)));
+        if selection.taken() > 0 {
             selection.hold(bytes.len());
         }
         Ok(Scan::Found(selection.finish()))
@@ -290,7 +299,7 @@ pub struct Read {
 #[derive(Debug)]
 #[must_use]
 pub enum ReadResult {
-    /// The first batch holds the requested offset.
+    /// The first batch holds the requested offset, or follows the gap that holds it.
     Ready(Batches),
     /// Carry out the plan, then call `PartitionLog::complete_read`.
     NeedsDisk(ReadPlan),

@@ -1,7 +1,7 @@
 //! Which batches a read returns.
 //!
-//! Invariant: whole batches only, in order and without a gap, each of them wholly below the upper bound; no more bytes
-//! than allowed, except for the first batch of a read that must make progress.
+//! Invariant: whole batches only, in order and with no gap but skipped fillers, each wholly below the upper bound; no
+//! more bytes than allowed, except for the first batch of a read that must make progress.
 
 use bytes::Bytes;
 use kauri_base::ids::Offset;
@@ -26,12 +26,14 @@ pub(crate) struct ReadLimits {
     pub(crate) upper: Offset,
     pub(crate) max_bytes: usize,
     pub(crate) at_least_one: bool,
+    /// A skipped filler counts against no limit.
+    pub(crate) skips_fillers: bool,
 }
 
 impl ReadLimits {
     /// Exactly the first batch, whatever its size.
     pub(super) fn one_batch(upper: Offset) -> Self {
-        Self { upper, max_bytes: 0, at_least_one: true }
+        Self { upper, max_bytes: 0, at_least_one: true, skips_fillers: false }
     }
 }
 
@@ -46,6 +48,11 @@ pub(crate) struct Selection {
 impl Selection {
     pub(crate) fn new(allowance: ReadLimits) -> Self {
         Self { allowance, wanted_bytes: 0, batches: Batches::default() }
+    }
+
+    /// Whether the read passes over this batch. Ask before [`Selection::wants`].
+    pub(crate) fn skips(&self, batch: &BatchHeader) -> bool {
+        batch.is_filler && self.allowance.skips_fillers
     }
 
     /// Whether the next batch belongs to the result; if so, pass its slices to [`Selection::take`]. Must not be called

@@ -348,6 +348,10 @@ fn select_run(run: &Bytes, from: Offset, selection: &mut Selection) -> bool {
         if header.next_offset <= from {
             continue;
         }
+        if selection.skips(&header) {
+            taken.take().into_iter().for_each(|range| selection.take(run.slice(range)));
+            continue;
+        }
         if !selection.wants(&header) {
             more = false;
             break;

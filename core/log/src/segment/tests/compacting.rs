@@ -52,7 +52,8 @@ impl Node {
         let (batches, records) = (Vec::new(), Vec::new());
         // The keys fit into memory for every other seed.
         let memory_bytes = if seed.is_multiple_of(2) { 1 << 20 } else { 256 };
-        let settings = PassSettings { memory_bytes, may_spill: true, secret: rng(seed).bytes16() };
+        let settings =
+            PassSettings { memory_bytes, may_spill: true, secret: rng(seed).bytes16(), imported_until: Offset(0) };
         Self { world, batches, records, decided: Compaction::default(), starts: seed << 20, settings, disk_bytes: 0 }
     }
 

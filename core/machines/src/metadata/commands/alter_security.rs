@@ -12,6 +12,16 @@ record! {
 }
 
 impl AlterSecurity {
+    pub(super) fn apply_to_new_users(
+        mut self,
+        state: &mut MetadataState,
+        version: ImageVersion,
+    ) -> Result<MetadataOutcome, Refusal> {
+        let users = state.image.security.users();
+        self.0.retain(|change| matches!(change, Change::Credential { user, .. } if !users.contains_key(user)));
+        self.apply(state, version)
+    }
+
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {
         state.image.security = state.image.security.after(self.0, version)?;
         state.image.version = version;

@@ -86,6 +86,7 @@ impl CreateTopic {
             has_default_factor,
             partitions,
             owner: self.owner,
+            mirror: None,
         };
         Arc::make_mut(&mut state.image.topics).insert(Arc::new(topic));
         state.image.version = version;

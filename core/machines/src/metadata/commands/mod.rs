@@ -7,6 +7,7 @@ mod add_partitions;
 mod allocate_producer_ids;
 mod alter_broker_configs;
 mod alter_group_configs;
+mod alter_mirror;
 mod alter_security;
 mod alter_topic_configs;
 mod create_topic;
@@ -28,6 +29,7 @@ pub use add_partitions::AddPartitions;
 pub use allocate_producer_ids::AllocateProducerIds;
 pub use alter_broker_configs::AlterBrokerConfigs;
 pub use alter_group_configs::AlterGroupConfigs;
+pub use alter_mirror::AlterMirror;
 pub use alter_security::AlterSecurity;
 pub use alter_topic_configs::AlterTopicConfigs;
 use bytes::Bytes;
@@ -76,6 +78,9 @@ record! {
         FinalizeLevel(FinalizeLevel) = 18,
         SetSuccessor(SetSuccessor) = 19,
         AlterGroupConfigs(AlterGroupConfigs) = 20,
+        AlterMirror(AlterMirror) = 21,
+        /// Sets credentials, except those of users that exist.
+        ImportUsers(AlterSecurity) = 22,
     }
 
     /// The result of a successful command.
@@ -101,6 +106,7 @@ record! {
         Reassigned(Vec<(u32, Refusal)>) = 10,
         MovesReported = 11,
         LevelFinalized = 12,
+        MirrorAltered(TopicId) = 13,
     }
 }
 
@@ -147,6 +153,8 @@ impl MetadataCommand {
             Self::AlterGroupConfigs(command) => command.apply(state, version),
             Self::AddPartitions(command) => command.apply(state, version),
             Self::AlterSecurity(command) => command.apply(state, version),
+            Self::AlterMirror(command) => command.apply(state, version),
+            Self::ImportUsers(command) => command.apply_to_new_users(state, version),
             Self::JoinNode(command) => command.apply(state, version),
             Self::SetNodeIntent(command) => command.apply(state, version),
             Self::SetVoters(command) => command.apply(state, version),

@@ -54,6 +54,7 @@ fn add_topic(image: &mut MetadataImage, number: u8, assignment: &[Vec<NodeId>]) 
         has_default_factor: false,
         partitions: assignment.iter().zip(first..).map(partition).collect(),
         owner: None,
+        mirror: None,
     };
     Arc::make_mut(&mut image.topics).insert(Arc::new(topic));
 }

@@ -1,12 +1,15 @@
 //! OffsetCommit: from a member or, if the group is empty, from a client without membership.
 
+use kauri_protocol::messages::offset_commit::MIRROR_GENERATION;
+
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     any_group::{Group, Kind},
     classic::Phase,
-    names::{InstanceId, MemberId},
+    names::{GroupName, InstanceId, MemberId},
     offsets::{Committed, Offsets, Positions},
     reply::{GroupReply, Refusal},
+    state::GroupsState,
 };
 
 record! {
@@ -30,6 +33,23 @@ impl CommitOffsets {
         }
         self.store(&mut group.offsets, at);
         Ok(Some(GroupReply::Done))
+    }
+
+    /// Drops the offsets of a mirror that would not move the group forward, or that an open transaction has sent.
+    pub(super) fn without_rewinds(mut self, state: &GroupsState, name: &GroupName) -> Self {
+        if self.generation != MIRROR_GENERATION {
+            return self;
+        }
+        let (group, pending) = (state.get(name), state.pending().of(name));
+        for (topic, partitions) in &mut self.topics {
+            partitions.retain(|(partition, new)| {
+                let known = group.and_then(|group| group.offsets.get(topic, *partition)).map(|it| &it.position);
+                // An offset with an older log belongs to a deleted topic of the same name.
+                known.is_none_or(|known| (known.log, known.offset) < (new.log, new.offset))
+                    && pending.iter().all(|offsets| offsets.get(topic, *partition).is_none())
+            });
+        }
+        self
     }
 
     /// Whether the commit adds a partition to the group's offsets, or makes a stored offset larger in bytes.

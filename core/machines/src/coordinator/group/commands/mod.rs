@@ -147,7 +147,9 @@ impl GroupCommand {
             Action::Heartbeat(action) => action.apply(state, &group, at, out),
             Action::SetTarget(action) => on_group(state, &group, |group| action.apply(group, at, out)),
             Action::AnswerJoins(action) => on_group(state, &group, |group| action.apply(group, out)),
-            Action::CommitOffsets(action) => action.apply(state.group_or_new(&group, at.user), at),
+            Action::CommitOffsets(action) => {
+                action.without_rewinds(state, &group).apply(state.group_or_new(&group, at.user), at)
+            }
             Action::CommitInTransaction(action) => action.apply(state, &group, at),
             Action::EndTransaction(marker) => {
                 transaction::end(state, marker, at.now);

@@ -1,0 +1,161 @@
+//! Imports: batches of another log that a mirror topic stores at the offsets that they carry.
+//!
+//! Owns the leader's checks of an import, and turns a checked one into dense batches by adding fillers.
+//!
+//! Invariant: an imported batch keeps its bytes, except for a leader epoch that goes backwards. Every filler is
+//! followed by an imported batch of the same import, or lies below the log start. Imports create no producer or
+//! transaction state.
+
+use bytes::Bytes;
+use kauri_base::{
+    ids::{LeaderEpoch, Offset},
+    limits::{BATCH_SHARED_BYTES_MIN, UNPACKED_BYTES_MAX},
+    time::Wall,
+};
+use kauri_log::segment::AppliedBatch;
+use kauri_protocol::{
+    error::ErrorCode,
+    records::{BatchError, BatchHeader, BatchView, Batches},
+};
+use kauri_replication::command::ImportTag;
+
+use super::{Invalid, LeaderEpochs};
+
+/// The most offsets that one import may span. It bounds the fillers to about 16,000, each of which begins a segment.
+const SPAN_MAX: i64 = 1 << 45;
+/// Leaves half of all offsets to producers.
+const OFFSET_MAX: i64 = 1 << 62;
+
+record! {
+    /// How far a partition has imported.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Imported {
+        /// The end of the last import. All batches before it are committed, whatever their headers say.
+        pub until: Offset,
+        /// The epoch that the source gave the last imported batch; unknown once that batch is deleted.
+        pub last_epoch: LeaderEpoch,
+        /// The latest [`ImportTag::synced`].
+        pub synced: Wall,
+    }
+}
+
+impl Default for Imported {
+    fn default() -> Self {
+        Self { until: Offset(0), last_epoch: LeaderEpoch::UNKNOWN, synced: Wall(-1) }
+    }
+}
+
+/// Checks the headers of an import: whole batches of format 2 with ascending offsets, and no epoch above the leader's.
+pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) -> Result<(), Invalid> {
+    let invalid = |message: String| Err(Invalid::new(ErrorCode::InvalidRecord, message));
+    let end_max = tag.from.0.saturating_add(SPAN_MAX).min(OFFSET_MAX);
+    if !(0..=end_max).contains(&tag.from.0) || tag.log_start.0 > end_max {
+        return invalid(format!("an import from offset {} cannot reach offset {}", tag.from, tag.log_start));
+    }
+    let (mut batches, mut next) = (Batches::new(records.clone()), tag.from.0);
+    for batch in &mut batches {
+        let header = match batch {
+            Ok(batch) => *batch.header(),
+            Err(error) => return invalid(format!("the first batch from offset {next} on is malformed: {error}")),
+        };
+        let (base, epoch) = (header.base_offset, header.partition_leader_epoch);
+        let reason = if base < next {
+            format!("it begins before offset {next}, where the log would end")
+        } else if header.next_offset() > end_max {
+            format!("this import must end by offset {end_max}")
+        } else if epoch > leader_epoch.0 {
+            format!("its leader epoch {epoch} is above this partition's, {leader_epoch}")
+        } else if AppliedBatch::is_filler(&header) {
+            "it is a filler, which only a broker writes".to_owned()
+        } else {
+            next = header.next_offset();
+            continue;
+        };
+        return Err(refuse(ErrorCode::InvalidRecord, &header, &reason));
+    }
+    // A message of format 0 or 1 can be shorter than a header, and parsing names its format.
+    match &records[records.len() - batches.remaining()..] {
+        [] => Ok(()),
+        rest => {
+            let reason = BatchHeader::parse(rest).map_or_else(|error| error.to_string(), |_| "it is cut off".into());
+            invalid(format!("the first batch from offset {next} on is malformed: {reason}"))
+        }
+    }
+}
+
+/// Checks the checksums and records of the batches that [`check_import`] can frame. No limit of the topic applies,
+/// because the source has accepted them. Adds the decompressed bytes to `unpacked_bytes`.
+pub fn validate_import(records: Bytes, unpacked_bytes: &mut usize) -> Result<(), Invalid> {
+    Batches::new(records).map_while(Result::ok).try_for_each(|batch| {
+        let mut left = UNPACKED_BYTES_MAX;
+        let result = batch.validate_crc().and_then(|()| batch.validate_sparse_records(&mut left));
+        *unpacked_bytes += UNPACKED_BYTES_MAX - left;
+        result.map_err(|error| {
+            let code = match error {
+                BatchError::ChecksumMismatch { .. } => ErrorCode::CorruptMessage,
+                BatchError::OverLimit { .. } => ErrorCode::MessageTooLarge,
+                _ => ErrorCode::InvalidRecord,
+            };
+            refuse(code, batch.header(), &error.to_string())
+        })
+    })
+}
+
+fn refuse(code: ErrorCode, header: &BatchHeader, reason: &str) -> Invalid {
+    Invalid::new(code, format!("the batch at offset {} cannot be imported: {reason}", header.base_offset))
+}
+
+impl Imported {
+    /// Takes a checked import that begins at the log's end. Returns its batches and fillers, and records their epochs.
+    pub(super) fn extend(&mut self, tag: ImportTag, records: Bytes, epochs: &mut LeaderEpochs) -> Vec<AppliedBatch> {
+        let mut batches = Vec::new();
+        self.until = tag.from;
+        for batch in Batches::new(records) {
+            let batch = batch.expect("a leader proposes only imports that it has checked");
+            let header = batch.header();
+            let base_offset = Offset(header.base_offset);
+            // With this batch's timestamp, a filler rolls segments and expires as the batch does.
+            self.fill(base_offset, epochs.last(), header.max_timestamp, &mut batches);
+            self.last_epoch = LeaderEpoch(header.partition_leader_epoch).max(LeaderEpoch::UNKNOWN);
+            self.until = Offset(header.next_offset());
+            let leader_epoch = self.last_epoch.max(epochs.last());
+            if leader_epoch != LeaderEpoch::UNKNOWN {
+                epochs.wrote(leader_epoch, base_offset);
+            }
+            batches.push(applied(&batch, leader_epoch));
+        }
+        self.fill(tag.log_start, epochs.last(), -1, &mut batches);
+        self.synced = self.synced.max(tag.synced);
+
+        // The log copies small batches and shares large ones. The last shared one keeps the whole entry alive.
+        let is_small = |batch: &AppliedBatch| batch.allocation_bytes < BATCH_SHARED_BYTES_MIN;
+        let small_bytes: usize = batches.iter().filter(|it| is_small(it)).map(|it| it.allocation_bytes).sum();
+        if let Some(last) = batches.iter_mut().rfind(|it| !is_small(it)) {
+            last.allocation_bytes += small_bytes;
+        }
+        batches
+    }
+
+    /// Fills the offsets before `end`. A gap belongs to the epoch before it. In the next one, OffsetForLeaderEpoch
+    /// would report a truncation to a consumer whose position lies in the gap.
+    fn fill(&mut self, end: Offset, epoch: LeaderEpoch, timestamp: i64, batches: &mut Vec<AppliedBatch>) {
+        while self.until < end {
+            let filler = AppliedBatch::filler(self.until..end, epoch, timestamp);
+            self.until = self.until.plus(filler.records);
+            batches.push(filler);
+        }
+    }
+}
+
+fn applied(batch: &BatchView, leader_epoch: LeaderEpoch) -> AppliedBatch {
+    let header = batch.header();
+    AppliedBatch {
+        header: Bytes::copy_from_slice(&batch.patch_header(header.base_offset, leader_epoch.0, None)),
+        body: batch.body(),
+        base_offset: Offset(header.base_offset),
+        records: header.last_offset_delta.unsigned_abs() + 1,
+        max_timestamp: header.max_timestamp,
+        leader_epoch,
+        allocation_bytes: header.batch_bytes,
+    }
+}
