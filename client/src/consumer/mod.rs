@@ -4,6 +4,7 @@
 //! returned once and in offset order, starting at its position. The caller assigns partitions, and nothing is
 //! committed; [`group`](crate::group) does both.
 
+mod aborted;
 mod config;
 mod fetch_size;
 mod followers;
@@ -23,6 +24,7 @@ use kauri_protocol::{
 };
 
 pub use self::{
+    aborted::AbortedFilter,
     config::{ConsumerConfig, OffsetReset, Start},
     record::{ConsumeError, ConsumedBatch, ConsumedRecord, Failing, Head, PartitionError},
 };

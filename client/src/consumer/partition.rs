@@ -3,10 +3,7 @@
 //! Invariant: `position` is the offset after the last returned record, and all buffered records are between it and
 //! `fetch_offset`. A seek starts a new generation, and responses for older generations are ignored.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    time::Duration,
-};
+use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use kauri_protocol::{
@@ -16,6 +13,7 @@ use kauri_protocol::{
 };
 
 use super::{
+    aborted::AbortedFilter,
     config::{ConsumerConfig, Start},
     record::{ConsumeError, ConsumedBatch, Failing, Head},
     session::TopicPartition,
@@ -42,9 +40,7 @@ pub(super) enum State {
 struct Chunk {
     batches: Batches,
     bytes: usize,
-    aborted: VecDeque<AbortedTransaction>,
-    /// Producers whose transaction at the current offset is aborted.
-    aborted_producers: BTreeSet<i64>,
+    aborted: AbortedFilter,
     /// The decoding error that follows the valid batches.
     end: Option<BatchError>,
 }
@@ -212,7 +208,7 @@ impl Partition {
     }
 
     /// Buffers fetched bytes. Returns whether that added a chunk.
-    pub(super) fn push(&mut self, bytes: Bytes, mut aborted: Vec<AbortedTransaction>) -> Result<bool, ConsumeError> {
+    pub(super) fn push(&mut self, bytes: Bytes, aborted: Vec<AbortedTransaction>) -> Result<bool, ConsumeError> {
         if bytes.is_empty() {
             return Ok(false);
         }
@@ -236,14 +232,12 @@ impl Partition {
             // There is no whole batch at or after the position, and a retry would get the same response.
             return Err(ConsumeError::Incomplete { offset: before });
         }
-        aborted.sort_by_key(|aborted| aborted.first_offset);
         let length = bytes.len() - walk.remaining();
         self.buffered_bytes += length;
         self.chunks.push_back(Chunk {
             batches: Batches::new(bytes.slice(..length)),
             bytes: length,
-            aborted: aborted.into(),
-            aborted_producers: BTreeSet::new(),
+            aborted: AbortedFilter::new(aborted),
             end,
         });
         Ok(true)
@@ -293,7 +287,7 @@ impl Chunk {
         if config.check_crc {
             batch.validate_crc()?;
         }
-        if config.read_committed && self.is_aborted(batch, config)? {
+        if config.read_committed && self.aborted.hides(batch, config.batch_bytes_max)? {
             return Ok(None);
         }
         if header.attributes.is_control() {
@@ -308,28 +302,4 @@ impl Chunk {
             from: position,
         }))
     }
-
-    /// Follows the transactions of the log (KIP-98): the broker names the aborted ones by their first offset, and the
-    /// marker in the log ends each.
-    fn is_aborted(&mut self, batch: &BatchView, config: &ConsumerConfig) -> Result<bool, BatchError> {
-        let header = batch.header();
-        while self.aborted.front().is_some_and(|aborted| aborted.first_offset <= header.last_offset()) {
-            let aborted = self.aborted.pop_front().expect("there is a first one");
-            self.aborted_producers.insert(aborted.producer_id);
-        }
-        if header.attributes.is_control() {
-            if let Some(record) = batch.records(config.batch_bytes_max)?.next()
-                && record?.key.as_deref().is_some_and(is_abort_marker)
-            {
-                self.aborted_producers.remove(&header.producer.id);
-            }
-            return Ok(true);
-        }
-        Ok(header.attributes.is_transactional() && self.aborted_producers.contains(&header.producer.id))
-    }
-}
-
-/// The key of a marker: version, then 0 for an abort or 1 for a commit, 16 bits each.
-fn is_abort_marker(key: &[u8]) -> bool {
-    matches!(key, [_, _, 0, 0, ..])
 }
