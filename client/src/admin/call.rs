@@ -86,7 +86,7 @@ impl Admin {
 }
 
 impl Call {
-    fn new(route: Route, now: Monotonic, timeout: Duration) -> Self {
+    pub(super) fn new(route: Route, now: Monotonic, timeout: Duration) -> Self {
         let last_failure = "no broker answered".to_owned();
         Self { route, redirect: None, deadline: now + timeout, not_before: now, last_failure, is_uncertain: false }
     }
@@ -110,26 +110,38 @@ impl Call {
         Ok(())
     }
 
+    /// Sends the request once. The outcome is an error if another attempt may get a response.
+    pub(super) async fn attempt(
+        &mut self,
+        admin: &Admin,
+        request: Request,
+        fails_fast: bool,
+    ) -> Result<(CallId, Result<Response, CallError>), AdminError> {
+        let (reply, outcome) = oneshot::channel();
+        let attempt = Attempt {
+            route: self.redirect.take().map_or_else(|| self.route.clone(), Route::Node),
+            request,
+            not_before: self.not_before,
+            deadline: self.deadline,
+            fails_fast,
+            last_failure: self.last_failure.clone(),
+            reply,
+        };
+        admin.dispatch(|dispatcher| dispatcher.submit(attempt))?;
+        match outcome.await.unwrap_or(Err(AdminError::Closed))? {
+            (_, Err(CallError::Send(error))) => Err(error.into()),
+            outcome => Ok(outcome),
+        }
+    }
+
     /// Repeats the request until a broker responds.
     async fn send(&mut self, admin: &Admin, request: Request) -> Result<(CallId, Response), AdminError> {
         loop {
-            let (reply, outcome) = oneshot::channel();
-            let attempt = Attempt {
-                route: self.redirect.take().map_or_else(|| self.route.clone(), Route::Node),
-                request: request.clone(),
-                not_before: self.not_before,
-                deadline: self.deadline,
-                fails_fast: admin.fails_fast,
-                last_failure: self.last_failure.clone(),
-                reply,
-            };
-            admin.dispatch(|dispatcher| dispatcher.submit(attempt))?;
-            let (id, outcome) = outcome.await.unwrap_or(Err(AdminError::Closed))?;
+            let (id, outcome) = self.attempt(admin, request.clone(), admin.fails_fast).await?;
             let pause = outcome.as_ref().map_or(Duration::ZERO, throttle).max(RETRY_PAUSE);
             self.not_before = admin.dispatcher.now().monotonic + pause;
             match outcome {
                 Ok(response) => return Ok((id, response)),
-                Err(CallError::Send(error)) => return Err(error.into()),
                 Err(error) => {
                     self.is_uncertain |= !matches!(error, CallError::Unreachable(_));
                     self.last_failure = error.to_string();

@@ -3,7 +3,10 @@
 //! Owns the connections, the attempts and the offset searches in progress. Invariant: an attempt or search ends by its
 //! deadline even if its future is not polled, so an idle future cannot keep the client from closing.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use futures_channel::oneshot::{self, Receiver, Sender};
 use kauri_protocol::{
@@ -98,6 +101,17 @@ impl Dispatcher {
         let (reply, result) = oneshot::channel();
         self.searches.insert(self.offsets.search(now, topic, partition, at, Some(timeout)), reply);
         result
+    }
+
+    pub(super) fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    /// Schedules a refresh of the metadata with these topics. Returns the metadata generation before it.
+    pub(super) fn refresh(&mut self, topics: &BTreeSet<Str>) -> u64 {
+        topics.iter().for_each(|topic| self.cluster.want_topic(topic));
+        self.cluster.refresh_metadata();
+        self.cluster.metadata_generation()
     }
 
     pub(super) fn avoid_broker_of(&mut self, call: CallId) {

@@ -9,6 +9,7 @@ mod cluster;
 mod configs;
 mod dispatcher;
 mod groups;
+mod raw;
 mod records;
 mod security;
 mod share_groups;

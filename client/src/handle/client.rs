@@ -178,6 +178,12 @@ impl Client {
         self.inner.admin().clone()
     }
 
+    /// As [`Client::admin`], on new connections. A broker handles the requests of a connection in order, so slow
+    /// [raw requests](Admin::request_once) would delay all others.
+    pub fn separate_admin(&self) -> Admin {
+        self.inner.start_admin()
+    }
+
     /// The counters as of now.
     pub fn metrics(&self) -> Metrics {
         self.inner.drivers.counters.read()
@@ -210,7 +216,11 @@ impl Client {
 
 impl Inner {
     pub(super) fn admin(&self) -> &Admin {
-        self.admin.get_or_init(|| Admin::start(&self.drivers, self.settings.cluster.clone(), self.settings.timeout))
+        self.admin.get_or_init(|| self.start_admin())
+    }
+
+    fn start_admin(&self) -> Admin {
+        Admin::start(&self.drivers, self.settings.cluster.clone(), self.settings.timeout)
     }
 }
 
