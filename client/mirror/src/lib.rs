@@ -1,0 +1,30 @@
+//! Copies topics so that every committed batch keeps its offsets and its bytes. Aborted records become gaps.
+//!
+//! A [`Source`] reads a cluster, Apache Kafka or Kauri, and never writes to it. A [`Destination`] writes to the mirror
+//! topics of a Kauri cluster. A [`Mirror`] joins the two. docs/design/mirroring.md explains the decisions.
+//!
+//! Invariant: a copy keeps no state of its own. Its position is stored with the copied records, so it can be killed at
+//! any time and started again. The futures here use only the clock and the sockets of the SDK's host, so the simulator
+//! runs them.
+#![forbid(unsafe_code)]
+
+mod destination;
+mod error;
+mod groups;
+mod link;
+pub mod mirror;
+mod position;
+mod security;
+mod source;
+mod topic;
+
+pub use self::{
+    destination::{Destination, Prepared, Standing, Writer},
+    error::{Error, Result, Stop},
+    groups::{Committed, GroupOffsets, Groups},
+    mirror::Mirror,
+    position::{Chunk, Position},
+    security::{Difference, Security},
+    source::{Ends, Reader, Source, SourceOptions},
+    topic::{Pattern, Topic, TopicPartition},
+};

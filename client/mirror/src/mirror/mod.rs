@@ -1,0 +1,140 @@
+//! Keeps topics of a Kauri cluster equal to those of another cluster, and ends that with a cut-over.
+//!
+//! Each operation works from what the two clusters say, so it needs no contact with a running mirror.
+
+mod promote;
+mod run;
+mod status;
+mod survey;
+mod verify;
+
+use std::sync::Arc;
+
+use kauri_client::Client;
+use kauri_protocol::{messages::describe_mirrors::DescribedMirror, wire::Str};
+
+pub use self::{
+    promote::{Promotion, Step, force_promotion},
+    run::{Event, PartitionProgress},
+    status::{GroupStatus, PartitionStatus, Status, TopicState, TopicStatus},
+    verify::Verified,
+};
+use crate::{
+    Destination, Error, Groups, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions, Standing, Topic,
+    Writer, groups,
+};
+
+/// What is mirrored.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// Selects by the names at the source.
+    pub topics: Pattern,
+    pub groups: Pattern,
+    /// Leaves ACLs, quotas and users out.
+    pub skips_security: bool,
+    /// Precedes the names of topics and groups at the destination. With one, both sides may be the same cluster.
+    pub prefix: String,
+    pub source: SourceOptions,
+}
+
+/// A source, a destination, and the selection between them.
+#[derive(Debug)]
+pub struct Mirror {
+    source: Source,
+    destination: Destination,
+    /// Reads the destination, to verify it.
+    copy: Source,
+    options: Options,
+}
+
+/// A selected topic of the source, with what the destination has under its name.
+struct Pair {
+    topic: Arc<Topic>,
+    prepared: Prepared,
+}
+
+impl Pair {
+    fn mirror(&self) -> Option<&DescribedMirror> {
+        if let Standing::Mirror(mirror) = &self.prepared.standing { Some(mirror) } else { None }
+    }
+}
+
+impl Mirror {
+    pub fn new(source: &Client, destination: &Client, options: Options) -> Self {
+        Self {
+            source: Source::new(source, options.source.clone()),
+            copy: Source::new(destination, SourceOptions::default()),
+            destination: Destination::new(destination),
+            options,
+        }
+    }
+
+    /// The name at the destination.
+    fn here(&self, name: &str) -> Str {
+        format!("{}{name}", self.options.prefix).into()
+    }
+
+    /// The name at the source, if a mirror of this name is selected.
+    fn selected<'a>(&self, name: &'a str) -> Option<&'a str> {
+        name.strip_prefix(&self.options.prefix).filter(|name| self.options.topics.matches(name))
+    }
+
+    async fn check_clusters_differ(&self) -> Result<()> {
+        let id = self.source.cluster_id().await?;
+        if id == self.destination.cluster_id().await? && self.options.prefix.is_empty() {
+            let conflict =
+                format!("--from and --bootstrap name the same cluster, {id}; --bootstrap is the destination");
+            return Err(Error::Conflicts(vec![conflict]));
+        }
+        Ok(())
+    }
+
+    async fn prepare(&self, topics: Vec<Arc<Topic>>, validate_only: bool) -> Result<Vec<Pair>> {
+        let named: Vec<_> = topics.iter().map(|topic| (self.here(&topic.name), &**topic)).collect();
+        let prepared = self.destination.prepare(&named, validate_only).await?;
+        Ok(topics.into_iter().zip(prepared).map(|(topic, prepared)| Pair { topic, prepared }).collect())
+    }
+
+    /// All selected topics. Changes nothing.
+    async fn pairs(&self) -> Result<Vec<Pair>> {
+        self.check_clusters_differ().await?;
+        self.prepare(self.source.topics(&self.options.topics).await?, true).await
+    }
+
+    /// An opened reader for each partition of these topics, at the position of its copy.
+    async fn readers(&self, pairs: &[Pair]) -> Result<Vec<Reader>> {
+        let copied = |pair: &Pair| pair.mirror().map_or(0, |mirror| mirror.partitions.min(pair.topic.partitions));
+        let mirrors = pairs.iter().filter_map(|pair| Some((pair.mirror()?, copied(pair))));
+        let mut writers: Vec<_> =
+            mirrors.flat_map(|(mirror, count)| (0..count).map(|partition| Writer::new(mirror, partition))).collect();
+        // The copies first, so that none is ahead of the source's ends.
+        self.destination.open(&mut writers).await?;
+        let mut positions = writers.iter().map(Writer::position);
+        let mut readers = Vec::new();
+        for pair in pairs {
+            for partition in 0..pair.topic.partitions {
+                let position = if partition < copied(pair) { positions.next() } else { Some(Position::default()) };
+                readers.push(self.source.reader(&pair.topic, partition, position.expect("each copy has a writer")));
+            }
+        }
+        self.source.open(&mut readers).await?;
+        Ok(readers)
+    }
+
+    /// The offsets that the source's groups have committed in these topics, under their names at the destination. Also
+    /// returns the first failure if any group may be missing. See [`groups::read`] for `waits`.
+    async fn source_groups(&self, is_topic: impl Fn(&str) -> bool, waits: bool) -> (Groups, Option<Error>) {
+        let is_group = |group: &str| self.options.groups.matches(group);
+        let (groups, failure) = groups::read(self.source.admin(), is_group, is_topic, waits).await;
+        let renamed = groups.into_iter().map(|(group, offsets)| {
+            let offsets = offsets.into_iter().map(|((topic, partition), it)| ((self.here(&topic), partition), it));
+            (self.here(&group), offsets.collect())
+        });
+        (renamed.collect(), failure.map(Error::source("reading the offsets of groups")))
+    }
+}
+
+/// How a sentence names a partition.
+fn place(reader: &Reader) -> String {
+    format!("partition {} of topic {}", reader.partition(), reader.topic().name)
+}

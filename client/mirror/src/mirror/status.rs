@@ -1,0 +1,163 @@
+//! Compares the two clusters once: the lag of partitions, the offsets of groups, and ACLs. Changes nothing.
+
+use std::{cmp::Ordering, collections::BTreeSet};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kauri_protocol::{
+    messages::alter_mirror::{PROMOTED, PROMOTING},
+    wire::Str,
+};
+
+use super::{Mirror, Pair};
+use crate::{Difference, Ends, Error, GroupOffsets, Reader, Result, Standing, Stop, groups};
+
+/// How many partitions are examined at once, and how many bytes of each.
+const PROBES_AT_ONCE: usize = 8;
+const PROBE_BYTES: usize = 1;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Status {
+    pub topics: Vec<TopicStatus>,
+    pub groups: Vec<GroupStatus>,
+    pub security: Vec<Difference>,
+    /// Why some groups may be missing.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicStatus {
+    pub name: Str,
+    pub state: TopicState,
+    pub partitions: Vec<PartitionStatus>,
+    pub skipped_configs: Vec<Str>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TopicState {
+    /// The destination has no topic of this name yet.
+    New,
+    Mirroring,
+    Promoting,
+    Promoted,
+    /// It mirrors another topic or cluster than the source has now.
+    Diverged,
+    /// Only the mirror exists.
+    Deleted,
+    Conflict(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PartitionStatus {
+    pub partition: i32,
+    pub source: Ends,
+    /// The end of the copy. In a promoted topic, its end at the promotion.
+    pub end: i64,
+    /// Why the next batch cannot be copied. A batch that only the destination refuses is not found.
+    pub stop: Option<Stop>,
+    /// A sentence about the open transaction that holds the copy back.
+    pub transaction: Option<String>,
+}
+
+/// How many partitions of a group have which offset here, compared with the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupStatus {
+    pub name: Str,
+    pub equal: usize,
+    /// Or missing.
+    pub behind: usize,
+    pub ahead: usize,
+}
+
+impl TopicState {
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Mirroring => "mirroring",
+            Self::Promoting => "promoting",
+            Self::Promoted => "promoted",
+            Self::Diverged => "diverged",
+            Self::Deleted => "deleted",
+            Self::Conflict(_) => "conflict",
+        }
+    }
+
+    fn of(pair: &Pair) -> Self {
+        match &pair.prepared.standing {
+            Standing::Missing => Self::New,
+            Standing::Mirror(mirror) if mirror.state == PROMOTED => Self::Promoted,
+            Standing::Mirror(mirror) if mirror.state == PROMOTING => Self::Promoting,
+            Standing::Mirror(_) => Self::Mirroring,
+            Standing::Diverged => Self::Diverged,
+            Standing::Conflict(conflict) => Self::Conflict(conflict.clone()),
+        }
+    }
+}
+
+impl PartitionStatus {
+    /// The offsets that the source has and the copy lacks.
+    pub fn lag(&self) -> i64 {
+        self.source.lag_of(self.end)
+    }
+}
+
+impl Mirror {
+    pub async fn status(&self) -> Result<Status> {
+        let pairs = self.pairs().await?;
+        let mut readers = self.readers(&pairs).await?;
+        let probes = stream::iter(&mut readers).map(|reader| self.probe(reader)).buffered(PROBES_AT_ONCE);
+        let mut partitions = probes.try_collect::<Vec<_>>().await?.into_iter();
+        let mut status = Status::default();
+        for pair in &pairs {
+            status.topics.push(TopicStatus {
+                name: pair.topic.name.clone(),
+                state: TopicState::of(pair),
+                partitions: (0..pair.topic.partitions).filter_map(|_| partitions.next()).collect(),
+                skipped_configs: pair.prepared.skipped_configs.clone(),
+            });
+        }
+        let names: BTreeSet<&str> = pairs.iter().map(|pair| pair.topic.name.as_str()).collect();
+        for mirror in self.destination.mirrors().await?.values().filter(|mirror| mirror.state != PROMOTED) {
+            if let Some(name) = self.selected(&mirror.name).filter(|name| !names.contains(name)) {
+                let (name, state) = (name.into(), TopicState::Deleted);
+                status.topics.push(TopicStatus { name, state, partitions: Vec::new(), skipped_configs: Vec::new() });
+            }
+        }
+
+        let (source, failure) = self.source_groups(|topic| names.contains(topic), false).await;
+        let is_copied = |group: &str| source.contains_key(group);
+        let (here, failure_here) = groups::read(self.destination.admin(), is_copied, |_| true, false).await;
+        let failure_here = failure_here.map(Error::destination("reading the offsets of groups"));
+        status.warnings.extend(failure.iter().chain(&failure_here).map(Error::to_string));
+        status.groups.extend(source.iter().map(|(name, offsets)| compare(name, offsets, here.get(name))));
+        if !self.options.skips_security {
+            status.security = self.source.security().await?.differences(&self.destination.security().await?);
+        }
+        Ok(status)
+    }
+
+    /// Reads the next batch as a running mirror would, to learn whether that stops.
+    async fn probe(&self, reader: &mut Reader) -> Result<PartitionStatus> {
+        let (source, end) = (reader.ends(), reader.position().end);
+        let transaction = if reader.is_caught_up() { self.source.open_transaction(reader).await } else { None };
+        if !reader.is_caught_up() {
+            match self.source.read(reader, PROBE_BYTES).await {
+                Ok(_) | Err(Error::Stopped { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(PartitionStatus { partition: reader.partition(), source, end, stop: reader.stop().cloned(), transaction })
+    }
+}
+
+fn compare(name: &Str, source: &GroupOffsets, here: Option<&GroupOffsets>) -> GroupStatus {
+    let mut status = GroupStatus { name: name.clone(), ..GroupStatus::default() };
+    for (key, committed) in source {
+        let here = here.and_then(|offsets| offsets.get(key)).map(|it| it.offset);
+        match here.cmp(&Some(committed.offset)) {
+            Ordering::Less => status.behind += 1,
+            Ordering::Equal => status.equal += 1,
+            Ordering::Greater => status.ahead += 1,
+        }
+    }
+    status
+}

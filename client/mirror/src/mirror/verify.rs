@@ -1,0 +1,206 @@
+//! Reads both sides of each mirrored partition, and compares their batches byte by byte.
+//!
+//! The two clusters compact at different times. So in a compacted topic a batch may differ, if the records that both
+//! have are equal, and the copy lacks only tombstones and records whose key comes again.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kauri_protocol::{
+    records::{BatchView, Record},
+    wire::Str,
+};
+
+use super::{Mirror, Pair};
+use crate::{Error, Position, Reader, Result, Source, Topic, source::PARTITION_BYTES_MAX};
+
+const PARTITIONS_AT_ONCE: usize = 4;
+/// The limit for the uncompressed records of one batch.
+const RECORDS_BYTES_MAX: usize = 256 << 20;
+/// A batch is compared from here on. Before it are the offset, the length and the leader epoch.
+const AFTER_EPOCH: usize = 16;
+
+/// The result for one partition.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Verified {
+    pub topic: Str,
+    pub partition: i32,
+    /// The end of the copy when the comparison began.
+    pub end: i64,
+    /// The source's batches before that end, and their bytes.
+    pub batches: u64,
+    pub bytes: u64,
+    /// The first difference, as a sentence that names its offset.
+    pub difference: Option<String>,
+}
+
+/// The batches of one side, in order.
+struct Side<'a> {
+    source: &'a Source,
+    reader: Reader,
+    batches: VecDeque<BatchView>,
+}
+
+impl Side<'_> {
+    /// The next batch that has records, unless it begins at or after `end`, or the stable end comes first.
+    async fn peek(&mut self, end: i64) -> Result<Option<&BatchView>> {
+        while self.batches.is_empty() && self.reader.next_offset() < end {
+            let chunk = self.source.read(&mut self.reader, PARTITION_BYTES_MAX).await?;
+            let batches = chunk.into_iter().flat_map(|chunk| chunk.batches);
+            self.batches.extend(batches.filter(|batch| batch.header().record_count > 0));
+            if self.reader.is_caught_up() {
+                break;
+            }
+        }
+        Ok(self.batches.front().filter(|batch| batch.header().base_offset < end))
+    }
+}
+
+/// The state of the comparison of one partition.
+struct Comparison {
+    is_compacted: bool,
+    /// The highest leader epoch so far. The broker raises an epoch that goes backwards.
+    epoch: i32,
+    /// The keys whose last record so far the copy lacks, with its offset.
+    lacking: BTreeMap<Bytes, i64>,
+}
+
+impl Comparison {
+    /// Takes the batches that the two sides have at one base offset.
+    fn take(&mut self, source: Option<&BatchView>, copy: Option<&BatchView>) -> Result<(), String> {
+        let header = source.or(copy).expect("one side has a batch").header();
+        let offset = header.base_offset;
+        let mut is_equal = false;
+        if let (Some(source), Some(copy)) = (source, copy) {
+            let (epoch, copied) = (header.partition_leader_epoch, copy.header().partition_leader_epoch);
+            if copied != epoch && copied > self.epoch.max(0) {
+                return Err(format!("the batch at offset {offset} has leader epoch {copied} instead of {epoch}"));
+            }
+            is_equal = source.bytes()[AFTER_EPOCH..] == copy.bytes()[AFTER_EPOCH..];
+        }
+        self.epoch = self.epoch.max(copy.map_or(-1, |copy| copy.header().partition_leader_epoch));
+        match (source, copy) {
+            _ if is_equal && self.lacking.is_empty() => Ok(()),
+            _ if self.is_compacted && header.attributes.is_control() => Ok(()),
+            _ if self.is_compacted => self.take_records(records(source)?, records(copy)?),
+            (Some(_), Some(_)) => Err(format!("the batch at offset {offset} has other bytes")),
+            (Some(_), None) => Err(format!("the copy lacks the batch at offset {offset}")),
+            (None, _) => Err(format!("the source has no committed batch at offset {offset}")),
+        }
+    }
+
+    fn take_records(&mut self, source: BTreeMap<i64, Record>, mut copy: BTreeMap<i64, Record>) -> Result<(), String> {
+        for (offset, record) in &source {
+            match (copy.get(offset), &record.key) {
+                (Some(copied), _) if copied != record => return Err(format!("the record at offset {offset} differs")),
+                (None, None) => return Err(format!("the copy lacks the record at offset {offset}")),
+                (None, Some(key)) if record.value.is_some() => {
+                    self.lacking.insert(Bytes::copy_from_slice(key), *offset);
+                }
+                _ => {}
+            }
+        }
+        copy.extend(source);
+        for (offset, key) in copy.iter().filter_map(|(offset, record)| Some((offset, record.key.as_ref()?))) {
+            if self.lacking.get(key).is_some_and(|lacked| lacked < offset) {
+                self.lacking.remove(key);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn records(batch: Option<&BatchView>) -> Result<BTreeMap<i64, Record>, String> {
+    let Some(batch) = batch else { return Ok(BTreeMap::new()) };
+    let records = batch.records(RECORDS_BYTES_MAX).and_then(|all| all.map(|it| it.map(|it| (it.offset, it))).collect());
+    records.map_err(|error| format!("the batch at offset {} cannot be read: {error}", batch.header().base_offset))
+}
+
+impl Mirror {
+    /// Compares what both clusters still have of all selected topics, up to the present end of each copy. `tell` gets
+    /// each partition's result, and the number of all partitions.
+    ///
+    /// # Errors
+    /// [`Error::Conflicts`] if a selected topic has no mirror.
+    pub async fn verify(&self, mut tell: impl FnMut(Verified, usize)) -> Result<()> {
+        let pairs = self.pairs().await?;
+        let lacks_mirror = |pair: &Pair| format!("topic {} has no mirror of the source's topic", pair.topic.name);
+        let conflicts: Vec<_> = pairs.iter().filter(|pair| pair.mirror().is_none()).map(lacks_mirror).collect();
+        if !conflicts.is_empty() {
+            return Err(Error::Conflicts(conflicts));
+        }
+        let cluster_id = self.destination.cluster_id().await?;
+        let copies = pairs.iter().filter_map(|pair| {
+            let (name, id) = pair.mirror().map(|mirror| (mirror.name.clone(), mirror.topic_id))?;
+            let copy = Topic { name, id, cluster_id: cluster_id.clone(), ..Topic::clone(&pair.topic) };
+            Some((&pair.topic.name, Arc::new(copy)))
+        });
+        let copies: BTreeMap<_, _> = copies.collect();
+        let readers = self.readers(&pairs).await?;
+        let comparisons = readers.iter().map(|reader| self.verify_partition(reader, &copies[&reader.topic().name]));
+        let mut results = stream::iter(comparisons).buffered(PARTITIONS_AT_ONCE);
+        while let Some(verified) = results.next().await {
+            tell(verified?, readers.len());
+        }
+        Ok(())
+    }
+
+    async fn verify_partition(&self, checked: &Reader, copy: &Arc<Topic>) -> Result<Verified> {
+        let (topic, partition, end) = (checked.topic(), checked.partition(), checked.position().end);
+        let mut verified = Verified { topic: topic.name.clone(), partition, end, ..Verified::default() };
+        let side = |source, topic| {
+            let reader = Source::reader(source, topic, partition, Position::default()).allowing_stale();
+            Side { source, reader, batches: VecDeque::new() }
+        };
+        let compared = match checked.stop() {
+            Some(stop) => Ok(Err(stop.to_string())),
+            None => compare(side(&self.source, topic), side(&self.copy, copy), &mut verified).await,
+        };
+        verified.difference = match compared {
+            Ok(compared) => compared.err(),
+            Err(Error::Stopped { stop, .. }) => Some(stop.to_string()),
+            Err(error) => return Err(error),
+        };
+        Ok(verified)
+    }
+}
+
+/// Returns the first difference as the inner error.
+async fn compare(mut source: Side<'_>, mut copy: Side<'_>, verified: &mut Verified) -> Result<Result<(), String>> {
+    let is_compacted = source.reader.topic().has_policy("compact");
+    let mut comparison = Comparison { is_compacted, epoch: -1, lacking: BTreeMap::new() };
+    loop {
+        // The record that replaced a lacking one may have been copied after the comparison began.
+        let end = if comparison.lacking.is_empty() { verified.end } else { i64::MAX };
+        let base = |batch: Option<&BatchView>| batch.map(|batch| batch.header().base_offset);
+        let (ours, theirs) = (base(copy.peek(end).await?), base(source.peek(end).await?));
+        let Some(offset) = ours.into_iter().chain(theirs).min() else { break };
+        let ours = if ours == Some(offset) { copy.batches.pop_front() } else { None };
+        let theirs = if theirs == Some(offset) { source.batches.pop_front() } else { None };
+        // Retention goes on meanwhile, on both sides.
+        let is_deleted =
+            |side: &Side<'_>, batch: &Option<BatchView>| batch.is_none() && offset < side.reader.ends().log_start;
+        if is_deleted(&source, &theirs) || is_deleted(&copy, &ours) {
+            continue;
+        }
+        let taken = if offset < verified.end {
+            verified.batches += u64::from(theirs.is_some());
+            verified.bytes += theirs.as_ref().map_or(0, |batch| batch.bytes().len() as u64);
+            comparison.take(theirs.as_ref(), ours.as_ref())
+        } else {
+            // Only the keys matter here.
+            let batches = [theirs, ours].into_iter().flatten().filter(|it| !it.header().attributes.is_control());
+            batches.into_iter().try_for_each(|it| comparison.take_records(BTreeMap::new(), records(Some(&it))?))
+        };
+        if taken.is_err() {
+            return Ok(taken);
+        }
+    }
+    let log_start = source.reader.ends().log_start.max(copy.reader.ends().log_start);
+    let lacked = comparison.lacking.into_values().filter(|offset| *offset >= log_start).min();
+    Ok(lacked.map_or(Ok(()), |offset| Err(format!("the copy lacks the record at offset {offset}"))))
+}
