@@ -41,6 +41,8 @@ mod thread;
 pub(crate) use self::clock::Clock;
 #[cfg(feature = "cli")]
 pub(crate) use self::machine::share_of_machine;
+#[cfg(feature = "cli")]
+pub(crate) use self::monitor::serve_metrics;
 pub(crate) use self::process::{allow_many_files, random_seed};
 pub use self::{
     core::Core,

@@ -9,7 +9,7 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 use http_body_util::Full;
 use hyper::{
     Method, Request, Response, StatusCode,
-    body::Bytes,
+    body::{Bytes, Incoming},
     header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, WWW_AUTHENTICATE},
     server::conn::http1,
     service::service_fn,
@@ -19,7 +19,7 @@ use kauri_core::{metrics::Family, status::NotReady};
 use kauri_protocol::sasl::Secret;
 use slog::{Logger, debug};
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::{Mutex, oneshot},
     task::JoinSet,
     time::{Instant, timeout},
@@ -68,12 +68,37 @@ struct Checked {
     readiness: Option<Result<(), NotReady>>,
 }
 
-/// Serves HTTP until the task is aborted.
+/// Serves a node's endpoints until the task is aborted.
 pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
+    let logger = monitor.logger.clone();
+    let answer = move |request: Request<Incoming>| {
+        let monitor = monitor.clone();
+        async move { monitor.answer(request.method(), request.uri().path(), request.headers().get(AUTHORIZATION)).await }
+    };
+    accept(listener, logger, answer).await;
+}
+
+/// Serves the latest metrics of a command under `/metrics`, until the task is aborted.
+#[cfg(feature = "cli")]
+pub(crate) async fn serve_metrics(listener: TcpListener, families: tokio::sync::watch::Receiver<Vec<Family>>) {
+    let answer = move |request: Request<Incoming>| {
+        std::future::ready(match request.uri().path() {
+            "/metrics" => exposed(exposition::write(&families.borrow()).into()),
+            _ => say(StatusCode::NOT_FOUND, "there is only /metrics\n"),
+        })
+    };
+    accept(listener, Logger::root(slog::Discard, slog::o!()), answer).await;
+}
+
+async fn accept<F: Future<Output = Response<Full<Bytes>>> + Send>(
+    listener: TcpListener,
+    logger: Logger,
+    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + Sync + 'static,
+) {
     let mut connections = JoinSet::new();
     let mut oldest = VecDeque::new();
     loop {
-        let (stream, _) = super::socket::accept(&listener, &monitor.logger).await;
+        let (stream, _) = super::socket::accept(&listener, &logger).await;
         while connections.try_join_next().is_some() {}
         oldest.retain(|connection: &tokio::task::AbortHandle| !connection.is_finished());
         if oldest.len() >= CONNECTIONS_MAX
@@ -81,32 +106,22 @@ pub(super) async fn serve(listener: TcpListener, monitor: Monitor) {
         {
             connection.abort();
         }
-        oldest.push_back(connections.spawn(monitor.clone().serve_http(stream)));
+        let (answer, logger) = (answer.clone(), logger.clone());
+        oldest.push_back(connections.spawn(async move {
+            let service = service_fn(|request| async { Ok::<_, Infallible>(answer(request).await) });
+            let mut http = http1::Builder::new();
+            let http = http.timer(TokioTimer::new()).header_read_timeout(RESPONSE_MAX);
+            if let Ok(Err(error)) = timeout(CONNECTION_MAX, http.serve_connection(TokioIo::new(stream), service)).await
+            {
+                debug!(logger, "a connection for metrics failed"; "error" => %error);
+            }
+        }));
     }
 }
 
 impl Monitor {
     pub(super) fn new(events: Events, tokens: Option<Vec<Secret>>, logger: Logger) -> Self {
         Self { events, logger, measured: Arc::default(), checked: Arc::default(), tokens: tokens.map(Arc::from) }
-    }
-
-    async fn serve_http(self, stream: TcpStream) {
-        let answer = service_fn(|request: Request<_>| {
-            let monitor = self.clone();
-            async move {
-                Ok::<_, Infallible>(
-                    monitor.answer(request.method(), request.uri().path(), request.headers().get(AUTHORIZATION)).await,
-                )
-            }
-        });
-        let mut http = http1::Builder::new();
-        let connection = http
-            .timer(TokioTimer::new())
-            .header_read_timeout(RESPONSE_MAX)
-            .serve_connection(TokioIo::new(stream), answer);
-        if let Ok(Err(error)) = timeout(CONNECTION_MAX, connection).await {
-            debug!(self.logger, "a connection for metrics failed"; "error" => %error);
-        }
     }
 
     async fn answer(&self, method: &Method, path: &str, authorization: Option<&HeaderValue>) -> Response<Full<Bytes>> {
@@ -121,12 +136,7 @@ impl Monitor {
                 response
             }
             "/metrics" => match self.metrics().await {
-                Some(Measured { all, public, .. }) => {
-                    let mut response = say(StatusCode::OK, if authorization.is_some() { all } else { public });
-                    let kind = exposition::CONTENT_TYPE.parse().expect("it is a header's value");
-                    response.headers_mut().insert(CONTENT_TYPE, kind);
-                    response
-                }
+                Some(Measured { all, public, .. }) => exposed(if authorization.is_some() { all } else { public }),
                 None => hangs(),
             },
             "/healthz" | "/readyz" | "/readyz/clients" => match self.readiness().await {
@@ -178,6 +188,12 @@ impl Monitor {
         self.events.send(question(answer)).ok()?;
         timeout(RESPONSE_MAX, answered).await.ok()?.ok()
     }
+}
+
+fn exposed(metrics: Bytes) -> Response<Full<Bytes>> {
+    let mut response = say(StatusCode::OK, metrics);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(exposition::CONTENT_TYPE));
+    response
 }
 
 fn hangs() -> Response<Full<Bytes>> {
