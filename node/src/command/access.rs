@@ -130,6 +130,11 @@ impl Access {
         Ok(credentials)
     }
 
+    /// As [`Access::load`], but never uses a cluster key that is only found.
+    pub(super) fn load_named(&self) -> Result<Credentials, Failure> {
+        if *self == Self::default() { Ok(Credentials::default()) } else { self.load() }
+    }
+
     /// These flags if any is given, and else the profile's. Its certificate authorities stay unless a flag excludes them.
     pub(super) fn over(&self, profile: Self) -> Self {
         if *self == Self::default() {

@@ -53,10 +53,7 @@ impl Cluster {
         }
         let (Profile { bootstrap, access }, origin) = self.choice.resolve()?;
         ORIGIN.get_or_init(|| origin);
-        let Credentials { tls, login, node } = access.load()?;
-        let bootstrap = or_local(&bootstrap, node).into_iter().map(|endpoint| (endpoint.host, endpoint.port)).collect();
-        let hang_up_timeout = Some(HANG_UP_TIMEOUT);
-        let config = ClusterConfig { tls, login, hang_up_timeout, ..ClusterConfig::new(bootstrap, "kauri") };
+        let config = cluster_config(&bootstrap, access.load()?);
         Ok(self.config.get_or_init(|| config).clone())
     }
 
@@ -115,6 +112,11 @@ impl Cluster {
             error => Failure::Topic { action: "found", topic: name.to_owned(), error },
         })
     }
+}
+
+pub(super) fn cluster_config(bootstrap: &[Endpoint], Credentials { tls, login, node }: Credentials) -> ClusterConfig {
+    let bootstrap = or_local(bootstrap, node).into_iter().map(|endpoint| (endpoint.host, endpoint.port)).collect();
+    ClusterConfig { tls, login, hang_up_timeout: Some(HANG_UP_TIMEOUT), ..ClusterConfig::new(bootstrap, "kauri") }
 }
 
 /// The flag, variable or profile that has named the cluster, for error messages.

@@ -11,8 +11,8 @@ use kauri_client::{
 use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
 
 use super::{
-    access::AccessFlagError, acl::RulesError, cluster::origin, lines::LineError, moves::list, profile::ProfileError,
-    time::exact,
+    access::AccessFlagError, acl::RulesError, cluster::origin, lines::LineError, mirror::PropertiesError, moves::list,
+    profile::ProfileError, time::exact,
 };
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
@@ -199,6 +199,14 @@ pub(crate) enum Failure {
     StopNotChecked,
     #[error("--replication-factor {factor}: only {nodes} nodes can have a replica; add, start or activate nodes first")]
     TooFewNodes { factor: usize, nodes: usize },
+    #[error("{0}")]
+    Copy(#[from] kauri_mirror::Error),
+    #[error("--from-config: {}: {error}", path.display())]
+    Properties { path: PathBuf, error: PropertiesError },
+    #[error("partitions whose copy differs: {0}; delete their topics here, and let the mirror copy them again")]
+    CopyDiffers(usize),
+    #[error("topics that cannot be mirrored or have a stopped partition: {0}")]
+    MirrorStopped(usize),
 }
 
 /// The message of an administrative error without the SDK's advice, because commands give their own.
@@ -220,6 +228,7 @@ impl Failure {
             | Self::ReplacedWithItself(_)
             | Self::AccessFlags(_)
             | Self::Profile(_)
+            | Self::Properties { .. }
             | Self::Rules(_)
             | Self::NotOneUser(_)
             | Self::AdminIsBuiltIn
@@ -265,6 +274,9 @@ impl Failure {
             | Self::StillLeading { .. }
             | Self::StopNotChecked
             | Self::TooFewNodes { .. }
+            | Self::Copy(_)
+            | Self::CopyDiffers(_)
+            | Self::MirrorStopped(_)
             | Self::NoQuota(_)
             | Self::UserExists(_)
             | Self::NoUser(_)

@@ -24,10 +24,12 @@ mod key;
 mod lines;
 mod log;
 mod maintenance;
+mod mirror;
 mod moves;
 mod node;
 mod produce;
 mod profile;
+mod progress;
 mod quota;
 mod reassign;
 mod recover;
@@ -85,6 +87,7 @@ enum Command {
     Produce(produce::Produce),
     Consume(consume::Consume),
     Bench(bench::Bench),
+    Mirror(mirror::MirrorCommand),
     Log(log::Log),
     Recover(recover::Recover),
     Cluster(status::ClusterCommand),
@@ -114,6 +117,7 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Produce(produce) => produce.run(),
         Command::Consume(consume) => consume.run(),
         Command::Bench(bench) => bench.run(),
+        Command::Mirror(mirror) => mirror.run(),
         Command::Log(log) => log.run(),
         Command::Recover(recover) => recover.run(),
         Command::Cluster(cluster) => cluster.run(),

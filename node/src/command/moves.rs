@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    io::{self, IsTerminal, Write},
+    io::{self, Write},
     time::Duration,
 };
 
@@ -12,7 +12,7 @@ use kauri_client::admin::{Balance, Move, NodeIntent, NodeStatus};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{table::table, time::span};
+use super::{progress::ProgressLine, table::table, time::span};
 
 /// The polling interval of commands that watch progress.
 pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -20,8 +20,6 @@ pub(super) const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) const ROWS_MAX: usize = 20;
 /// The rate is the mean over this time.
 const RATE_WINDOW: Duration = Duration::from_secs(15);
-/// The interval between progress lines if standard error is not a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn nodes_table(balance: &Balance) -> String {
     let row = |(id, node): (&i32, &NodeStatus)| {
@@ -184,20 +182,19 @@ pub(super) fn balance_json(balance: &Balance) -> Value {
     })
 }
 
-/// A progress line, redrawn in place on a terminal and otherwise printed periodically. Also reports blocked moves.
+/// The progress of moves. Also reports blocked ones.
 pub(super) struct Progress {
     started: Instant,
-    is_terminal: bool,
+    display: ProgressLine,
     /// Elapsed times, each with the bytes left to copy.
     samples: VecDeque<(Duration, u64)>,
     obstacles: BTreeMap<String, String>,
-    last_line: Option<Duration>,
 }
 
 impl Progress {
     pub(super) fn new() -> Self {
-        let (samples, obstacles, last_line) = Default::default();
-        Self { started: Instant::now(), is_terminal: io::stderr().is_terminal(), samples, obstacles, last_line }
+        let (samples, obstacles) = Default::default();
+        Self { started: Instant::now(), display: ProgressLine::new(), samples, obstacles }
     }
 
     /// Updates the progress line. Shows the text `otherwise` if there are no moves.
@@ -205,16 +202,10 @@ impl Progress {
         let now = self.started.elapsed();
         let obstacles = obstacles(moves);
         let new = obstacles.iter().filter(|(obstacle, _)| !self.obstacles.contains_key(*obstacle));
-        let mut text: String = new.map(|(_, line)| line.as_str()).collect();
+        new.for_each(|(_, line)| self.display.note(line.trim_end()));
         self.obstacles = obstacles;
         let line = if moves.is_empty() { otherwise.to_owned() } else { self.line(now, moves) };
-        if self.is_terminal {
-            text.push_str(&line);
-        } else if self.last_line.is_none_or(|last| now >= last + LINE_INTERVAL) {
-            self.last_line = Some(now);
-            text.push_str(&format!("{line}\n"));
-        }
-        self.write(&text);
+        self.display.show(&line);
     }
 
     fn line(&mut self, now: Duration, moves: &[Move]) -> String {
@@ -236,17 +227,6 @@ impl Progress {
     pub(super) fn elapsed(&self) -> Duration {
         self.started.elapsed()
     }
-
-    fn write(&self, text: &str) {
-        let erase = if self.is_terminal { "\r\x1b[K" } else { "" };
-        drop(write!(io::stderr(), "{erase}{text}"));
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.write("");
-    }
 }
 
 /// Writes a line to standard error.
@@ -255,7 +235,7 @@ pub(super) fn note(text: &str) {
     drop(writeln!(io::stderr(), "{text}"));
 }
 
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     let units = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
     units.into_iter().find(|(_, shift)| bytes >> shift > 0).map_or_else(
         || format!("{bytes} B"),

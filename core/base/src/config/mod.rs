@@ -16,7 +16,7 @@ pub use self::{
     broker_keys::{BROKER_KEYS, BrokerKey},
     kind::{ConfigKind, DescribedType},
     listener::{Listener, SecurityProtocol, advertised_hash},
-    setting::{Setting, Syntax},
+    setting::{Setting, Syntax, parse_size},
     table::{Key, NodeConfig},
 };
 use crate::{

@@ -343,7 +343,7 @@ pub(super) fn parsed<T: FromStr>(value: &str) -> T {
 }
 
 /// Bytes, saturating. The units are those of Kubernetes, with or without a B: G is 10^9 and Gi is 2^30.
-fn parse_size(text: &str) -> Option<u64> {
+pub fn parse_size(text: &str) -> Option<u64> {
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
     let unit = text[number.len()..].to_ascii_lowercase();
     let factor: u64 = match unit.strip_suffix('b').unwrap_or(&unit) {

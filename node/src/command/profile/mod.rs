@@ -82,7 +82,7 @@ impl Choice {
                 },
             },
         };
-        let Profile { bootstrap, access } = Store::find()?.read(&name)?;
+        let Profile { bootstrap, access } = Profile::read(&name)?;
         let access = flags.access.over(access);
         Ok(if flags.bootstrap.is_empty() {
             (Profile { bootstrap, access }, Origin::Profile(name, chosen_by))
@@ -105,6 +105,10 @@ fn variable(name: &'static str) -> Result<Option<String>, ProfileError> {
 }
 
 impl Profile {
+    pub(super) fn read(name: &str) -> Result<Self, Failure> {
+        Store::find()?.read(name)
+    }
+
     fn addresses(&self) -> String {
         self.bootstrap.iter().map(Endpoint::to_string).collect::<Vec<_>>().join(",")
     }

@@ -1,0 +1,279 @@
+//! `kauri mirror`: copies topics from another cluster with their offsets, and ends that with a cut-over.
+
+mod properties;
+mod running;
+mod status;
+
+use std::{num::NonZeroU64, path::PathBuf, time::Duration};
+
+use clap::{ArgGroup, Args, Subcommand};
+use kauri_client::{Builder, Client};
+use kauri_core::config::{Endpoint, parse_size};
+use kauri_mirror::{
+    Destination, Mirror, Pattern, SourceOptions,
+    mirror::{Options, Promotion, Step, force_promotion},
+};
+use serde_json::{Value, json};
+
+pub(super) use self::properties::PropertiesError;
+use super::{
+    access::Credentials,
+    cluster::{Cluster, block_on, cluster_config},
+    failure::Failure,
+    moves::{count, size},
+    profile::Profile,
+    progress::ProgressLine,
+    say, time,
+};
+
+const SOURCE: &str = "The source";
+/// The longest wait for one request, however long `promote` may wait in all.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Copies topics from Apache Kafka or another Kauri into this cluster, and keeps their offsets
+#[derive(Debug, Args)]
+#[command(
+    after_help = "--from names the source, which is only read. --bootstrap or a profile names the destination.\n\n\
+                        Examples:\n  \
+                        kauri mirror run --from kafka:9092\n  \
+                        kauri mirror status --from kafka:9092\n  \
+                        kauri mirror verify --from kafka:9092\n  \
+                        kauri mirror promote --from kafka:9092"
+)]
+pub(super) struct MirrorCommand {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    Run(Run),
+    Status(Status),
+    Verify(Verify),
+    Promote(Promote),
+}
+
+// The flags that all actions have.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("source").args(["from", "from_profile"]).multiple(true).required(true))]
+struct Sides {
+    /// Addresses of the source
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', help_heading = SOURCE)]
+    from: Vec<Endpoint>,
+    /// TLS and login for the source: the properties file of a Java or librdkafka client
+    #[arg(long, value_name = "FILE", conflicts_with = "from_profile", help_heading = SOURCE)]
+    from_config: Option<PathBuf>,
+    /// Take the addresses and the login of the source from this profile
+    #[arg(long, value_name = "NAME", help_heading = SOURCE)]
+    from_profile: Option<String>,
+    /// Only topics whose whole name matches [default: all but internal ones]
+    #[arg(long, value_name = "REGEX")]
+    topics: Option<Pattern>,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+// What is copied beside topics.
+#[derive(Debug, Default, Args)]
+struct Extras {
+    /// Only the offsets of groups whose whole name matches [default: all]
+    #[arg(long, value_name = "REGEX")]
+    groups: Option<Pattern>,
+    /// Leave out ACLs, quotas and users
+    #[arg(long)]
+    no_acls: bool,
+}
+
+/// Copies records, configurations, group offsets and ACLs, until all topics are promoted
+#[derive(Debug, Args)]
+#[command(after_help = "It keeps no state: stop it at any time, and run it again. Two at once do no harm.\n\n\
+                        Examples:\n  \
+                        kauri mirror run --from kafka:9092 --dry-run\n  \
+                        kauri mirror run --from kafka:9093 --from-config client.properties --topics 'orders|payments.*'\n  \
+                        kauri mirror run --from-profile old --bytes-per-second 50MB --metrics-listen 127.0.0.1:9470")]
+struct Run {
+    #[command(flatten)]
+    extras: Extras,
+    /// Read at most this much from the source, such as 50MB
+    #[arg(long, value_name = "SIZE", value_parser = rate)]
+    bytes_per_second: Option<NonZeroU64>,
+    /// Go on with compacted partitions that may have missed tombstones, so deleted keys may stay here
+    #[arg(long)]
+    allow_stale: bool,
+    /// Serve the lag for Prometheus under /metrics, without a login
+    #[arg(long, value_name = "HOST:PORT")]
+    metrics_listen: Option<Endpoint>,
+    /// Change nothing: check for conflicts, and show what would be copied
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    sides: Sides,
+}
+
+/// Shows the lag of topics, whether the offsets of groups are equal, and differences of ACLs and users
+#[derive(Debug, Args)]
+#[command(after_help = "Exits with 1 if a topic has a conflict or a partition has stopped.\n\n\
+                        Examples:\n  kauri mirror status --from kafka:9092\n  \
+                        kauri mirror status --from kafka:9092 --topics orders --json")]
+struct Status {
+    #[command(flatten)]
+    extras: Extras,
+    #[command(flatten)]
+    sides: Sides,
+}
+
+/// Reads both clusters, and compares every copied batch with the source's
+#[derive(Debug, Args)]
+#[command(after_help = "Exits with 1 if a partition differs. What is not copied yet is not compared.\n\n\
+                        Examples:\n  kauri mirror verify --from kafka:9092 --topics orders")]
+struct Verify {
+    #[command(flatten)]
+    sides: Sides,
+}
+
+/// Turns mirrors into ordinary topics, once the source has stopped growing and all is copied
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Leave `kauri mirror run` running. Start this command, then restart the producers against this cluster:\n\
+                  they wait until the topics are promoted. After --timeout, mirroring goes on. A promotion is final.\n\n\
+                  Examples:\n  kauri mirror promote --from kafka:9092\n  \
+                  kauri mirror promote --force --topics orders     the source is lost",
+    mut_arg("timeout", |timeout| timeout.default_value("90s")),
+    mut_group("source", |source| source.arg("force"))
+)]
+struct Promote {
+    #[command(flatten)]
+    extras: Extras,
+    /// How long the source must not grow
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = time::seconds)]
+    quiet: Duration,
+    /// Promote at once, without the source. Records that are not copied are lost, and the last transactions may be partial
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    sides: Sides,
+}
+
+impl MirrorCommand {
+    pub(super) fn run(self) -> Result<(), Failure> {
+        block_on(async {
+            match self.action {
+                Action::Run(run) => run.run().await,
+                Action::Status(Status { extras, sides }) => {
+                    status::show(&sides.mirror(extras, SourceOptions::default())?.status().await?, sides.json)
+                }
+                Action::Verify(verify) => verify.run().await,
+                Action::Promote(promote) => promote.run().await,
+            }
+        })
+    }
+}
+
+impl Sides {
+    fn destination(&self) -> Result<Client, Failure> {
+        Ok(self.cluster.within(REQUEST_TIMEOUT).builder()?.client_id("kauri-mirror").connect_lazy()?)
+    }
+
+    /// Unlike the destination, the source never gets a cluster key that is merely found on this machine.
+    fn source(&self) -> Result<Client, Failure> {
+        let (bootstrap, credentials) = match (&self.from_profile, &self.from_config) {
+            (Some(name), _) => {
+                let Profile { bootstrap, access } = Profile::read(name)?;
+                (if self.from.is_empty() { bootstrap } else { self.from.clone() }, access.load_named()?)
+            }
+            (None, Some(path)) => (self.from.clone(), properties::read(path)?),
+            (None, None) => (self.from.clone(), Credentials::default()),
+        };
+        let builder = Builder::from(cluster_config(&bootstrap, credentials)).client_id("kauri-mirror");
+        Ok(builder.timeout(self.cluster.timeout().min(REQUEST_TIMEOUT)).connect_lazy()?)
+    }
+
+    fn mirror(&self, extras: Extras, source: SourceOptions) -> Result<Mirror, Failure> {
+        let options = Options {
+            topics: self.topics.clone().unwrap_or_default(),
+            groups: extras.groups.unwrap_or_default(),
+            skips_security: extras.no_acls,
+            prefix: String::new(),
+            source,
+        };
+        Ok(Mirror::new(&self.source()?, &self.destination()?, options))
+    }
+}
+
+impl Run {
+    async fn run(self) -> Result<(), Failure> {
+        let options = SourceOptions { bytes_per_second: self.bytes_per_second, allows_stale: self.allow_stale };
+        let mirror = self.sides.mirror(self.extras, options)?;
+        if self.dry_run {
+            mirror.check().await?;
+            return status::show(&mirror.status().await?, self.sides.json);
+        }
+        running::run(&mirror, self.metrics_listen.as_ref(), self.sides.json).await
+    }
+}
+
+impl Verify {
+    async fn run(self) -> Result<(), Failure> {
+        let mirror = self.sides.mirror(Extras::default(), SourceOptions::default())?;
+        let (mut line, mut results, mut bytes) = (ProgressLine::new(), Vec::new(), 0);
+        let verifying = mirror.verify(|verified, all| {
+            bytes += verified.bytes;
+            results.push(verified);
+            line.show(&format!("compared {} of {}, {}", results.len(), count(all, "partition"), size(bytes)));
+        });
+        verifying.await?;
+        drop(line);
+        let differences = results.iter().filter_map(|it| Some((&it.topic, it.partition, it.difference.as_ref()?)));
+        let differences: Vec<_> = differences
+            .map(|(topic, partition, why)| format!("partition {partition} of topic {topic}: {why}\n"))
+            .collect();
+        if self.sides.json {
+            let partitions = results.iter().map(|it| {
+                json!({
+                    "topic": it.topic.as_str(), "partition": it.partition, "end": it.end, "batches": it.batches,
+                    "bytes": it.bytes, "difference": it.difference,
+                })
+            });
+            say(&format!("{}\n", partitions.collect::<Value>()))?;
+        } else if differences.is_empty() {
+            let batches: u64 = results.iter().map(|it| it.batches).sum();
+            say(&format!("equal: {}, {batches} batches, {}\n", count(results.len(), "partition"), size(bytes)))?;
+        } else {
+            say(&differences.concat())?;
+        }
+        if differences.is_empty() { Ok(()) } else { Err(Failure::CopyDiffers(differences.len())) }
+    }
+}
+
+impl Promote {
+    async fn run(self) -> Result<(), Failure> {
+        let Self { extras, quiet, force, sides } = self;
+        let topics = if force {
+            force_promotion(&Destination::new(&sides.destination()?), &sides.topics.clone().unwrap_or_default()).await?
+        } else {
+            let (mirror, mut line) = (sides.mirror(extras, SourceOptions::default())?, ProgressLine::new());
+            let tell = |step: Step<'_>| match step {
+                Step::Promoting => {
+                    line.note("restart the producers against this cluster now; they wait for the promotion")
+                }
+                Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
+                Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),
+            };
+            mirror.promote(Promotion { quiet, timeout: sides.cluster.timeout() }, tell).await?
+        };
+        let names: Vec<&str> = topics.iter().map(|name| name.as_str()).collect();
+        say(&if sides.json {
+            format!("{}\n", json!({ "promoted": names }))
+        } else {
+            format!("promoted: {}\n", names.join(", "))
+        })
+    }
+}
+
+/// Parses a flag's bytes per second.
+pub(super) fn rate(text: &str) -> Result<NonZeroU64, &'static str> {
+    parse_size(text).and_then(NonZeroU64::new).ok_or("must be a size above zero, such as 1000000, 50MB or 1GiB")
+}
