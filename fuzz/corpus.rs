@@ -38,6 +38,7 @@ mod targets {
     mod decode_request;
     mod decode_response;
     mod frame_splitter;
+    mod import;
     mod peer_frame;
     mod record_batch;
     mod sasl_message;

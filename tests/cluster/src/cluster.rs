@@ -30,6 +30,7 @@ mod logins;
 mod lost_acks;
 mod lost_majority;
 mod managed_groups;
+mod mirrors;
 mod producer_expiry;
 mod quarantine;
 mod reassignments;

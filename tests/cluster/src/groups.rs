@@ -33,7 +33,7 @@ pub(super) const NAME: Str = Str::from_static("readers");
 const COORDINATOR: GroupId = GroupId(2);
 
 /// The only member of a consumer group.
-struct SoleMember {
+pub(super) struct SoleMember {
     connection: ConnectionId,
     member: Str,
     generation: i32,
@@ -124,7 +124,7 @@ fn commit(world: &mut World, alone: &SoleMember, offset: i64) -> ErrorCode {
     world.call(alone.connection, &request, 9).topics[0].partitions[0].error_code
 }
 
-fn committed(world: &mut World, connection: ConnectionId) -> i64 {
+pub(super) fn committed(world: &mut World, connection: ConnectionId) -> i64 {
     let topic = OffsetFetchRequestTopic { name: Str::from(TOPIC), partition_indexes: vec![0], ..Default::default() };
     let request = OffsetFetchRequest { group_id: NAME, topics: Some(vec![topic]), ..Default::default() };
     let response = world.call(connection, &request, 7);
@@ -133,7 +133,7 @@ fn committed(world: &mut World, connection: ConnectionId) -> i64 {
 }
 
 /// Joins the consumer group and completes SyncGroup.
-fn enter(world: &mut World) -> SoleMember {
+pub(super) fn enter(world: &mut World) -> SoleMember {
     let node = coordinator(world);
     let connection = world.connect(node);
     let first = join(world, connection, &Str::default());

@@ -10,14 +10,16 @@ use kauri_protocol::{
         AlterConfigsRequest, ApiVersionsRequest, CheckStopRequest, ConsumerGroupDescribeRequest,
         ConsumerGroupHeartbeatRequest, CreateAclsRequest, DeleteAclsRequest, DeleteGroupsRequest, DeleteTopicsRequest,
         DescribeAclsRequest, DescribeBalanceRequest, DescribeClientQuotasRequest, DescribeClusterRequest,
-        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeQuorumRequest,
-        DescribeReplicasRequest, DescribeTopicPartitionsRequest, DescribeUserScramCredentialsRequest,
-        ElectLeadersRequest, FindCoordinatorRequest, HeartbeatRequest, IncrementalAlterConfigsRequest,
-        InitProducerIdRequest, JoinGroupRequest, LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest,
-        ListPartitionReassignmentsRequest, MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest,
-        OffsetFetchRequest, OffsetForLeaderEpochRequest, RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest,
-        SyncGroupRequest, UnpinPartitionsRequest, UnregisterBrokerRequest, UpdateFeaturesRequest,
+        DescribeConfigsRequest, DescribeGroupsRequest, DescribeLogDirsRequest, DescribeMirrorsRequest,
+        DescribeQuorumRequest, DescribeReplicasRequest, DescribeTopicPartitionsRequest,
+        DescribeUserScramCredentialsRequest, ElectLeadersRequest, ExportUsersRequest, FindCoordinatorRequest,
+        HeartbeatRequest, ImportUsersRequest, IncrementalAlterConfigsRequest, InitProducerIdRequest, JoinGroupRequest,
+        LeaveGroupRequest, ListConfigResourcesRequest, ListGroupsRequest, ListPartitionReassignmentsRequest,
+        MetadataRequest, OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest, OffsetForLeaderEpochRequest,
+        RequestMessage, SaslAuthenticateRequest, SaslHandshakeRequest, SyncGroupRequest, UnpinPartitionsRequest,
+        UnregisterBrokerRequest, UpdateFeaturesRequest,
         alter_configs::{AlterConfigsResource, AlterableConfig},
+        alter_mirror::AlterMirrorTopic,
         create_acls::AclCreation,
         delete_acls::DeleteAclsFilter,
         describe_client_quotas::QuotaComponent,
@@ -41,7 +43,7 @@ use kauri_protocol::{
 use super::{
     access,
     client::*,
-    logins,
+    logins, mirrors,
     reassignments::{nodes_request, reassign_request},
     world::World,
 };
@@ -162,6 +164,23 @@ fn frames_of_moves(frames: &mut Vec<Bytes>) {
     }
 }
 
+fn frames_of_mirrors(frames: &mut Vec<Bytes>) {
+    for number in [-1, 1, i32::MAX] {
+        let topic = mirrors::mirror_topic(number, &[("retention.ms", "x")]);
+        all(&mirrors::alter_request(AlterMirrorTopic { name: "copy".into(), ..topic.clone() }), frames);
+        all(&mirrors::alter_request(AlterMirrorTopic { state: number as i8, leader_epoch: number, ..topic }), frames);
+        all(&mirrors::import_request(Default::default(), mirrors::part(number.into(), &[batch(&["a"])])), frames);
+    }
+    all(&mirrors::copy_request(TOPIC, 1, ""), frames);
+    for names in [None, Some(vec![Str::from("a"), Str::from("copy")])] {
+        all(&DescribeMirrorsRequest { topics: names.clone() }, frames);
+        all(&ExportUsersRequest { users: names }, frames);
+    }
+    for credentials in [Vec::new(), vec![Default::default()]] {
+        all(&ImportUsersRequest { credentials }, frames);
+    }
+}
+
 pub(super) fn frames() -> Vec<Bytes> {
     let mut frames = Vec::new();
     let version = |text: &str| Str::from(text);
@@ -207,6 +226,7 @@ pub(super) fn frames() -> Vec<Bytes> {
         let topic = DescribableLogDirTopic { topic: Str::from(topic), partitions: vec![-1, 0, 9] };
         all(&DescribeLogDirsRequest { topics: Some(vec![topic]) }, &mut frames);
     }
+    frames_of_mirrors(&mut frames);
     frames_of_moves(&mut frames);
     frames_of_tools(&mut frames);
     frames_of_share_groups(&mut frames);

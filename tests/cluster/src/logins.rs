@@ -161,7 +161,13 @@ impl World {
         }
     }
 
-    fn can_log_in(&mut self, node: NodeId, mechanism: Mechanism, user: &str, password: impl Into<Vec<u8>>) -> bool {
+    pub(super) fn can_log_in(
+        &mut self,
+        node: NodeId,
+        mechanism: Mechanism,
+        user: &str,
+        password: impl Into<Vec<u8>>,
+    ) -> bool {
         let connection = self.connect_unauthenticated(node);
         let is_accepted = self.log_in(connection, mechanism, user, password).error_code == ErrorCode::None;
         assert_eq!(self.is_served(connection), is_accepted);
