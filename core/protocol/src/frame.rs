@@ -288,10 +288,11 @@ mod tests {
     }
 
     #[test]
-    fn only_produce_may_be_long() {
+    fn only_produce_and_import_may_be_long() {
         let length = 1 << 20;
         let claim = |api_key: u16| [&(length as u32).to_be_bytes()[..], &api_key.to_be_bytes()].concat();
         assert_eq!(frames_of(LIMITS, &claim(0)), Ok(vec![]));
+        assert_eq!(frames_of(LIMITS, &claim(ApiKey::Import as u16)), Ok(vec![]));
         assert_eq!(frames_of(LIMITS, &claim(3)), Err(FrameError::TooLong { length, bytes_max: 64 << 10 }));
         // The limit is unknown until the API key has arrived.
         assert_eq!(frames_of(LIMITS, &claim(3)[..5]), Ok(vec![]));

@@ -257,9 +257,12 @@ mod tests {
         let transaction = Some(TransactionTag { number: 5, coordinator: GroupId(6), version: 2 });
         let full = CommandHeader { correction: Some(4), transaction, ..HEADER };
         let optional = [4, 5, 6].map(u64::to_be_bytes).concat();
-        for (header, golden) in
-            [(HEADER, [&[1, 3, 0], &fixed[..]].concat()), (full, [&[1, 3, 3], &fixed[..], &optional, &[2]].concat())]
-        {
+        let import = Some(ImportTag { from: Offset(4), log_start: Offset(5), synced: Wall(6) });
+        for (header, golden) in [
+            (HEADER, [&[1, 3, 0], &fixed[..]].concat()),
+            (full, [&[1, 3, 3], &fixed[..], &optional, &[2]].concat()),
+            (CommandHeader { import, ..HEADER }, [&[1, 3, 4], &fixed[..], &optional].concat()),
+        ] {
             assert_eq!(header.encode(), golden);
             assert_eq!(CommandHeader::decode(&golden), Ok(header));
             assert!((0..golden.len()).all(|end| CommandHeader::decode(&golden[..end]).is_err()));

@@ -1,6 +1,6 @@
 //! OffsetCommit: stores the offsets of a group member or standalone consumer. Responds once a majority has synced them.
 //!
-//! With [`MIRROR_GENERATION`], a mirror copies offsets. That needs Alter on the cluster, and touches only mirror topics.
+//! With [`MIRROR_GENERATION`], a mirror copies offsets. It needs Alter on the cluster, and only mirror topics change.
 
 use kauri_protocol::{
     error::ErrorCode,

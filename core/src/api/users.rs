@@ -2,8 +2,8 @@
 //!
 //! Unlike Kafka 4.4, one request may change both mechanisms of a user. All changes of one user are made, or none.
 //!
-//! ExportUsers and ImportUsers copy the stored credentials between clusters. They allow guessing passwords and posing as
-//! the server, so both need a super user.
+//! ExportUsers and ImportUsers copy the stored credentials between clusters. They allow guessing passwords and posing
+//! as the server, so both need a super user.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -105,7 +105,7 @@ fn placed(batch: &Bytes, offset: i64, epoch: i32) -> Bytes {
 }
 
 /// A source's batch of two records.
-fn at(offset: i64, epoch: i32) -> Bytes {
+pub(super) fn at(offset: i64, epoch: i32) -> Bytes {
     placed(&batch_of(&["a", "b"], TIME + offset % 1000, Producer::default()), offset, epoch)
 }
 
@@ -120,13 +120,13 @@ fn base_offsets(batches: &[Bytes]) -> Vec<i64> {
 }
 
 /// A cluster in which [`TOPIC`] is a mirror with one partition.
-struct Mirror {
-    world: World,
+pub(super) struct Mirror {
+    pub(super) world: World,
     topic: Uuid,
 }
 
 impl Mirror {
-    fn new(nodes: i32, configs: &[(&str, &str)]) -> Self {
+    pub(super) fn new(nodes: i32, configs: &[(&str, &str)]) -> Self {
         Self::within(World::formed_with(nodes, small), configs)
     }
 
@@ -159,7 +159,7 @@ impl Mirror {
     }
 
     /// Returns the new end.
-    fn import(&mut self, from: i64, batches: &[Bytes]) -> i64 {
+    pub(super) fn import(&mut self, from: i64, batches: &[Bytes]) -> i64 {
         let response = self.send(part(from, batches));
         assert_eq!(response.error_code, ErrorCode::None, "{response:?}");
         response.end_offset
@@ -314,6 +314,24 @@ fn the_log_start_follows_the_source_until_promotion() {
     mirror.world.run_for(A_WHILE);
     assert_eq!(mirror.world.list_offset(NODE, EARLIEST_TIMESTAMP).offset, FAR + 12);
     assert_eq!(mirror.position(), (FAR + 12, FAR + 12, -1));
+}
+
+#[test]
+fn a_full_disk_refuses_batches_and_takes_a_log_start() {
+    let world = World::formed_with(1, |config| {
+        config.segment_bytes = 8 << 20;
+        config.checkpoint_interval = Duration::from_secs(1);
+        config.wal_budget_bytes = 64 * config.wal_file_bytes;
+    });
+    let mut mirror = Mirror::within(world, &[]);
+    mirror.world.nodes.get_mut(&NODE).unwrap().disk.has_no_room_for_segments = true;
+    let large = batch_of_bytes(900_000, 1);
+    let four = |from| part(from, &[0, 1, 2, 3].map(|delta| placed(&large, from + delta, 1)));
+    let end = (0..200).step_by(4).find(|from| mirror.send(four(*from)).error_code == ErrorCode::KafkaStorageError);
+    let end = end.expect("memory is bounded");
+    assert_eq!(mirror.send(ImportPartition { log_start_offset: end, ..part(end, &[]) }).log_start_offset, end);
+    mirror.world.run_for(Duration::from_secs(5));
+    assert_eq!(mirror.send(four(end)).end_offset, end + 4);
 }
 
 #[test]

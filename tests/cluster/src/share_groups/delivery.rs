@@ -20,7 +20,7 @@ use kauri_protocol::{
 use super::{NAME, Session, acquired, alter_request, coordinate, queue, start_and_lag, write};
 use crate::{
     client::{self, GROUP, batch_of_bytes, only_data, only_part},
-    dynamic_configs, transactions,
+    dynamic_configs, mirrors, transactions,
     world::World,
 };
 
@@ -50,6 +50,23 @@ fn delivery_state_survives_a_checkpoint_and_a_restart() {
     world.run_until_formed();
     assert_eq!(start_and_lag(&mut world), (1, 3));
     assert_eq!(Session::new(&mut world).fetch(&mut world, 500), [(1, 2, 2), (5, 5, 1)]);
+}
+
+#[test]
+fn the_gaps_of_a_mirror_are_settled_without_delivery() {
+    const FAR: i64 = 9_000_000_000;
+    let mut mirror = mirrors::Mirror::new(1, &[]);
+    mirror.import(0, &[mirrors::at(5, 1), mirrors::at(FAR, 1)]);
+    let mut world = mirror.world;
+    let connection = world.connect(NodeId(1));
+    world.call(connection, &FindCoordinatorRequest { key: NAME.into(), ..Default::default() }, 3);
+    coordinate(&mut world, &alter_request(NAME, 0));
+    let mut session = Session::new(&mut world);
+    for first in [5, FAR] {
+        assert_eq!(session.fetch(&mut world, 2), [(first, first + 1, 1)]);
+        assert_eq!(session.acknowledge(&mut world, &[(first, first + 1, ACCEPT)]), ErrorCode::None);
+    }
+    assert_eq!(start_and_lag(&mut world), (FAR + 2, 0));
 }
 
 #[test]

@@ -179,6 +179,28 @@ fn golden_bytes_of_nodes_and_moves() {
 }
 
 #[test]
+fn golden_bytes_of_mirrors() {
+    use crate::metadata::topic::{MirrorSource, MirrorState};
+    let command = AlterMirror {
+        name: "t".to_owned(),
+        source: MirrorSource { cluster: "c".into(), topic: TopicId(Uuid([4; 16])) },
+        topic: TopicId(Uuid([5; 16])),
+        state: Some(MirrorState::Promoting),
+        first_index: 3,
+        partitions: vec![vec![NodeId(2)]],
+        source_epoch: 7,
+        configs: None,
+    };
+    let partitions = [0, 0, 0, 3, 0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 2];
+    check(
+        MetadataCommand::AlterMirror(command),
+        21,
+        &[&[0, 1, b't', 0, 1, b'c'], &[4; 16], &[5; 16], &[1, 2], &partitions, &[0, 0, 0, 7, 0]],
+    );
+    check(MetadataCommand::ImportUsers(AlterSecurity(Vec::new())), 22, &[&[0; 4]]);
+}
+
+#[test]
 fn every_response_round_trips() {
     let topic = TopicId(Uuid([5; 16]));
     let member =
@@ -195,6 +217,7 @@ fn every_response_round_trips() {
         Ok(MetadataOutcome::NodesChanged),
         Ok(MetadataOutcome::Reassigned(vec![(3, Refusal::NoReassignment)])),
         Ok(MetadataOutcome::MovesReported),
+        Ok(MetadataOutcome::MirrorAltered(topic)),
         Err(Refusal::UnknownTopic(topic)),
     ];
     for result in results {
