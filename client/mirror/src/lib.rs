@@ -8,6 +8,7 @@
 //! runs them.
 #![forbid(unsafe_code)]
 
+pub mod backup;
 mod destination;
 mod error;
 mod groups;

@@ -1,0 +1,110 @@
+//! What a backup holds: its topics, where their batches are, and the offsets of groups.
+//!
+//! Invariant: a catalog is whole. It names all objects that a restore needs, also those that earlier runs wrote.
+
+use kauri_protocol::wire::Str;
+
+use super::names::DataName;
+use crate::{Groups, Pattern, Position, Security, Topic};
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Catalog {
+    pub cluster_id: Str,
+    /// When it was written, in milliseconds since 1970.
+    pub written_ms: i64,
+    /// The [`Pattern`] that selected the topics.
+    pub pattern: Str,
+    /// Sorted by name.
+    pub topics: Vec<TopicCopy>,
+    /// As the source had them. One may be past the end of its copy, by aborted or deleted records only.
+    pub groups: Groups,
+    /// `None` if it was left out.
+    pub security: Option<Security>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct TopicCopy {
+    pub topic: Topic,
+    /// One for each of the topic's partitions.
+    pub partitions: Vec<PartitionCopy>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionCopy {
+    pub position: Position,
+    /// Each lists objects. Those come before `objects`.
+    pub(super) pages: Vec<Part>,
+    pub(super) objects: Vec<Part>,
+}
+
+/// Refers to an object or a page. The numbers of a page cover all of its objects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Part {
+    pub(super) name: DataName,
+    /// The checksum at its end. It tells a sound object from another one that was put in its place.
+    pub(super) checksum: u32,
+    /// The base offset of the first batch, and the offset after the last.
+    pub(super) start: i64,
+    pub(super) end: i64,
+    /// Of the batches.
+    pub(super) bytes: u64,
+    /// The lowest and the highest `max_timestamp` of the batches.
+    pub(super) oldest_ms: i64,
+    pub(super) newest_ms: i64,
+}
+
+impl Catalog {
+    /// The bytes of all batches. The oldest page or object of a partition may count some that are deleted.
+    pub fn bytes(&self) -> u64 {
+        self.topics.iter().map(TopicCopy::bytes).fold(0, u64::saturating_add)
+    }
+
+    pub fn partitions(&self) -> usize {
+        self.topics.iter().map(|copy| copy.partitions.len()).sum()
+    }
+
+    /// Whether this catalog selected all that an older one holds. A topic that it lacks was then deleted.
+    pub(super) fn covers(&self, older: &Self) -> bool {
+        let selects_all = |pattern: Pattern| older.topics.iter().all(|copy| pattern.matches(&copy.topic.name));
+        self.cluster_id == older.cluster_id
+            && (self.security.is_some() || older.security.is_none())
+            && self.pattern.parse().is_ok_and(selects_all)
+    }
+}
+
+impl TopicCopy {
+    pub fn bytes(&self) -> u64 {
+        self.partitions.iter().map(PartitionCopy::bytes).fold(0, u64::saturating_add)
+    }
+}
+
+impl PartitionCopy {
+    pub fn bytes(&self) -> u64 {
+        self.parts().map(|part| part.bytes).fold(0, u64::saturating_add)
+    }
+
+    /// The pages, and then the objects that are in none.
+    pub(super) fn parts(&self) -> impl Iterator<Item = &Part> {
+        self.pages.iter().chain(&self.objects)
+    }
+
+    /// Moves to a position, and forgets the parts that lie before its log start.
+    pub(super) fn advance(&mut self, position: Position) {
+        self.position = position;
+        self.pages.retain(|page| page.end > position.log_start);
+        self.objects.retain(|object| object.end > position.log_start);
+    }
+}
+
+impl Part {
+    /// Covers this part and the one that follows it.
+    pub(super) fn followed_by(self, next: Self) -> Self {
+        Self {
+            end: next.end,
+            bytes: self.bytes.saturating_add(next.bytes),
+            oldest_ms: self.oldest_ms.min(next.oldest_ms),
+            newest_ms: self.newest_ms.max(next.newest_ms),
+            ..self
+        }
+    }
+}

@@ -1,0 +1,468 @@
+//! One run of a backup: announces itself, copies what the last catalog lacks, and writes a new catalog.
+//!
+//! Invariant: the offsets of groups are read before the high watermarks, and every partition is copied up to its
+//! watermark. So a backup has every transaction that committed before it began, and no group is ahead of its records.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt,
+    future::{Either, select},
+    stream,
+};
+use kauri_client::io::Monotonic;
+use kauri_protocol::{records::BatchView, wire::Str};
+
+use super::{
+    Catalog, Error, Event, Expired, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy,
+    catalog::Part,
+    format::{self, Kind},
+    names::{CatalogName, DataName, State},
+    place,
+};
+use crate::{Pattern, Position, Reader, Source, Stop, Topic, TopicPartition, link::RETRY_PAUSE};
+
+/// Each holds one object and one fetch in memory.
+const PARTITIONS_AT_ONCE: usize = 6;
+const FETCHES_PER_OBJECT: usize = 4;
+const CLOCK_SKEW_MS_MAX: i64 = 60_000;
+
+#[derive(Clone, Debug)]
+pub struct CreateOptions {
+    pub topics: Pattern,
+    /// Leaves ACLs, quotas and users out.
+    pub skips_security: bool,
+    /// Copies everything again, and so depends on no earlier object.
+    pub is_full: bool,
+    /// Older backups expire. `None` keeps all. It must be longer than a failed write can take to have its effect.
+    pub keep: Option<Duration>,
+    /// An object has about this many bytes, unless it ends the run's copy of its partition.
+    pub object_bytes: usize,
+    /// This many objects of a partition move from the catalog into a page.
+    pub page_objects: usize,
+    /// How often the progress is saved for the next run, in case that this one is killed.
+    pub checkpoint_interval: Duration,
+    /// Another run counts as killed if it has written no checkpoint for this long.
+    pub abandoned_after: Duration,
+}
+
+impl Default for CreateOptions {
+    fn default() -> Self {
+        Self {
+            topics: Pattern::default(),
+            skips_security: false,
+            is_full: false,
+            keep: None,
+            object_bytes: 16 << 20,
+            page_objects: 64,
+            checkpoint_interval: Duration::from_secs(5),
+            abandoned_after: Duration::from_secs(24 * 3600),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Created {
+    pub backup: Run,
+    pub catalog: Catalog,
+    /// All that this run has written, with pages and catalogs.
+    pub uploaded_bytes: u64,
+    pub expired: Expired,
+}
+
+struct Backup<'a> {
+    repository: Repository<'a>,
+    source: &'a Source,
+    options: &'a CreateOptions,
+    tell: &'a dyn Fn(Event<'_>),
+    run: Run,
+    /// It names only what is stored.
+    catalog: RefCell<Catalog>,
+    progress: Cell<Progress>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Progress {
+    names_used: u64,
+    batch_bytes: u64,
+    uploaded_bytes: u64,
+    partitions: usize,
+    partitions_done: usize,
+    /// Whether there are objects that no stored catalog names.
+    is_unsaved: bool,
+    /// `None` while a checkpoint is being written.
+    checkpoint_due: Option<Monotonic>,
+    /// The last catalog whose write has begun, and the last whose write has succeeded.
+    attempted: Option<CatalogName>,
+    written: Option<CatalogName>,
+}
+
+/// The batches of the next object.
+struct Buffer {
+    bytes: Vec<u8>,
+    /// Without its name and checksum. `None` while there is no batch.
+    part: Option<Part>,
+}
+
+impl Repository<'_> {
+    /// Makes a backup, and then deletes what has expired. A failure of the latter is only a warning.
+    ///
+    /// No other run may ever have the same `id`. If `interrupt` ends, the run saves its progress and fails.
+    ///
+    /// # Errors
+    /// There may be a sound backup nevertheless. The next run builds on what this one has copied.
+    pub async fn create(
+        &self,
+        source: &Source,
+        id: u64,
+        options: &CreateOptions,
+        interrupt: impl Future<Output = ()>,
+        tell: &dyn Fn(Event<'_>),
+    ) -> Result<Created> {
+        // After all earlier runs, even if the clock has gone back.
+        let earliest_ms = self.catalog_names().await?.last().map_or(0, |name| name.run.started_ms + 1);
+        let now_ms = self.clock.now().wall_ms;
+        let run = Run { started_ms: now_ms.max(earliest_ms), id };
+        if run.started_ms.saturating_sub(now_ms) > CLOCK_SKEW_MS_MAX {
+            tell(Event::Warning("this backup is dated in the future, after the newest one here; check the clocks"));
+        }
+        self.put(&run.announcement(), format::seal(format::head(Kind::Announcement)).0).await?;
+        let (catalog, progress) = Default::default();
+        let backup = Backup { repository: *self, source, options, tell, run, catalog, progress };
+        let copied = match select(pin!(backup.copy()), pin!(interrupt)).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Err(Error::Interrupted),
+        };
+        let result = backup.finish(copied).await;
+        // A catalog whose write has failed may still appear, so the announcement must go on protecting its objects.
+        let Progress { attempted, written, .. } = backup.progress.get();
+        if attempted == written
+            && let Err(error) = self.unlock(run).await
+        {
+            backup.warn(&format!("this run stays announced; `kauri backup unlock` removes it: {error}"));
+        }
+        result
+    }
+}
+
+impl Backup<'_> {
+    async fn copy(&self) -> Result<()> {
+        let (source, pattern) = (self.source, &self.options.topics);
+        let (cluster_id, topics) = (source.cluster_id().await?, source.topics(pattern).await?);
+        let copies = self.inherit(&cluster_id, &topics).await?;
+        let security = if self.options.skips_security { None } else { Some(source.security().await?) };
+        if security.as_ref().is_some_and(|security| security.users.values().any(Vec::is_empty)) {
+            self.warn("the backup has no passwords: only Kauri reveals them, and only to a super user over TLS");
+        }
+        if topics.is_empty() {
+            self.warn(&format!("the cluster has no topic that matches {pattern} and that this login sees"));
+        }
+        let pattern = pattern.to_string().into();
+        self.catalog.replace(Catalog { cluster_id, pattern, topics: copies, security, ..Catalog::default() });
+        let names: BTreeSet<Str> = topics.iter().map(|topic| topic.name.clone()).collect();
+        let groups = source.stable_groups(&Pattern::default(), &names).await?;
+        self.catalog.borrow_mut().groups = groups;
+        loop {
+            match self.copy_partitions().await {
+                Err(Error::NotBackedUp(_) | Error::Cluster(crate::Error::Unavailable { .. }))
+                    if self.forget_deleted_topics().await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// For each topic, the copy in the newest catalog that has it, or else an empty one.
+    async fn inherit(&self, cluster_id: &Str, topics: &[Arc<Topic>]) -> Result<Vec<TopicCopy>> {
+        let mut wanted: BTreeMap<_, _> = topics.iter().map(|topic| (&topic.name, topic.id)).collect();
+        let (mut found, pattern) = (BTreeMap::new(), self.options.topics.to_string());
+        for name in self.repository.catalog_names().await?.into_iter().rev() {
+            let catalog = match self.repository.catalog(name).await {
+                Err(Error::Unreadable { flaw: Flaw::Missing, .. }) => continue,
+                Err(error @ Error::Unreadable { flaw: Flaw::Damaged(_), .. }) => {
+                    self.warn(&format!("{error}; this run builds on an older backup"));
+                    continue;
+                }
+                catalog => catalog?,
+            };
+            if catalog.cluster_id != *cluster_id {
+                return Err(Error::OtherCluster { there: catalog.cluster_id, here: cluster_id.clone() });
+            }
+            if self.options.is_full {
+                break;
+            }
+            for TopicCopy { topic, partitions } in catalog.topics {
+                if wanted.remove(&topic.name) == Some(topic.id) {
+                    found.insert(topic.name, partitions);
+                }
+            }
+            // A topic that the same pattern did not find is newer than that run.
+            if wanted.is_empty() || catalog.pattern == *pattern {
+                break;
+            }
+        }
+        let copy = |topic: &Arc<Topic>| {
+            let mut partitions: Vec<PartitionCopy> = found.remove(&topic.name).unwrap_or_default();
+            partitions.resize(topic.partitions.unsigned_abs() as usize, PartitionCopy::default());
+            TopicCopy { topic: Topic::clone(topic), partitions }
+        };
+        Ok(topics.iter().map(copy).collect())
+    }
+
+    /// Reads the high watermarks, and copies up to them.
+    async fn copy_partitions(&self) -> Result<()> {
+        let (mut readers, mut indexes) = (Vec::new(), Vec::new());
+        for (index, copy) in self.catalog.borrow().topics.iter().enumerate() {
+            let (topic, partitions) = (Arc::new(copy.topic.clone()), copy.partitions.iter().zip(0..));
+            readers.extend(partitions.map(|(copy, partition)| self.source.reader(&topic, partition, copy.position)));
+            indexes.resize(readers.len(), index);
+        }
+        self.source.open(&mut readers).await?;
+        let sizes = self.compacted_sizes(&readers).await;
+        let now = self.repository.clock.now().monotonic;
+        self.update(|progress| {
+            (progress.partitions, progress.partitions_done) = (readers.len(), 0);
+            progress.checkpoint_due = Some(now + self.options.checkpoint_interval);
+        });
+        let copies = readers.into_iter().zip(indexes).map(|(reader, index)| {
+            let size = sizes.get(&(reader.topic().name.clone(), reader.partition())).copied();
+            self.copy_partition(reader, index, size, now + self.repository.timeout)
+        });
+        let (mut copies, mut problems) = (stream::iter(copies).buffer_unordered(PARTITIONS_AT_ONCE), Vec::new());
+        while let Some(result) = copies.next().await {
+            match result {
+                Err(Error::NotBackedUp(problem)) => problems.extend(problem),
+                Err(Error::Cluster(error @ crate::Error::Stopped { .. })) => problems.push(error.to_string()),
+                result => result?,
+            }
+            self.update(|progress| progress.partitions_done += 1);
+            self.report();
+        }
+        if problems.is_empty() { Ok(()) } else { Err(Error::NotBackedUp(problems)) }
+    }
+
+    /// The bytes that the leaders have of compacted partitions whose copy has begun.
+    async fn compacted_sizes(&self, readers: &[Reader]) -> BTreeMap<TopicPartition, u64> {
+        let compacted = readers.iter().filter(|it| it.topic().has_policy("compact") && it.position().end > 0);
+        let mut sizes = BTreeMap::new();
+        for (node, readers) in crate::link::group_by(compacted, |reader| reader.link.node()) {
+            match self.source.admin().clone().fail_fast().describe_log_dirs(node).await {
+                Ok(directories) => {
+                    let all: BTreeMap<_, _> = directories.into_iter().flat_map(|it| it.partitions).collect();
+                    let keys = readers.iter().map(|reader| (reader.topic().name.clone(), reader.partition()));
+                    sizes.extend(keys.filter_map(|key| all.get(&key).map(|size| (key, *size))));
+                }
+                Err(error) => self.warn(&format!(
+                    "copies of compacted partitions only grow, because node {node} tells no sizes: {}",
+                    crate::error::reason(&error)
+                )),
+            }
+        }
+        sizes
+    }
+
+    /// Continues the copy of a partition of the topic at `index`, or else begins a new one. `size` is its compacted size.
+    async fn copy_partition(&self, reader: Reader, index: usize, size: Option<u64>, deadline: Monotonic) -> Result<()> {
+        let (topic, partition) = (Arc::clone(reader.topic()), reader.partition());
+        let copy = self.catalog.borrow().topics[index].partitions[partition.unsigned_abs() as usize].clone();
+        let is_new = copy.position.end == 0;
+        if size.is_none_or(|size| copy.bytes() < size.saturating_mul(2).max(self.options.object_bytes as u64)) {
+            match self.extend(reader, index, copy, deadline).await {
+                Err(Error::Cluster(crate::Error::Stopped {
+                    stop: stop @ (Stop::Diverged(_) | Stop::Stale { .. }),
+                    ..
+                })) if !is_new => {
+                    let (place, why) = (place(&topic.name, partition), stop.name());
+                    self.warn(&format!("{place} is copied anew, because its earlier copy is {why}"));
+                }
+                result => return result,
+            }
+        }
+        let mut readers = [self.source.reader(&topic, partition, Position::default())];
+        self.source.open(&mut readers).await?;
+        let [reader] = readers;
+        self.extend(reader, index, PartitionCopy::default(), deadline).await
+    }
+
+    /// Copies up to the high watermark that the reader found when it was opened.
+    async fn extend(
+        &self,
+        mut reader: Reader,
+        index: usize,
+        mut copy: PartitionCopy,
+        deadline: Monotonic,
+    ) -> Result<()> {
+        let (goal, partition) = (reader.ends().high_watermark, reader.partition());
+        let (place, is_compacted) = (place(&reader.topic().name, partition), reader.topic().has_policy("compact"));
+        let (fetch_bytes, mut buffer) = (self.options.object_bytes / FETCHES_PER_OBJECT, Buffer::new());
+        loop {
+            let chunk = self.source.read(&mut reader, fetch_bytes).await?;
+            chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
+            if let Some(lost) = reader.take_overtaken() {
+                let (first, last) = (lost.start, lost.end - 1);
+                self.warn(&format!("{place}: offsets {first} to {last} were deleted before any backup had them"));
+            }
+            // Compaction may have removed a value before the goal for a newer one after it.
+            let is_done = reader.next_offset() >= goal && (!is_compacted || reader.is_caught_up());
+            let is_held = !is_done && reader.is_caught_up();
+            let gives_up = is_held && self.repository.clock.now().monotonic >= deadline;
+            if is_done || gives_up || buffer.bytes.len() + fetch_bytes / 2 >= self.options.object_bytes {
+                self.store(std::mem::replace(&mut buffer, Buffer::new()), &mut copy, reader.position()).await?;
+                self.catalog.borrow_mut().topics[index].partitions[partition.unsigned_abs() as usize] = copy.clone();
+                self.save_if_due().await?;
+            }
+            if is_done {
+                return Ok(());
+            } else if gives_up {
+                let cause = self.source.open_transaction(&reader).await;
+                let cause = cause.unwrap_or_else(|| format!("it does not reach offset {goal} again"));
+                let advice = "give a longer --timeout, or see `kauri transaction list`";
+                return Err(Error::NotBackedUp(vec![format!("{place}: {cause}; {advice}")]));
+            } else if is_held {
+                self.repository.clock.sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Writes the buffer as the next object of `copy`, which then has this position.
+    async fn store(&self, buffer: Buffer, copy: &mut PartitionCopy, position: Position) -> Result<()> {
+        if let Some(part) = buffer.part {
+            copy.objects.push(self.upload(part, format::seal(buffer.bytes)).await?);
+            self.update(|progress| progress.batch_bytes += part.bytes);
+            self.report();
+        }
+        copy.advance(position);
+        if copy.objects.len() >= self.options.page_objects.max(1) {
+            let objects = std::mem::take(&mut copy.objects);
+            let page = objects.iter().copied().reduce(Part::followed_by).expect("there is an object");
+            copy.pages.push(self.upload(page, format::encode_page(objects)).await?);
+        }
+        Ok(())
+    }
+
+    /// Writes an object or a page under a new name. Returns `part` with that name and the checksum.
+    async fn upload(&self, part: Part, (bytes, checksum): (Bytes, u32)) -> Result<Part> {
+        self.update(|progress| progress.names_used += 1);
+        let name = DataName { run: self.run.id, number: self.progress.get().names_used };
+        self.put(&name.to_string(), bytes).await?;
+        self.update(|progress| progress.is_unsaved = true);
+        Ok(Part { name, checksum, ..part })
+    }
+
+    /// Leaves out the topics that were deleted since the run began. Returns whether there were any.
+    async fn forget_deleted_topics(&self) -> bool {
+        let Ok(topics) = self.source.topics(&self.options.topics).await else { return false };
+        let ids: BTreeMap<_, _> = topics.iter().map(|topic| (&topic.name, topic.id)).collect();
+        let catalog = &mut *self.catalog.borrow_mut();
+        let is_deleted = |copy: &mut TopicCopy| ids.get(&copy.topic.name) != Some(&copy.topic.id);
+        let deleted: Vec<_> = catalog.topics.extract_if(.., is_deleted).map(|copy| copy.topic.name).collect();
+        catalog.groups.values_mut().for_each(|offsets| offsets.retain(|(topic, _), _| !deleted.contains(topic)));
+        deleted.iter().for_each(|name| self.warn(&format!("topic {name} was deleted during the run, and is left out")));
+        !deleted.is_empty()
+    }
+
+    async fn finish(&self, copied: Result<()>) -> Result<Created> {
+        if let Err(error) = copied {
+            let may_save = self.progress.get().is_unsaved && !matches!(error, Error::Store { .. } | Error::Unlocked);
+            if may_save && let Err(error) = self.save(self.checkpoint()).await {
+                self.warn(&format!("the progress was not saved: {error}"));
+            }
+            return Err(error);
+        }
+        self.save(State::Complete).await?;
+        let catalog = self.catalog.take();
+        let expired = self.repository.expire(self.run, &catalog, self.options, self.tell).await;
+        let expired = expired.map_err(|error| self.warn(&format!("old backups and objects stay for now: {error}")));
+        let uploaded_bytes = self.progress.get().uploaded_bytes;
+        Ok(Created { backup: self.run, catalog, uploaded_bytes, expired: expired.unwrap_or_default() })
+    }
+
+    async fn save_if_due(&self) -> Result<()> {
+        let (Progress { is_unsaved, checkpoint_due, .. }, clock) = (self.progress.get(), self.repository.clock);
+        if is_unsaved && checkpoint_due.is_some_and(|due| due <= clock.now().monotonic) {
+            self.update(|progress| progress.checkpoint_due = None);
+            self.save(self.checkpoint()).await?;
+            let due = clock.now().monotonic + self.options.checkpoint_interval;
+            self.update(|progress| progress.checkpoint_due = Some(due));
+        }
+        Ok(())
+    }
+
+    /// The state of the next checkpoint. Its time is new, because a name never gets other content.
+    fn checkpoint(&self) -> State {
+        let last_ms = match self.progress.get().attempted {
+            Some(CatalogName { state: State::Checkpoint(last_ms), .. }) => last_ms,
+            _ => self.run.started_ms,
+        };
+        State::Checkpoint(self.repository.clock.now().wall_ms.max(last_ms + 1))
+    }
+
+    /// Writes the catalog, and deletes this run's previous one.
+    async fn save(&self, state: State) -> Result<()> {
+        let (repository, name) = (self.repository, CatalogName { run: self.run, state });
+        let announcement = self.run.announcement();
+        // Since an unlock, another run may have deleted objects that the catalog names.
+        repository.get(&announcement).await?.ok_or(Error::Unlocked)?;
+        self.catalog.borrow_mut().written_ms = repository.clock.now().wall_ms;
+        let (bytes, previous) = (format::encode_catalog(&self.catalog.borrow()), self.progress.get().written);
+        self.update(|progress| (progress.attempted, progress.is_unsaved) = (Some(name), false));
+        self.put(&name.to_string(), bytes).await?;
+        self.update(|progress| progress.written = Some(name));
+        if repository.get(&announcement).await?.is_none() {
+            repository.delete(&name.to_string()).await?;
+            return Err(Error::Unlocked);
+        }
+        if let Some(previous) = previous {
+            // If this fails, the checkpoint goes with those of other runs.
+            drop(repository.delete(&previous.to_string()).await);
+        }
+        Ok(())
+    }
+
+    async fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
+        self.update(|progress| progress.uploaded_bytes += bytes.len() as u64);
+        self.repository.put(name, bytes).await
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Progress)) {
+        let mut progress = self.progress.get();
+        change(&mut progress);
+        self.progress.set(progress);
+    }
+
+    fn report(&self) {
+        let Progress { batch_bytes: bytes, partitions_done: done, partitions: all, .. } = self.progress.get();
+        (self.tell)(Event::Progress { bytes, done, all });
+    }
+
+    fn warn(&self, warning: &str) {
+        (self.tell)(Event::Warning(warning));
+    }
+}
+
+impl Buffer {
+    fn new() -> Self {
+        Self { bytes: format::head(Kind::Object), part: None }
+    }
+
+    fn push(&mut self, batch: &BatchView) {
+        let header = batch.header();
+        let part = Part {
+            name: DataName { run: 0, number: 0 },
+            checksum: 0,
+            start: header.base_offset,
+            end: header.next_offset(),
+            bytes: header.batch_bytes as u64,
+            oldest_ms: header.max_timestamp,
+            newest_ms: header.max_timestamp,
+        };
+        self.part = Some(self.part.map_or(part, |before| before.followed_by(part)));
+        self.bytes.extend_from_slice(batch.bytes());
+    }
+}

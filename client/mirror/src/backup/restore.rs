@@ -1,0 +1,437 @@
+//! Restores a backup: plans without a change, then imports into mirror topics, and promotes those that are complete.
+//!
+//! Invariant: a mirror topic names its backup as its source. So a repeated restore finds its position there, and the
+//! broker never lets it continue the topic of another backup or of a live mirror.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use futures_util::{
+    StreamExt,
+    future::{OptionFuture, join, join_all},
+    stream,
+};
+use kauri_protocol::{
+    messages::{alter_mirror::PROMOTED, describe_mirrors::DescribedMirror},
+    records::BatchView,
+    wire::Str,
+};
+
+use super::{
+    Catalog, Error, Event, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy, catalog::Part, place,
+    repository::REQUESTS_AT_ONCE,
+};
+use crate::{Chunk, Destination, Difference, Groups, Position, Security, Standing, Topic, Writer};
+
+/// Precedes a backup's id where a mirror has the id of its source cluster.
+const SOURCE_PREFIX: &str = "backup:";
+const IMPORT_BYTES: usize = 4 << 20;
+/// A partition reads objects of this many bytes at once, or one larger object, while it imports as many.
+const STEP_BYTES: u64 = 16 << 20;
+const LARGE_PARTITIONS_AT_ONCE: usize = 3;
+/// Partitions of at most this size wait for responses rather than for bytes, so more of them run at once.
+const SMALL_PARTITION_BYTES: u64 = 2 << 20;
+const SMALL_PARTITIONS_AT_ONCE: usize = 16;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Selection {
+    /// All topics, the offsets of groups, and ACLs, quotas and users.
+    #[default]
+    All,
+    /// These topics, and the offsets of groups in them.
+    Topics(BTreeSet<Str>),
+    /// One topic under another name, and nothing else: the groups belong to the original's consumers.
+    Renamed { topic: Str, name: Str },
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// Takes the newest backup that began by then and has the topics. `None` continues a restore that has begun, and
+    /// otherwise takes the newest.
+    pub at_ms: Option<i64>,
+    pub selection: Selection,
+    pub skips_security: bool,
+    pub skips_groups: bool,
+    /// Sets `retention.ms` and `retention.bytes` of the topics to -1.
+    pub disables_retention: bool,
+    /// Precedes the names of topics and groups at the destination.
+    pub prefix: String,
+}
+
+/// What a restore will do.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub backup: Run,
+    pub topics: Vec<PlannedTopic>,
+    /// Under the names at the destination.
+    pub groups: Groups,
+    pub security: Option<Security>,
+    /// Sentences for the operator.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct PlannedTopic {
+    /// At the destination.
+    pub name: Str,
+    pub copy: TopicCopy,
+    pub stage: Stage,
+}
+
+/// How far an earlier restore of the same backup has come with a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    New,
+    Begun,
+    Promoted,
+}
+
+struct Restore<'a> {
+    repository: Repository<'a>,
+    destination: &'a Destination,
+    tell: &'a dyn Fn(Event<'_>),
+    bytes: Cell<u64>,
+    partitions_done: Cell<usize>,
+    partitions: usize,
+}
+
+impl RestoreOptions {
+    /// The selected topics of a catalog, with their names at the destination. `None` if it lacks one.
+    fn select(&self, topics: Vec<TopicCopy>) -> Option<Vec<PlannedTopic>> {
+        let planned = topics.into_iter().filter_map(|copy| {
+            let name = match &self.selection {
+                Selection::All => &copy.topic.name,
+                Selection::Topics(names) => names.get(&copy.topic.name)?,
+                Selection::Renamed { topic, name } => (*topic == copy.topic.name).then_some(name)?,
+            };
+            Some(PlannedTopic { name: self.here(name), copy, stage: Stage::New })
+        });
+        let planned: Vec<_> = planned.collect();
+        let wanted = match &self.selection {
+            Selection::All => planned.len(),
+            Selection::Topics(names) => names.len(),
+            Selection::Renamed { .. } => 1,
+        };
+        (planned.len() == wanted).then_some(planned)
+    }
+
+    fn here(&self, name: &str) -> Str {
+        format!("{}{name}", self.prefix).into()
+    }
+}
+
+impl Repository<'_> {
+    /// Chooses the backup, and checks it against the destination. Changes nothing.
+    ///
+    /// # Errors
+    /// [`Conflicts`](crate::Error::Conflicts) names all conflicts. Also [`Error::NoBackup`] and [`Error::Unreadable`].
+    pub async fn plan(&self, destination: &Destination, options: &RestoreOptions) -> Result<Plan> {
+        let mirrors = destination.mirrors().await?;
+        let (backup, catalog, mut topics) = self.choose(&mirrors, options).await?;
+        let (mut warnings, mut conflicts, mut skipped) = (Vec::new(), Vec::new(), BTreeSet::new());
+        if options.selection == Selection::All && catalog.pattern != ".*" {
+            warnings.push(format!("this backup has only the topics that match {}", catalog.pattern));
+        }
+        for PlannedTopic { copy: TopicCopy { topic, .. }, .. } in &mut topics {
+            topic.cluster_id = format!("{SOURCE_PREFIX}{backup}").into();
+            let limits =
+                topic.configs.iter_mut().filter(|it| it.name == "retention.ms" || it.name == "retention.bytes");
+            limits
+                .filter(|_| options.disables_retention)
+                .for_each(|it| (it.value, it.is_override) = ("-1".into(), true));
+        }
+        let existing = destination.admin().list_topics().await.map_err(crate::Error::destination("listing topics"))?;
+        let prepared = destination.prepare(&named(&topics), true).await?;
+        for (topic, prepared) in topics.iter_mut().zip(prepared) {
+            let name = &topic.name;
+            match (prepared.standing, mirrors.get(name).filter(|it| it.state != PROMOTED).and_then(backup_of)) {
+                (Standing::Missing, _) => {}
+                (Standing::Mirror(mirror), _) if mirror.state == PROMOTED => topic.stage = Stage::Promoted,
+                (Standing::Mirror(_), _) => topic.stage = Stage::Begun,
+                (Standing::Diverged, Some(other)) => conflicts.push(format!(
+                    "topic {name} is the unfinished restore of another backup or topic; delete it, or finish that \
+                     restore with --backup {}",
+                    other.started_ms
+                )),
+                (Standing::Conflict(conflict), _) if !existing.contains(name) => conflicts.push(conflict),
+                (Standing::Diverged | Standing::Conflict(_), _) => conflicts.push(format!(
+                    "topic {name} exists; choose other topics with --topic, or another name with --topic and --as"
+                )),
+            }
+            if topic.stage == Stage::Promoted {
+                warnings.push(format!("topic {name} was restored from this backup before, and stays as it is now"));
+            } else {
+                warnings.extend(retention_warning(topic, self.clock.now().wall_ms));
+                skipped.extend(prepared.skipped_configs);
+            }
+        }
+        warnings.extend(skipped.iter().map(|key| format!("configuration {key} is not restored")));
+        // They come before the topics. Adding them again would bring back users that were removed since.
+        let has_begun = topics.iter().any(|topic| topic.stage == Stage::Promoted)
+            && topics.iter().all(|topic| topic.stage != Stage::New);
+        let wants_security = options.selection == Selection::All && !options.skips_security && !has_begun;
+        let security = catalog.security.filter(|_| wants_security);
+        if let Some(security) = &security {
+            check_security(security, &destination.security().await?, &mut conflicts, &mut warnings);
+        }
+        if !conflicts.is_empty() {
+            return Err(crate::Error::Conflicts(conflicts).into());
+        }
+        let has_groups = !options.skips_groups && !matches!(options.selection, Selection::Renamed { .. });
+        let groups = if has_groups { select_groups(catalog.groups, &topics, options) } else { Groups::new() };
+        Ok(Plan { backup, topics, groups, security, warnings })
+    }
+
+    /// A backup, its catalog without the topics, and the selected ones.
+    async fn choose(
+        &self,
+        mirrors: &BTreeMap<Str, DescribedMirror>,
+        options: &RestoreOptions,
+    ) -> Result<(Run, Catalog, Vec<PlannedTopic>)> {
+        let backups = self.backups().await?;
+        let read = async |backup: Run| {
+            let mut catalog = self.backup(backup).await?;
+            let topics = options.select(std::mem::take(&mut catalog.topics));
+            Ok::<_, Error>(topics.map(|topics| (backup, catalog, topics)))
+        };
+        let used: BTreeSet<Run> = mirrors.values().filter_map(backup_of).collect();
+        for &backup in backups.iter().rev().filter(|backup| options.at_ms.is_none() && used.contains(backup)) {
+            let Some(chosen) = read(backup).await? else { continue };
+            let state = |topic: &PlannedTopic| {
+                let mirror = mirrors.get(&topic.name).filter(|it| it.source_topic_id == topic.copy.topic.id)?;
+                (backup_of(mirror) == Some(backup)).then_some(mirror.state)
+            };
+            let states: Vec<i8> = chosen.2.iter().filter_map(state).collect();
+            // Some promoted topics beside missing ones are not this restore's: it creates all before it promotes one.
+            if states.iter().any(|state| *state != PROMOTED) || states.len() == chosen.2.len().max(1) {
+                return Ok(chosen);
+            }
+        }
+        for &backup in backups.iter().rev().filter(|it| options.at_ms.is_none_or(|at_ms| it.started_ms <= at_ms)) {
+            if let Some(chosen) = read(backup).await? {
+                return Ok(chosen);
+            }
+        }
+        Err(Error::NoBackup)
+    }
+
+    /// Carries out a plan. It only reads the store. After any failure, plan and restore again.
+    ///
+    /// # Errors
+    /// [`Error::NotRestored`] once all other topics are promoted. [`Error::Expired`] if that is the reason.
+    pub async fn restore(&self, destination: &Destination, plan: &Plan, tell: &dyn Fn(Event<'_>)) -> Result<()> {
+        if let Some(security) = &plan.security {
+            let mut refusals = destination.add_security(security).await?;
+            if !refusals.is_empty() {
+                refusals.push("log in as a super user, or give --no-acls".to_owned());
+                return Err(crate::Error::Conflicts(refusals).into());
+            }
+        }
+        let (mut mirrors, mut writers, mut copies, mut problems) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (topic, prepared) in plan.topics.iter().zip(destination.prepare(&named(&plan.topics), false).await?) {
+            match prepared.standing {
+                Standing::Mirror(mirror) => {
+                    writers.extend((0..topic.copy.topic.partitions).map(|partition| Writer::new(&mirror, partition)));
+                    copies.extend(&topic.copy.partitions);
+                    mirrors.push(mirror);
+                }
+                Standing::Conflict(conflict) => problems.push(conflict),
+                Standing::Missing | Standing::Diverged => problems.push(format!("topic {} has changed", topic.name)),
+            }
+        }
+        destination.open(&mut writers).await?;
+        let (bytes, partitions_done) = Default::default();
+        let restore =
+            Restore { repository: *self, destination, tell, bytes, partitions_done, partitions: writers.len() };
+        let mut held = restore.import_all(writers.iter_mut().zip(copies).collect(), &mut problems).await?;
+        if !held.is_empty() && !self.backups().await?.contains(&plan.backup) {
+            return Err(Error::Expired);
+        }
+
+        // Also those of incomplete topics, up to their ends, in case that the operator promotes them as they are.
+        let ends = writers.iter().map(|it| ((it.topic().clone(), it.partition()), it.position().end)).collect();
+        for group in destination.commit(&plan.groups, &ends).await? {
+            held.extend(plan.groups[&group].keys().map(|(topic, _)| topic.clone()));
+            problems.push(format!(
+                "group {group} has members, so its offsets cannot be restored; stop its consumers, or give --no-groups"
+            ));
+        }
+        mirrors.retain(|mirror| mirror.state != PROMOTED && !held.contains(&mirror.name));
+        destination.set_state(&mirrors, PROMOTED).await?;
+        if problems.is_empty() { Ok(()) } else { Err(Error::NotRestored(problems)) }
+    }
+}
+
+impl Restore<'_> {
+    /// Returns the topics that have a stopped partition, and adds a sentence about each such partition to `problems`.
+    async fn import_all(
+        &self,
+        partitions: Vec<(&mut Writer, &PartitionCopy)>,
+        problems: &mut Vec<String>,
+    ) -> Result<BTreeSet<Str>> {
+        let mut stopped = BTreeSet::new();
+        let (small, large): (Vec<_>, _) = partitions.into_iter().partition(|it| it.1.bytes() <= SMALL_PARTITION_BYTES);
+        for (partitions, at_once) in [(small, SMALL_PARTITIONS_AT_ONCE), (large, LARGE_PARTITIONS_AT_ONCE)] {
+            let imports = partitions.into_iter().map(|(writer, copy)| async move {
+                let result = self.import_partition(writer, copy).await;
+                (writer, result)
+            });
+            let mut imports = stream::iter(imports).buffer_unordered(at_once);
+            while let Some((writer, result)) = imports.next().await {
+                self.partitions_done.set(self.partitions_done.get() + 1);
+                self.report();
+                let cause = match result {
+                    Ok(()) => continue,
+                    Err(error @ Error::Unreadable { .. }) => error.to_string(),
+                    Err(Error::Cluster(crate::Error::Stopped { stop, .. })) => stop.to_string(),
+                    Err(error) => return Err(error),
+                };
+                let (place, end) = (place(writer.topic(), writer.partition()), writer.position().end);
+                problems.push(format!("{place} has stopped at offset {end}: {cause}"));
+                stopped.insert(writer.topic().clone());
+            }
+        }
+        Ok(stopped)
+    }
+
+    async fn import_partition(&self, writer: &mut Writer, copy: &PartitionCopy) -> Result<()> {
+        let Position { log_start, end, .. } = copy.position;
+        let from = writer.position().end.max(log_start);
+        let (mut objects, mut damage) = (Vec::new(), Ok(()));
+        let pages = copy.pages.iter().filter(|page| page.end > from).map(|page| self.repository.page(page));
+        let mut pages = stream::iter(pages).buffered(REQUESTS_AT_ONCE);
+        // The objects before a damaged page are restored first.
+        while damage.is_ok()
+            && let Some(page) = pages.next().await
+        {
+            damage = page.map(|page| objects.extend(page));
+        }
+        objects.extend(copy.objects.iter().filter(|_| damage.is_ok()));
+        objects.retain(|object| object.end > from);
+
+        let mut steps = steps(&objects).map(|step| join_all(step.iter().map(|object| self.repository.object(object))));
+        let mut current = OptionFuture::from(steps.next()).await;
+        while let Some(objects) = current {
+            let (next, imported) = join(OptionFuture::from(steps.next()), self.import(writer, copy, objects)).await;
+            imported?;
+            current = next;
+        }
+        damage?;
+        // A partition without batches still has its offsets.
+        if writer.position().end < end && log_start == end {
+            self.write(writer, copy, &[]).await?;
+        }
+        if writer.position().end == end {
+            return Ok(());
+        }
+        Err(Error::Unreadable { name: "the catalog".to_owned(), flaw: Flaw::Damaged("its objects end elsewhere") })
+    }
+
+    /// Imports the batches that the partition lacks, up to the first object that could not be read.
+    async fn import(&self, writer: &mut Writer, copy: &PartitionCopy, read: Vec<Result<Vec<BatchView>>>) -> Result<()> {
+        let mut batches = Vec::new();
+        let damage = read.into_iter().try_for_each(|object| object.map(|object| batches.extend(object)));
+        let mut rest = &batches[..];
+        loop {
+            // Another restore of the same backup may be ahead.
+            let from = writer.position().end.max(copy.position.log_start);
+            rest = &rest[rest.iter().take_while(|batch| batch.header().next_offset() <= from).count()..];
+            let sizes = rest.iter().map(|batch| batch.bytes().len() as u64);
+            match fitting(sizes, IMPORT_BYTES as u64) {
+                0 => return damage,
+                count => self.write(writer, copy, &rest[..count]).await?,
+            }
+        }
+    }
+
+    async fn write(&self, writer: &mut Writer, copy: &PartitionCopy, batches: &[BatchView]) -> Result<()> {
+        let chunk = Chunk { from: writer.position().end, batches: batches.to_vec(), after: copy.position };
+        self.destination.write(writer, &chunk).await?;
+        if writer.position().end <= chunk.from {
+            // Going on would turn the lost records into a gap.
+            let (topic, partition, last) =
+                (writer.topic().clone(), writer.partition(), "it has lost imports".to_owned());
+            return Err(crate::Error::Unavailable { topic, partition, last }.into());
+        }
+        self.bytes.set(self.bytes.get() + chunk.bytes() as u64);
+        self.report();
+        Ok(())
+    }
+
+    fn report(&self) {
+        (self.tell)(Event::Progress {
+            bytes: self.bytes.get(),
+            done: self.partitions_done.get(),
+            all: self.partitions,
+        });
+    }
+}
+
+/// Splits objects into those that are read at once.
+fn steps(mut objects: &[Part]) -> impl Iterator<Item = &[Part]> {
+    std::iter::from_fn(move || {
+        let count = fitting(objects.iter().take(REQUESTS_AT_ONCE).map(|object| object.bytes), STEP_BYTES);
+        objects.split_off(..count).filter(|step| !step.is_empty())
+    })
+}
+
+/// How many of the first sizes fit into `limit`. The first one always does.
+fn fitting(sizes: impl Iterator<Item = u64>, limit: u64) -> usize {
+    let mut sum = 0_u64;
+    let fits = |&(index, size): &(usize, u64)| {
+        sum = sum.saturating_add(size);
+        index == 0 || sum <= limit
+    };
+    sizes.enumerate().take_while(fits).count()
+}
+
+fn named(topics: &[PlannedTopic]) -> Vec<(Str, &Topic)> {
+    topics.iter().map(|planned| (planned.name.clone(), &planned.copy.topic)).collect()
+}
+
+/// The backup that a topic is or was restored from.
+fn backup_of(mirror: &DescribedMirror) -> Option<Run> {
+    Run::parse(mirror.source_cluster_id.strip_prefix(SOURCE_PREFIX)?)
+}
+
+/// The offsets in those of these topics that are not promoted yet, under the names at the destination.
+fn select_groups(groups: Groups, topics: &[PlannedTopic], options: &RestoreOptions) -> Groups {
+    let open = topics.iter().filter(|topic| topic.stage != Stage::Promoted);
+    let names: BTreeMap<_, _> = open.map(|topic| (&topic.copy.topic.name, &topic.name)).collect();
+    let groups = groups.into_iter().map(|(group, offsets)| {
+        let renamed = |((topic, partition), it)| Some(((Str::clone(names.get(&topic)?), partition), it));
+        (options.here(&group), offsets.into_iter().filter_map(renamed).collect::<BTreeMap<_, _>>())
+    });
+    groups.filter(|(_, offsets)| !offsets.is_empty()).collect()
+}
+
+fn check_security(backup: &Security, here: &Security, conflicts: &mut Vec<String>, warnings: &mut Vec<String>) {
+    if !here.is_enabled && (!backup.acls.is_empty() || !backup.users.is_empty()) {
+        let advice = "give its nodes a cluster_key, or give --no-acls";
+        conflicts.push(format!("the backup has ACLs or users, and this cluster has no security: {advice}"));
+    }
+    let stays = |difference: &Difference| {
+        matches!(
+            difference,
+            Difference::Quota { here: Some(_), .. }
+                | Difference::MissingUser { can_be_copied: false, .. }
+                | Difference::OtherPassword(_)
+        )
+    };
+    warnings.extend(backup.differences(here).into_iter().filter(stays).map(|it| format!("not restored: {it}")));
+}
+
+/// Retention goes by the timestamps of records, which a restore keeps.
+fn retention_warning(PlannedTopic { name, copy, .. }: &PlannedTopic, now_ms: i64) -> Option<String> {
+    let retention_ms: i64 = copy.topic.config("retention.ms")?.parse().ok().filter(|ms| *ms >= 0)?;
+    let is_expired = |timestamp: i64| (0..now_ms.saturating_sub(retention_ms)).contains(&timestamp);
+    let all = copy.partitions.iter().flat_map(PartitionCopy::parts).copied().reduce(Part::followed_by)?;
+    let amount = if is_expired(all.newest_ms) { "all" } else { "the oldest" };
+    (copy.topic.has_policy("delete") && is_expired(all.oldest_ms.max(0))).then(|| {
+        format!(
+            "topic {name}: retention.ms={retention_ms} deletes {amount} restored records; --no-retention keeps them"
+        )
+    })
+}
