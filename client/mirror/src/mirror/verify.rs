@@ -204,3 +204,29 @@ async fn compare(mut source: Side<'_>, mut copy: Side<'_>, verified: &mut Verifi
     let lacked = comparison.lacking.into_values().filter(|offset| *offset >= log_start).min();
     Ok(lacked.map_or(Ok(()), |offset| Err(format!("the copy lacks the record at offset {offset}"))))
 }
+
+#[cfg(test)]
+mod tests {
+    use kauri_protocol::records::BatchKind;
+
+    use super::*;
+    use crate::source::test_batch;
+
+    /// Compares compacted logs with one record at each offset. `-` is a removed one.
+    fn compare(source: &str, copy: &str) -> Result<Vec<i64>, String> {
+        let mut comparison = Comparison { is_compacted: true, epoch: -1, lacking: BTreeMap::new() };
+        for (offset, (source, copy)) in (0..).zip(source.split(' ').zip(copy.split(' '))) {
+            let batch = |record| (record != "-").then(|| test_batch(BatchKind::Plain, offset, &[record]));
+            comparison.take(batch(source).as_ref(), batch(copy).as_ref())?;
+        }
+        Ok(comparison.lacking.into_values().collect())
+    }
+
+    #[test]
+    fn a_compacted_copy_may_lack_only_replaced_records_and_tombstones() {
+        assert_eq!(compare("a=1 b=1 a=2 b", "- - a=2 -"), Ok(vec![]));
+        assert_eq!(compare("- b=1 a=2", "a=1 b=1 a=2"), Ok(vec![]));
+        assert_eq!(compare("a=1 b=1 a=2", "a=1 b=1 -"), Ok(vec![2]));
+        assert_eq!(compare("a=1 b=1", "a=1 b=2"), Err("the record at offset 1 differs".to_owned()));
+    }
+}

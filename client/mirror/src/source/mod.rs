@@ -30,6 +30,8 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
+#[cfg(test)]
+pub(crate) use self::reader::tests::batch as test_batch;
 pub use self::reader::{Ends, Reader};
 use crate::{
     Chunk, Error, Groups, Pattern, Position, Result, Security, Stop, Topic,

@@ -238,3 +238,152 @@ impl Reader {
         Stop::Damaged { offset: self.next, reason: error.to_string() }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use kauri_protocol::{
+        messages::{alter_mirror::SourceConfig, fetch::AbortedTransaction},
+        records::{BatchBuilder, BatchKind, Compression, Producer},
+        wire::Uuid,
+    };
+
+    use super::*;
+
+    const RETENTION_MS: i64 = 100_000;
+
+    /// A batch of producer 7 in leader epoch 3. Each text is `key=value`, or a tombstone's key.
+    pub(crate) fn batch(kind: BatchKind, base_offset: i64, records: &[&str]) -> BatchView {
+        let mut builder = BatchBuilder::with_kind(Compression::None, kind);
+        for record in records {
+            let (key, value) = record.split_once('=').map_or((*record, None), |(key, value)| (key, Some(value)));
+            builder.append(1000, Some(key.as_bytes()), value.map(str::as_bytes), &[]).unwrap();
+        }
+        let built = BatchView::new(builder.build(Producer { id: 7, epoch: 0, base_sequence: 0 }).unwrap()).unwrap();
+        BatchView::new(built.patched(base_offset, 3, None).to_bytes()).unwrap()
+    }
+
+    fn plain(base_offset: i64, count: usize) -> BatchView {
+        batch(BatchKind::Plain, base_offset, &vec!["k=v"; count])
+    }
+
+    /// Reads a compacted topic in leader epoch 5. The copy was complete at time 0.
+    fn reader(end: i64) -> Reader {
+        let config =
+            |name: &str, value: &str| SourceConfig { name: name.into(), value: value.into(), is_override: true };
+        let configs =
+            vec![config("cleanup.policy", "compact"), config("delete.retention.ms", &RETENTION_MS.to_string())];
+        let topic =
+            Topic { name: "t".into(), cluster_id: "c".into(), id: Uuid::ZERO, partitions: 1, leader_epoch: 5, configs };
+        let position = Position { log_start: 0, end, last_epoch: 3, synced_ms: 0 };
+        Reader { link: Link::Leader { node: 1, epoch: 5 }, ..Reader::new(Arc::new(topic), 0, position, false) }
+    }
+
+    fn response(log: Range<i64>, bytes: &[&[u8]]) -> FetchPartitionData {
+        FetchPartitionData {
+            log_start_offset: log.start,
+            last_stable_offset: log.end,
+            high_watermark: log.end,
+            records: Some(Bytes::from(bytes.concat()).into()),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn an_empty_or_cut_response_proves_no_gap() {
+        let mut reader = reader(10);
+        assert_eq!(reader.accept(response(0..50, &[]), 1, 1), None);
+        assert_eq!(reader.accept(response(0..50, &[&plain(20, 2).bytes()[..65]]), 1, 1), None);
+        assert_eq!((reader.next_offset(), reader.stop()), (10, None));
+        let chunk = reader.accept(response(0..50, &[plain(20, 2).bytes()]), 1, 1).unwrap();
+        assert_eq!((chunk.from, chunk.batches, chunk.after.end), (10, vec![plain(20, 2)], 22));
+    }
+
+    #[test]
+    fn aborted_batches_are_left_out_and_their_marker_is_kept() {
+        let aborted = |bytes: &[&[u8]]| FetchPartitionData {
+            aborted_transactions: Some(vec![AbortedTransaction { producer_id: 7, first_offset: 10 }]),
+            ..response(0..14, bytes)
+        };
+        let record = |offset| batch(BatchKind::Transactional, offset, &["k=v"]);
+        let marker = batch(BatchKind::TransactionMarker, 12, &["\0\0\0\0=x"]);
+        let mut reader = reader(10);
+        assert_eq!(reader.accept(aborted(&[record(10).bytes()]), 1, 1), None);
+        let chunk = reader.accept(aborted(&[record(11).bytes(), marker.bytes(), record(13).bytes()]), 1, 1).unwrap();
+        assert_eq!((chunk.from, chunk.batches), (10, vec![marker, record(13)]));
+    }
+
+    #[test]
+    fn the_copy_never_ends_at_a_log_start_inside_of_a_batch() {
+        let mut reader = reader(10);
+        reader.ends = Ends { log_start: 22, stable: 22, high_watermark: 25 };
+        reader.check(3, 25);
+        assert_eq!(reader.take_overtaken(), Some(10..22));
+        let held = reader.accept(FetchPartitionData { last_stable_offset: 22, ..response(22..25, &[]) }, 1, 1).unwrap();
+        assert_eq!((held.after.log_start, held.after.end), (10, 10));
+        let chunk = reader.accept(response(22..25, &[plain(20, 5).bytes()]), 1, 1).unwrap();
+        assert_eq!((chunk.from, chunk.after.log_start, chunk.after.end), (10, 22, 25));
+
+        reader.ends = Ends { log_start: 40, stable: 40, high_watermark: 40 };
+        reader.check(3, 40);
+        let emptied = reader.accept(response(40..40, &[]), 1, 1).unwrap();
+        assert_eq!((emptied.from, emptied.after.log_start, emptied.after.end), (25, 40, 40));
+    }
+
+    #[test]
+    fn a_bad_batch_stops_the_partition_after_the_good_ones() {
+        let mut flipped = plain(12, 1).bytes().to_vec();
+        *flipped.last_mut().unwrap() ^= 1;
+        let mut old_format = flipped[..30].to_vec();
+        old_format[16] = 1;
+        for bad in [flipped, old_format] {
+            let mut reader = reader(10);
+            let chunk = reader.accept(response(0..20, &[plain(10, 2).bytes(), &bad]), 1, 1).unwrap();
+            assert_eq!((chunk.after.end, reader.stop()), (12, None));
+            assert_eq!(reader.accept(response(0..20, &[&bad]), 1, 1), None);
+            assert!(matches!(reader.stop(), Some(Stop::Damaged { offset: 12, .. })), "{:?}", reader.stop());
+        }
+    }
+
+    #[test]
+    fn a_gap_is_stale_only_after_a_pause_longer_than_tombstones_stay() {
+        let late = RETENTION_MS + 1;
+        let stop_at = |mut reader: Reader, base_offset, now_ms| {
+            reader.accept(response(0..50, &[plain(base_offset, 1).bytes()]), now_ms, now_ms);
+            reader.stop().cloned()
+        };
+        assert_eq!(stop_at(reader(10), 11, late), Some(Stop::Stale { offset: 10 }));
+        assert_eq!(stop_at(reader(10), 10, late), None, "nothing is missing");
+        assert_eq!(stop_at(reader(10), 11, RETENTION_MS), None);
+        assert_eq!(stop_at(reader(0), 11, late), None, "an empty copy has no value to delete");
+        assert_eq!(stop_at(reader(10).allowing_stale(), 11, late), None);
+
+        // An idle copy stores that it is complete, so that it is not stale after a restart.
+        let mut idle = reader(10);
+        assert_eq!(idle.accept(response(0..10, &[]), 500, 500), None);
+        assert_eq!(idle.accept(response(0..10, &[]), 50_000, 50_000).unwrap().after.synced_ms, 50_000);
+        assert_eq!(stop_at(idle, 11, late), None);
+
+        // So does one that never catches up, as of the time at which its present end was the source's.
+        let mut lagging = reader(10);
+        lagging.accept(response(0..12, &[plain(10, 1).bytes()]), 40_000, 40_000);
+        let chunk = lagging.accept(response(0..30, &[plain(11, 1).bytes()]), 90_000, 90_000);
+        assert_eq!(chunk.unwrap().after.synced_ms, 40_000);
+    }
+
+    #[test]
+    fn a_source_that_lost_copied_records_has_diverged() {
+        let has_diverged = |mut reader: Reader, found_epoch, epoch_end| {
+            reader.ends = Ends { log_start: 0, stable: 50, high_watermark: 50 };
+            reader.check(found_epoch, epoch_end);
+            matches!(reader.stop(), Some(Stop::Diverged(_)))
+        };
+        assert!(!has_diverged(reader(10), 3, 10) && !has_diverged(reader(10), -1, -1));
+        assert!(has_diverged(reader(10), 3, 9), "truncated, and written again in a later epoch");
+        assert!(has_diverged(reader(10), 2, 30), "its records there are of an earlier epoch");
+        assert!(has_diverged(Reader { link: Link::Leader { node: 1, epoch: 2 }, ..reader(10) }, -1, -1));
+
+        let mut reader = reader(10);
+        reader.accept(response(0..50, &[plain(8, 4).bytes()]), 1, 1);
+        assert!(matches!(reader.stop(), Some(Stop::Diverged(_))));
+    }
+}

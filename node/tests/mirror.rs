@@ -1,0 +1,193 @@
+//! Mirrors one test cluster into another, through the library behind `kauri mirror`.
+
+use std::{cell::RefCell, time::Duration};
+
+use kauri::testing::Cluster;
+use kauri_client::{Client, ErrorCode, NewTopic, connect};
+use kauri_mirror::{
+    Destination, Error, Mirror, Pattern, Position, Source, SourceOptions, Standing, Stop, Writer,
+    mirror::{Event, Options, Promotion, Status, Step, TopicState, force_promotion},
+};
+use tokio::time::{sleep, timeout};
+
+const TOPIC: &str = "orders";
+const PATIENCE: Duration = Duration::from_secs(60);
+const QUICK: Promotion = Promotion { quiet: Duration::from_millis(300), timeout: PATIENCE };
+
+struct Pair {
+    _clusters: [Cluster; 2],
+    source: Client,
+    destination: Client,
+    mirror: Mirror,
+    warnings: RefCell<Vec<String>>,
+}
+
+impl Pair {
+    /// The source has the topic with three records, in one batch each.
+    async fn start() -> Self {
+        let clusters = [Cluster::start(1).await.unwrap(), Cluster::start(1).await.unwrap()];
+        let source = connect(clusters[0].bootstrap()).await.unwrap();
+        let destination = connect(clusters[1].bootstrap()).await.unwrap();
+        source.admin().create_topic(NewTopic::new(TOPIC).partitions(1).config("retention.ms", "-1")).await.unwrap();
+        send(&source, ["a", "b", "c"]).await;
+        let mirror = Mirror::new(&source, &destination, Options::default());
+        Self { _clusters: clusters, source, destination, mirror, warnings: RefCell::default() }
+    }
+
+    async fn run(&self) -> Result<(), Error> {
+        let tell = |event: Event<'_>| {
+            if let Event::Warning(warning) = event {
+                self.warnings.borrow_mut().push(warning.to_owned());
+            }
+        };
+        timeout(PATIENCE, self.mirror.run(tell)).await.unwrap_or_else(|_| panic!("timed out: {:?}", self.warnings))
+    }
+
+    /// Runs the mirror until its status is as wanted, and then kills it.
+    async fn run_until(&self, is_wanted: impl Fn(&Status) -> bool) {
+        let wait = async {
+            while !is_wanted(&self.mirror.status().await.unwrap()) {
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        tokio::select! {
+            result = self.run() => panic!("the mirror ended: {result:?}"),
+            () = wait => {}
+        }
+    }
+
+    async fn catch_up(&self) {
+        let is_copied =
+            |status: &Status| status.topics[0].partitions.iter().all(|it| it.end == it.source.high_watermark);
+        self.run_until(|status| status.topics[0].state == TopicState::Mirroring && is_copied(status)).await;
+    }
+
+    async fn differences(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        self.mirror.verify(|verified, _| found.extend(verified.difference)).await.unwrap();
+        found
+    }
+}
+
+async fn send<const N: usize>(client: &Client, values: [&str; N]) {
+    for value in values {
+        client.send(TOPIC, value).partition(0).await.unwrap();
+    }
+}
+
+/// The committed records of partition 0 as `offset:value`, up to the one with the value `last`.
+async fn read(client: &Client, last: &str) -> String {
+    let (mut records, mut found) = (client.subscribe(TOPIC).await.unwrap(), Vec::new());
+    while !found.last().is_some_and(|it: &String| it.ends_with(last)) {
+        let record = timeout(PATIENCE, records.next()).await.unwrap().unwrap().unwrap();
+        found.push(format!("{}:{}", record.offset, String::from_utf8_lossy(record.bytes())));
+    }
+    found.join(" ")
+}
+
+#[tokio::test]
+async fn a_migration_keeps_offsets_configurations_and_the_positions_of_groups() {
+    let pair = Pair::start().await;
+    let mut transactions = pair.source.transactions("t").await.unwrap();
+    let mut aborted = transactions.begin().await.unwrap();
+    aborted.send(TOPIC, "never").await.unwrap();
+    // An abort drops records that are not sent yet.
+    pair.run_until(|status| {
+        status.topics[0].partitions[0].transaction.as_ref().is_some_and(|it| it.contains("of producer"))
+    })
+    .await;
+    aborted.abort().await.unwrap();
+    // The marker is written after the response.
+    pair.run_until(|status| status.topics[0].partitions[0].end == 5).await;
+    send(&pair.source, ["d"]).await;
+    pair.source.admin().set_group_offsets("billing", [(TOPIC, 0, 2)]).await.unwrap();
+    pair.catch_up().await;
+    let refused = pair.destination.send(TOPIC, "too early").await.unwrap_err();
+    assert_eq!(refused.code(), Some(ErrorCode::PolicyViolation));
+
+    pair.source.admin().grow_topic(TOPIC, 2).await.unwrap();
+    pair.source.admin().set_group_offsets("billing", [(TOPIC, 0, 6)]).await.unwrap();
+    let (ran, promoted) = tokio::join!(pair.run(), pair.mirror.promote(QUICK, |_| {}));
+    assert_eq!((ran, promoted), (Ok(()), Ok(vec![TOPIC.into()])));
+    send(&pair.destination, ["e"]).await;
+
+    assert_eq!(read(&pair.source, "d").await, "0:a 1:b 2:c 5:d");
+    assert_eq!(read(&pair.destination, "e").await, "0:a 1:b 2:c 5:d 6:e");
+    let admin = pair.destination.admin();
+    assert_eq!(admin.group_offsets("billing").await.unwrap()[&(TOPIC.into(), 0)], 6);
+    assert_eq!(admin.topic_config(TOPIC).await.unwrap()["retention.ms"].value.as_deref(), Some("-1"));
+    assert_eq!(admin.describe_topic(TOPIC).await.unwrap().partitions.len(), 2);
+    assert_eq!(pair.differences().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn conflicts_are_named_before_anything_changes() {
+    let pair = Pair::start().await;
+    pair.source.admin().create_topic("free").await.unwrap();
+    pair.destination.admin().create_topic(TOPIC).await.unwrap();
+    let error = pair.run().await.unwrap_err().to_string();
+    assert!(error.contains("topic orders exists here") && !error.contains("free"), "{error}");
+    assert_eq!(pair.destination.admin().list_topics().await.unwrap(), [TOPIC]);
+
+    let error = Mirror::new(&pair.source, &pair.source, Options::default()).run(|_| {}).await.unwrap_err();
+    assert!(error.to_string().contains("the same cluster"), "{error}");
+}
+
+#[tokio::test]
+async fn a_promotion_never_leaves_records_behind_silently() {
+    let pair = Pair::start().await;
+    pair.catch_up().await;
+    send(&pair.source, ["d", "e"]).await;
+    // No mirror runs.
+    let impatient = Promotion { quiet: Duration::ZERO, timeout: Duration::from_millis(1) };
+    let error = pair.mirror.promote(impatient, |_| {}).await.unwrap_err();
+    assert!(
+        matches!(&error, Error::NotPromoted(why) if why[0].starts_with("offsets 3 to 4 of partition 0")),
+        "{error}"
+    );
+    assert_eq!(pair.mirror.status().await.unwrap().topics[0].state, TopicState::Mirroring);
+
+    force_promotion(&Destination::new(&pair.destination), &Pattern::default()).await.unwrap();
+    send(&pair.destination, ["x", "y"]).await;
+    let error = pair.mirror.promote(QUICK, |step| assert_ne!(step, Step::Promoting)).await.unwrap_err();
+    assert_eq!(error, Error::LeftBehind(vec!["offsets 3 to 4 of partition 0 of topic orders".to_owned()]));
+}
+
+#[tokio::test]
+async fn the_copy_follows_deleted_records_and_never_a_topic_that_was_created_again() {
+    let pair = Pair::start().await;
+    pair.catch_up().await;
+    send(&pair.source, ["d", "e", "f"]).await;
+    pair.source.admin().delete_records(TOPIC, 0, 5).await.unwrap();
+    pair.catch_up().await;
+    assert_eq!(
+        *pair.warnings.borrow(),
+        ["partition 0 of topic orders: the source deleted offsets 3 to 4 before they were copied"]
+    );
+    assert_eq!(read(&pair.destination, "f").await, "5:f");
+
+    pair.source.admin().delete_topic(TOPIC).await.unwrap();
+    assert_eq!(pair.mirror.status().await.unwrap().topics[0].state, TopicState::Deleted);
+    pair.source.admin().create_topic(TOPIC).await.unwrap();
+    let stopped = format!("partition 0 of topic orders has stopped: {}", Stop::replaced());
+    pair.run_until(|status| {
+        status.topics[0].state == TopicState::Diverged && pair.warnings.borrow().contains(&stopped)
+    })
+    .await;
+    assert!(matches!(pair.mirror.promote(QUICK, |_| {}).await, Err(Error::Conflicts(_))));
+    assert_eq!(pair.destination.admin().offsets(TOPIC).await.unwrap()[&0], 5..6);
+}
+
+#[tokio::test]
+async fn verify_finds_a_batch_that_the_copy_lacks() {
+    let pair = Pair::start().await;
+    let (source, destination) =
+        (Source::new(&pair.source, SourceOptions::default()), Destination::new(&pair.destination));
+    let topic = source.topics(&Pattern::default()).await.unwrap().remove(0);
+    let prepared = destination.prepare(&[(TOPIC.into(), &topic)], false).await.unwrap();
+    let Standing::Mirror(mirror) = &prepared[0].standing else { panic!("{prepared:?}") };
+    let mut chunk = source.read(&mut source.reader(&topic, 0, Position::default()), 1 << 20).await.unwrap().unwrap();
+    chunk.batches.remove(1);
+    destination.write(&mut Writer::new(mirror, 0), &chunk).await.unwrap();
+    assert_eq!(pair.differences().await, ["the copy lacks the batch at offset 1"]);
+}
