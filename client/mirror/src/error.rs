@@ -43,7 +43,7 @@ pub enum Stop {
     Stale { offset: i64 },
     #[error(
         "damaged: the source's batch at offset {offset} cannot be read: {reason}; repair the source, or delete its \
-         records up to there"
+         records up to there, and start the command again"
     )]
     Damaged { offset: i64, reason: String },
     #[error("refused: {0}")]

@@ -205,7 +205,7 @@ pub(crate) enum Failure {
     Properties { path: PathBuf, error: PropertiesError },
     #[error("partitions whose copy differs: {0}; delete their topics here, and let the mirror copy them again")]
     CopyDiffers(usize),
-    #[error("topics that cannot be mirrored or have a stopped partition: {0}")]
+    #[error("topics with a conflict, or with a partition that has stopped or is unavailable: {0}")]
     MirrorStopped(usize),
 }
 

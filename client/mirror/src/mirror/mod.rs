@@ -21,7 +21,7 @@ pub use self::{
 };
 use crate::{
     Destination, Error, Groups, Pattern, Position, Prepared, Reader, Result, Source, SourceOptions, Standing, Topic,
-    Writer, groups,
+    Writer, groups, link::Link,
 };
 
 /// What is mirrored.
@@ -103,21 +103,37 @@ impl Mirror {
 
     /// An opened reader for each partition of these topics, at the position of its copy.
     async fn readers(&self, pairs: &[Pair]) -> Result<Vec<Reader>> {
+        let readers = self.try_readers(pairs).await?;
+        readers.iter().try_for_each(available)?;
+        Ok(readers)
+    }
+
+    /// As [`Mirror::readers`], but a reader is lost if its partition is unavailable on either side.
+    async fn try_readers(&self, pairs: &[Pair]) -> Result<Vec<Reader>> {
+        let unless_unavailable = |result| if let Err(Error::Unavailable { .. }) = result { Ok(()) } else { result };
         let copied = |pair: &Pair| pair.mirror().map_or(0, |mirror| mirror.partitions.min(pair.topic.partitions));
         let mirrors = pairs.iter().filter_map(|pair| Some((pair.mirror()?, copied(pair))));
         let mut writers: Vec<_> =
             mirrors.flat_map(|(mirror, count)| (0..count).map(|partition| Writer::new(mirror, partition))).collect();
         // The copies first, so that none is ahead of the source's ends.
-        self.destination.open(&mut writers).await?;
-        let mut positions = writers.iter().map(Writer::position);
-        let mut readers = Vec::new();
+        unless_unavailable(self.destination.open(&mut writers).await)?;
+        let (mut writers, mut readers, mut failures) = (writers.into_iter(), Vec::new(), Vec::new());
         for pair in pairs {
             for partition in 0..pair.topic.partitions {
-                let position = if partition < copied(pair) { positions.next() } else { Some(Position::default()) };
-                readers.push(self.source.reader(&pair.topic, partition, position.expect("each copy has a writer")));
+                let writer = if partition < copied(pair) { writers.next() } else { None };
+                let position = writer.as_ref().map_or_else(Position::default, Writer::position);
+                readers.push(self.source.reader(&pair.topic, partition, position));
+                failures.push(writer.map(|writer| writer.link));
             }
         }
-        self.source.open(&mut readers).await?;
+        unless_unavailable(self.source.open(&mut readers).await)?;
+        for (reader, link) in readers.iter_mut().zip(failures) {
+            if let Some(Link::Lost(failure)) = link {
+                reader.link = Link::Lost(format!("the destination: {failure}"));
+            } else if let Link::Lost(failure) = &mut reader.link {
+                failure.insert_str(0, "the source: ");
+            }
+        }
         Ok(readers)
     }
 
@@ -137,4 +153,9 @@ impl Mirror {
 /// How a sentence names a partition.
 fn place(reader: &Reader) -> String {
     format!("partition {} of topic {}", reader.partition(), reader.topic().name)
+}
+
+fn available(reader: &Reader) -> Result<()> {
+    let Link::Lost(last) = &reader.link else { return Ok(()) };
+    Err(Error::Unavailable { topic: reader.topic().name.clone(), partition: reader.partition(), last: last.clone() })
 }

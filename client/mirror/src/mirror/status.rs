@@ -2,14 +2,14 @@
 
 use std::{cmp::Ordering, collections::BTreeSet};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, stream};
 use kauri_protocol::{
     messages::alter_mirror::{PROMOTED, PROMOTING},
     wire::Str,
 };
 
 use super::{Mirror, Pair};
-use crate::{Difference, Ends, Error, GroupOffsets, Reader, Result, Standing, Stop, groups};
+use crate::{Difference, Ends, Error, GroupOffsets, Reader, Result, Standing, Stop, groups, link::Link};
 
 /// How many partitions are examined at once, and how many bytes of each.
 const PROBES_AT_ONCE: usize = 8;
@@ -54,6 +54,8 @@ pub struct PartitionStatus {
     pub end: i64,
     /// Why the next batch cannot be copied. A batch that only the destination refuses is not found.
     pub stop: Option<Stop>,
+    /// Why the partition is unavailable on one side. The offsets may then be wrong.
+    pub failure: Option<String>,
     /// A sentence about the open transaction that holds the copy back.
     pub transaction: Option<String>,
 }
@@ -103,9 +105,9 @@ impl PartitionStatus {
 impl Mirror {
     pub async fn status(&self) -> Result<Status> {
         let pairs = self.pairs().await?;
-        let mut readers = self.readers(&pairs).await?;
+        let mut readers = self.try_readers(&pairs).await?;
         let probes = stream::iter(&mut readers).map(|reader| self.probe(reader)).buffered(PROBES_AT_ONCE);
-        let mut partitions = probes.try_collect::<Vec<_>>().await?.into_iter();
+        let mut partitions = probes.collect::<Vec<_>>().await.into_iter();
         let mut status = Status::default();
         for pair in &pairs {
             status.topics.push(TopicStatus {
@@ -136,16 +138,17 @@ impl Mirror {
     }
 
     /// Reads the next batch as a running mirror would, to learn whether that stops.
-    async fn probe(&self, reader: &mut Reader) -> Result<PartitionStatus> {
-        let (source, end) = (reader.ends(), reader.position().end);
-        let transaction = if reader.is_caught_up() { self.source.open_transaction(reader).await } else { None };
-        if !reader.is_caught_up() {
-            match self.source.read(reader, PROBE_BYTES).await {
-                Ok(_) | Err(Error::Stopped { .. }) => {}
-                Err(error) => return Err(error),
-            }
+    async fn probe(&self, reader: &mut Reader) -> PartitionStatus {
+        let (partition, source, end) = (reader.partition(), reader.ends(), reader.position().end);
+        let mut transaction = None;
+        if reader.is_caught_up() {
+            transaction = self.source.open_transaction(reader).await;
+        } else if reader.link.node().is_some() {
+            // The reader keeps the reason of a failure.
+            drop(self.source.read(reader, PROBE_BYTES).await);
         }
-        Ok(PartitionStatus { partition: reader.partition(), source, end, stop: reader.stop().cloned(), transaction })
+        let failure = if let Link::Lost(failure) = &reader.link { Some(failure.clone()) } else { None };
+        PartitionStatus { partition, source, end, stop: reader.stop().cloned(), failure, transaction }
     }
 }
 

@@ -115,7 +115,7 @@ struct Run {
 
 /// Shows the lag of topics, whether the offsets of groups are equal, and differences of ACLs and users
 #[derive(Debug, Args)]
-#[command(after_help = "Exits with 1 if a topic has a conflict or a partition has stopped.\n\n\
+#[command(after_help = "Exits with 1 if a topic has a conflict or a partition has stopped or is unavailable.\n\n\
                         Examples:\n  kauri mirror status --from kafka:9092\n  \
                         kauri mirror status --from kafka:9092 --topics orders --json")]
 struct Status {

@@ -12,7 +12,7 @@ pub(super) fn show(status: &Status, is_json: bool) -> Result<(), Failure> {
     let has_stopped = |topic: &&TopicStatus| match topic.state {
         TopicState::Diverged | TopicState::Conflict(_) => true,
         TopicState::Promoted => false,
-        _ => topic.partitions.iter().any(|partition| partition.stop.is_some()),
+        _ => topic.partitions.iter().any(|partition| partition.stop.is_some() || partition.failure.is_some()),
     };
     match status.topics.iter().filter(has_stopped).count() {
         0 => Ok(()),
@@ -78,7 +78,8 @@ fn remarks(topic: &TopicStatus) -> impl Iterator<Item = String> {
         _ => None,
     };
     own.into_iter().chain(topic.partitions.iter().filter_map(move |it| {
-        let remark = it.stop.as_ref().map(ToString::to_string).or_else(|| it.transaction.clone())?;
+        let unavailable = it.failure.as_ref().map(|failure| format!("unavailable, so its lag is not known: {failure}"));
+        let remark = it.stop.as_ref().map(ToString::to_string).or(unavailable).or_else(|| it.transaction.clone())?;
         Some(format!("partition {} of topic {name}: {remark}", it.partition))
     }))
 }
@@ -88,7 +89,8 @@ fn to_json(status: &Status) -> Value {
         json!({
             "partition": it.partition, "end": it.end, "lag": it.lag(), "source_start": it.source.log_start,
             "source_stable_end": it.source.stable, "source_end": it.source.high_watermark,
-            "stopped": it.stop.as_ref().map(|stop| stop.name()), "open_transaction": it.transaction,
+            "stopped": it.stop.as_ref().map(|stop| stop.name()), "failure": it.failure,
+            "open_transaction": it.transaction,
         })
     };
     let topics = status.topics.iter().map(|it| {
