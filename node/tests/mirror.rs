@@ -154,6 +154,28 @@ async fn a_promotion_never_leaves_records_behind_silently() {
 }
 
 #[tokio::test]
+async fn a_promotion_waits_for_a_group_that_has_moved_before_its_offsets() {
+    let pair = Pair::start().await;
+    pair.catch_up().await;
+    let mut member = pair.destination.subscribe(TOPIC).group("billing").await.unwrap();
+    member.next().await.unwrap().unwrap();
+    pair.source.admin().set_group_offsets("billing", [(TOPIC, 0, 3)]).await.unwrap();
+    let impatient = Promotion { quiet: Duration::ZERO, timeout: Duration::from_millis(1) };
+    let error = pair.mirror.promote(impatient, |_| {}).await.unwrap_err();
+    assert!(error.to_string().contains("group billing has members here"), "{error}");
+
+    member.close().await.unwrap();
+    // A group that has moved with its offsets is no obstacle.
+    for client in [&pair.source, &pair.destination] {
+        client.admin().set_group_offsets("moved", [(TOPIC, 0, 1)]).await.unwrap();
+    }
+    let mut member = pair.destination.subscribe(TOPIC).group("moved").await.unwrap();
+    member.next().await.unwrap().unwrap();
+    pair.mirror.promote(QUICK, |_| {}).await.unwrap();
+    assert_eq!(pair.destination.admin().group_offsets("billing").await.unwrap()[&(TOPIC.into(), 0)], 3);
+}
+
+#[tokio::test]
 async fn the_copy_follows_deleted_records_and_never_a_topic_that_was_created_again() {
     let pair = Pair::start().await;
     pair.catch_up().await;

@@ -17,8 +17,8 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Mirror, Pair, place};
-use crate::{Destination, Error, Pattern, Reader, Result, Standing, Stop, TopicPartition};
+use super::{Mirror, Pair, place, status::compare};
+use crate::{Destination, Error, Groups, Pattern, Reader, Result, Standing, Stop, TopicPartition, groups};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -149,10 +149,26 @@ impl Mirror {
         if obstacles.is_empty() {
             let (groups, failure) = self.source_groups(|topic| open.contains(&self.here(topic)), true).await;
             failure.map_or(Ok(()), Err)?;
-            self.destination.commit(&groups, &ends).await?;
+            let moved = self.destination.commit(&groups, &ends).await?;
+            obstacles = self.moved_too_early(&moved, &groups).await;
             self.copy_security().await?;
         }
         Ok(obstacles)
+    }
+
+    /// Names the groups with members here whose offsets are behind the source's. After a promotion they would process
+    /// records again, also if they use transactions.
+    async fn moved_too_early(&self, moved: &[Str], source: &Groups) -> Vec<String> {
+        if moved.is_empty() {
+            return Vec::new();
+        }
+        // A group that cannot be read counts as behind, and the failure of another one does not matter.
+        let is_moved = |group: &str| moved.iter().any(|it| it.as_str() == group);
+        let (here, _) = groups::read(self.destination.admin(), is_moved, |_| true, false).await;
+        let behind = moved.iter().filter(|group| compare(group, &source[*group], here.get(*group)).behind > 0);
+        let sentence =
+            |group| format!("group {group} has members here, and older offsets than at the source; stop its members");
+        behind.map(sentence).collect()
     }
 }
 

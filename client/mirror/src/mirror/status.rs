@@ -152,7 +152,7 @@ impl Mirror {
     }
 }
 
-fn compare(name: &Str, source: &GroupOffsets, here: Option<&GroupOffsets>) -> GroupStatus {
+pub(super) fn compare(name: &Str, source: &GroupOffsets, here: Option<&GroupOffsets>) -> GroupStatus {
     let mut status = GroupStatus { name: name.clone(), ..GroupStatus::default() };
     for (key, committed) in source {
         let here = here.and_then(|offsets| offsets.get(key)).map(|it| it.offset);
