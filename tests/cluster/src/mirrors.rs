@@ -7,8 +7,8 @@ use kauri_protocol::{
     acl::{CLUSTER_NAME, Operation, Resource},
     error::ErrorCode,
     messages::{
-        AlterMirrorRequest, DescribeMirrorsRequest, ExportUsersRequest, FetchRequest, FindCoordinatorRequest,
-        ImportRequest, ImportUsersRequest, OffsetCommitRequest, ProduceRequest,
+        AlterMirrorRequest, DescribeMirrorsRequest, ExportUsersRequest, FetchRequest, FetchResponse,
+        FindCoordinatorRequest, ImportRequest, ImportUsersRequest, Message, OffsetCommitRequest, ProduceRequest,
         alter_mirror::{AlterMirrorResult, AlterMirrorTopic, MIRRORING, PROMOTED, PROMOTING, SourceConfig},
         import::{ImportPartition, ImportPartitionResponse, ImportTopic},
         list_offsets::{EARLIEST_TIMESTAMP, MAX_TIMESTAMP},
@@ -19,7 +19,7 @@ use kauri_protocol::{
         HEADER_BYTES, Producer, Retained,
     },
     sasl::{Mechanism, scram::Hash},
-    wire::Uuid,
+    wire::{Reader, Uuid},
 };
 
 use super::{
@@ -238,6 +238,23 @@ fn every_kind() -> Vec<Bytes> {
         changed(&at(5_000_000_900, 5), |header| header.attributes = delete_horizon),
         placed(&batch_of_bytes(100_000, 1), 5_000_001_000, SOURCE_EPOCH),
     ]
+}
+
+/// All compressions, transactions, LogAppendTime, and a compacted log with an emptied batch and a delete horizon.
+#[test]
+fn batches_captured_from_kafka_keep_their_bytes() {
+    let captured = Bytes::from_static(include_bytes!("../../../client/mirror/src/source/kafka-fetch.bin"));
+    let response = FetchResponse::decode(&mut Reader::new(captured), 12).unwrap();
+    assert_eq!(response.responses.len(), 4);
+    for mut topic in response.responses {
+        let served = Batches::new(topic.partitions.remove(0).records.unwrap().to_bytes());
+        let batches: Vec<_> = served.map(|batch| batch.unwrap().bytes().clone()).collect();
+        let mut mirror = Mirror::new(1, &[]);
+        mirror.import(0, &batches);
+        assert_eq!(mirror.read(0, 1), batches, "{}", topic.topic);
+        mirror.restart();
+        assert_eq!(mirror.read(0, 1 << 20), batches, "{} after a restart", topic.topic);
+    }
 }
 
 #[test]

@@ -242,9 +242,9 @@ impl Reader {
 #[cfg(test)]
 pub(crate) mod tests {
     use kauri_protocol::{
-        messages::{alter_mirror::SourceConfig, fetch::AbortedTransaction},
+        messages::{FetchResponse, Message, alter_mirror::SourceConfig, fetch::AbortedTransaction},
         records::{BatchBuilder, BatchKind, Compression, Producer},
-        wire::Uuid,
+        wire::{self, Uuid},
     };
 
     use super::*;
@@ -285,6 +285,23 @@ pub(crate) mod tests {
             high_watermark: log.end,
             records: Some(Bytes::from(bytes.concat()).into()),
             ..Default::default()
+        }
+    }
+
+    /// `tests/mirror/copies.py capture` wrote the response of Apache Kafka 4.4, and named the aborted batches.
+    #[test]
+    fn a_response_of_kafka_keeps_all_bytes_but_those_of_aborted_batches() {
+        let captured = Bytes::from_static(include_bytes!("kafka-fetch.bin"));
+        let response = FetchResponse::decode(&mut wire::Reader::new(captured), 12).unwrap();
+        assert_eq!(response.responses.len(), 4);
+        for mut topic in response.responses {
+            let data = topic.partitions.remove(0);
+            let aborted: &[i64] = if topic.topic == "events" { &[0, 9, 12, 17, 26, 30] } else { &[] };
+            let served = Batches::new(data.records.clone().unwrap().to_bytes()).map(Result::unwrap);
+            let committed: Vec<_> = served.filter(|batch| !aborted.contains(&batch.header().base_offset)).collect();
+            let chunk = reader(0).accept(data, 1, 1).unwrap();
+            assert_eq!(chunk.batches, committed, "{}", topic.topic);
+            assert_eq!(chunk.after.end, committed.last().unwrap().header().next_offset());
         }
     }
 
