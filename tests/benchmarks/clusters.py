@@ -143,8 +143,8 @@ class Kafka(Cluster):
     # The JVM options of kafka-server-start.sh.
     JVM = "-Xms1G -Xmx1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:MaxInlineLevel=15"
 
-    def prepare(self, node):
-        settings = {
+    def settings(self, node):
+        return {
             "process.roles": "broker,controller",
             "node.id": node + 1,
             "controller.quorum.voters": ",".join(f"{other + 1}@{self.peers[other]}" for other in self.nodes),
@@ -157,8 +157,10 @@ class Kafka(Cluster):
             "log.segment.delete.delay.ms": 100,
             "log.initial.task.delay.ms": 100,
         }
+
+    def prepare(self, node):
         file = self.directory / f"{node}.properties"
-        file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        file.write_text("".join(f"{key}={value}\n" for key, value in self.settings(node).items()))
         java = ["java", *self.JVM.split(), "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{self.program}/*"]
         run(*java, "kafka.tools.StorageTool", "format", "--cluster-id", "a2F1cmkta2Fma2EtdGVzdA", "--config", file)
         return [*java, "kafka.Kafka", file]

@@ -33,6 +33,7 @@ public class Count {
                 Runtime.getRuntime().halt(1);
             }
         });
+        Runtime.getRuntime().addShutdownHook(new Thread(streams::close));
         streams.start();
     }
 }

@@ -1,0 +1,275 @@
+"""copies.py kafka|kauri CLIENT=COMMAND...: mirrors every kind of batch while all sides are killed, and reads the copy.
+
+The commands are those of consumer group members (../clients/README.md). `copies.py capture FILE` instead writes the
+fetch response of Apache Kafka that the Rust tests use.
+"""
+
+import concurrent.futures
+import itertools
+import json
+import os
+import pathlib
+import struct
+import sys
+import threading
+
+import logs
+from harness import PASSWORD, ROOT, Kafka, Kauri, Mirror, Program, passed, run, secret, until
+from logs import wire
+
+TOPICS = {"events": 5, "compressed": 1, "stamped": 1, "table": 1, "busy": 3}
+# The partitions of `events`.
+TRANSACTIONS, RESUMED_IN_GAP, TRIMMED, EMPTIED, RESUMED_IN_BATCH = range(5)
+YEAR_MS = "31536000000"
+FAST_COMPACTION = "--compaction-check-interval-ms 200"
+
+
+def create(source):
+    configs = {
+        "events": "max.message.bytes=2000000",
+        "stamped": "message.timestamp.type=LogAppendTime",
+        "table": "cleanup.policy=compact segment.ms=100 min.cleanable.dirty.ratio=0.01",
+    }
+    for topic, partitions in TOPICS.items():
+        source.kauri(f"topic create {topic} --partitions {partitions}" + "".join(f" --config {it}" for it in configs.get(topic, "").split()))
+    default = {"ResourceType": 4, "ResourceName": "", "Configs": [{"Name": "log.retention.ms", "Value": YEAR_MS}]}
+    assert wire.Cluster(source.bootstrap).any.call("IncrementalAlterConfigs", 1, Resources=[default]).Responses[0].ErrorCode == 0
+
+
+def fill(source):
+    """Interleaved transactions that begin and end with an abort, and all compressions."""
+    plain, one, other = logs.producer(source), logs.producer(source, "one"), logs.producer(source, "other", compression_type="gzip")
+
+    def write(client):
+        for partition in TRANSACTIONS, RESUMED_IN_GAP:
+            logs.write(client, "events", partition, 3)
+
+    for committing, aborting in (one, other), (other, one):
+        for client in aborting, committing:
+            client.begin_transaction()
+        for client in aborting, committing, plain, aborting:
+            write(client)
+        committing.commit_transaction()
+        write(aborting)
+        aborting.abort_transaction()
+    for topic, partition in 2 * [("events", TRIMMED), ("events", EMPTIED), ("events", RESUMED_IN_BATCH), ("stamped", 0)]:
+        logs.write(plain, topic, partition, 5)
+    for compression in "none", "gzip", "snappy", "lz4", "zstd":
+        logs.write(logs.producer(source, compression_type=compression), "compressed", 0, 8)
+
+
+def compact(source):
+    """Returns once the source has compacted `table`. It and its mirror then compact no more."""
+    plain = logs.producer(source)
+    logs.write(plain, "table", 0, [("replaced", "in a batch that goes")])
+    logs.write(plain, "table", 0, [("replaced", "old"), ("kept", "value"), ("deleted", "value")])
+    # Kafka keeps the last batch of such a producer, without its records.
+    logs.write(logs.producer(source, enable_idempotence=True), "table", 0, [("replaced", "older")])
+    logs.write(plain, "table", 0, [("replaced", "new"), ("deleted", None)])
+    roll(source, "table", lambda: [it[3] for it in logs.records(source, "table", 1) if it[2] != b"roll"] == [b"value", b"new", None])
+    source.kauri("topic configure table --set min.compaction.lag.ms=1d")
+
+
+def roll(cluster, topic, is_compacted, source=None):
+    """Writes until the segments have rolled and are compacted."""
+    plain = logs.producer(source or cluster)
+    until(f"{cluster.name} has compacted {topic}", lambda: is_compacted() or logs.write(plain, topic, 0, [("roll", "on")]))
+
+
+def check_variety(source):
+    """The source has every kind of batch that the test is about."""
+    assert {it.attributes & logs.COMPRESSION for it in logs.batches(source, "compressed", 0)} == {0, 1, 2, 3, 4}
+    assert all(it.attributes & logs.LOG_APPEND_TIME for it in logs.batches(source, "stamped", 0))
+    assert len(logs.batches(source, "events", TRANSACTIONS)) > len(logs.batches(source, "events", TRANSACTIONS, committed=True))
+    table = logs.batches(source, "table", 0)
+    assert any(0 < it.count < it.end - it.base for it in table), table
+    if isinstance(source, Kafka):
+        assert table[0].base > 0 and any(it.count == 0 for it in table) and any(it.attributes & logs.DELETE_HORIZON for it in table), table
+
+
+def delete_records(source):
+    """Deletes up to the middle of a batch in one partition, and all of another."""
+    batch = [it for it in logs.batches(source, "events", TRIMMED) if it.count > 1][1]
+    source.kauri(f"topic delete-records events --partition {TRIMMED} --before {batch.base + 1} --yes")
+    source.kauri(f"topic delete-records events --partition {EMPTIED} --all --yes")
+
+
+def commit_offsets(source, groups):
+    """Offsets in an earlier leader epoch: one among aborted records, and one inside of a batch."""
+    kept = logs.batches(source, "events", RESUMED_IN_GAP, committed=True)
+    aborted = [it for it in logs.batches(source, "events", RESUMED_IN_GAP) if it not in kept][1]
+    log = logs.batches(source, "events", RESUMED_IN_BATCH)
+    batch = next(it for it in log if it.count > 1)
+    assert batch.epoch < log[-1].epoch, "the restart has raised the leader epoch"
+    offsets = {RESUMED_IN_GAP: (aborted.base + 1, aborted.epoch, ""), RESUMED_IN_BATCH: (batch.base + 1, batch.epoch, "metadata")}
+    for group in groups:
+        logs.commit(source, group, "events", offsets)
+    return offsets
+
+
+def transact(source, stopping):
+    """Commits and aborts until it is stopped. The first abort is larger than a fetch of the mirror."""
+    client = logs.producer(source, "busy", compression_type="lz4")
+    for number in itertools.count():
+        client.begin_transaction()
+        for partition in range(TOPICS["busy"]):
+            large = [("large", os.urandom(100_000))] * 60
+            logs.write(client, "busy", partition, large if (number, partition) == (1, 0) else 20)
+        client.abort_transaction() if number % 3 == 1 else client.commit_transaction()
+        if stopping.wait(0.1):
+            return
+
+
+def kill_everything(source, here, mirror):
+    """Returns the mirror that runs at the end."""
+    running, stopping = mirror.start(), threading.Event()
+
+    def goes_on(event):
+        end = logs.offset(source, "busy", 0, logs.LATEST)
+        running.until(f"new records after {event}", lambda: load.done() or logs.offset(here, "busy", 0, logs.LATEST) > end, 120)
+        assert not load.done(), load.result()
+        passed(f"the mirror goes on after {event}")
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        load = pool.submit(transact, source, stopping)
+        try:
+            goes_on("its start")
+            running.kill()
+            running = mirror.start()
+            goes_on("kill -9 of itself")
+            here.crash([wire.Cluster(here.bootstrap).topic("busy").Partitions[0].LeaderId - 1])
+            goes_on("kill -9 of a leader here")
+            source.crash()
+            goes_on("kill -9 of the source")
+        finally:
+            stopping.set()
+        load.result()
+    return running
+
+
+def compare(source, here, topics):
+    count = 0
+    for topic, partitions in topics.items():
+        for partition in range(partitions):
+            ends = lambda cluster: [logs.offset(cluster, topic, partition, it) for it in (logs.EARLIEST, logs.LATEST)]  # noqa: E731
+            until(f"{topic} {partition} has the source's start and end", lambda: ends(here) == ends(source))
+            theirs, ours = logs.batches(source, topic, partition, committed=True), logs.batches(here, topic, partition)
+            for one, other in itertools.zip_longest(theirs, ours):
+                assert one == other, f"{topic} {partition}:\nsource {one}\nhere   {other}"
+            count += len(ours)
+        assert logs.records(source, topic, partitions) == logs.records(here, topic, partitions), topic
+    passed(f"{count} batches are equal byte for byte, and librdkafka reads equal records")
+
+
+def check_configs(here):
+    def configs(topic):
+        resource = {"ResourceType": 2, "ResourceName": topic, "ConfigurationKeys": None}
+        return {it.Name: it.Value for it in wire.Cluster(here.bootstrap).any.call("DescribeConfigs", 4, Resources=[resource]).Results[0].Configs}
+
+    assert (configs("events")["retention.ms"], configs("events")["max.message.bytes"]) == (YEAR_MS, "2000000")
+    assert configs("stamped")["message.timestamp.type"] == "LogAppendTime" and configs("table")["cleanup.policy"] == "compact"
+    passed("configurations are copied, also the source's default retention")
+
+
+def check_security(source, here, mirror):
+    status = mirror.until("ACLs and quotas are copied", lambda status: not any("ACL missing" in it or "quota" in it for it in status["security"]))
+    for command in "acl list bob --json", "quota list --json":
+        assert json.loads(here.kauri(command)) == json.loads(source.kauri(command)) != [], command
+    if isinstance(source, Kafka):
+        assert any("kauri user add bob" in it for it in status["security"]), status["security"]
+        here.add_user("bob")
+    mirror.until("bob is here", lambda status: not any("bob" in it for it in status["security"]))
+    login = ["--bootstrap", here.login_bootstrap, "--ca", here.ca, "--user", "bob", "--password-file", secret("bob", PASSWORD)]
+    run("kauri", "consume", "stamped", "--exit", *login, says="value 4")
+    run("kauri", "consume", "table", "--exit", *login, code=1, says="(?i)authoriz|denied|allow")
+    passed("ACLs and quotas are copied, and a user logs in with the old password")
+
+
+def read_with(client, command, here, expected, offsets):
+    """Runs a member for each topic. That of `events` has committed `offsets` at the source."""
+    members = {}
+    for topic in expected:
+        # KafkaJS knows only gzip.
+        if (client, topic) != ("kafkajs", "compressed"):
+            variables = {"KAURI_BOOTSTRAP": here.bootstrap, "KAURI_TOPIC": topic, "KAURI_GROUP": f"{client}-{topic}"}
+            members[topic] = Program("bash", "-c", f"cd {ROOT} && exec {command}", **variables)
+    for topic, member in members.items():
+        wanted = expected[topic]
+        if client == "kafka-go" and topic == "events":
+            # It ignores the control bit, and so takes markers for records.
+            wanted = wanted + [(index, it.base) for index in range(TOPICS[topic]) for it in logs.batches(here, topic, index) if it.attributes & logs.CONTROL]
+        wanted = sorted(it for it in wanted if topic != "events" or it[1] >= offsets.get(it[0], [0])[0])
+        member.says(r"^\d+ \d+$", len(wanted))
+        member.stop()
+        read = sorted(((int(it[1]), int(it[2])) for it in member.matches(r"^(\d+) (\d+)$")), key=lambda it: it[0])
+        assert read == wanted, f"{client} read {read} of {topic} instead of {wanted}"
+    passed(f"{client} reads the committed records, and its group resumes where it stopped")
+
+
+def check(source, here, members):
+    create(source)
+    source.add_user("bob")
+    source.kauri("acl allow bob --consume stamped --group bob- --prefixed")
+    source.kauri("quota set bob --produce-bytes 1000000")
+    if isinstance(source, Kauri):
+        # It reveals credentials only to a super user. guide.py tries the least permissions.
+        source.add_user("mirror", "--super")
+    else:
+        source.add_user("mirror")
+        source.kauri("acl allow mirror --operation all --topic * --group * --cluster")
+    mirror = Mirror(source, here, "mirror")
+    fill(source)
+    compact(source)
+    source.crash()
+    fill(source)
+    check_variety(source)
+    delete_records(source)
+    offsets = commit_offsets(source, [f"{client}-events" for client in members])
+    passed(f"{source.name} has aborted, compacted and deleted records, and raised epochs")
+
+    running = kill_everything(source, here, mirror)
+    source.kauri("topic create late")
+    source.kauri("topic add-partitions busy --to 4")
+    for topic, partition in ("late", 0), ("busy", 3), ("events", EMPTIED):
+        logs.write(logs.producer(source), topic, partition, 5)
+    delete_records(source)
+    mirror.catch_up()
+    compare(source, here, TOPICS | {"late": 1, "busy": 4})
+    mirror.do("verify", says="equal: 13 partitions")
+    check_configs(here)
+    check_security(source, here, mirror)
+
+    expected = {topic: [it[:2] for it in logs.records(source, topic, TOPICS[topic])] for topic in TOPICS if topic != "busy"}
+    for client, command in members.items():
+        assert logs.committed(here, f"{client}-events") == offsets
+        read_with(client, command, here, expected, offsets)
+
+    source.kauri("topic configure table --set min.compaction.lag.ms=0")
+    logs.write(logs.producer(source), "table", 0, [("kept", "newer")])
+    roll(here, "table", lambda: [it[3] for it in logs.records(here, "table", 1) if it[2] != b"roll"] == [b"new", None, b"newer"], source)
+    mirror.do("verify --topics table", says="equal")
+    passed("the mirror topic is compacted here")
+    assert not running.matches("has stopped"), running
+    running.stop()
+
+
+def capture(source, path):
+    create(source)
+    fill(source)
+    compact(source)
+    check_variety(source)
+    connection = wire.Cluster(source.bootstrap).any
+    connection.send("Fetch", 12, IsolationLevel=1, Topics=[logs.fetch_topic(it, 0, 0) for it in ("events", "compressed", "stamped", "table")])
+    # Without the header.
+    path.write_bytes(connection.read(*struct.unpack(">i", connection.read(4)))[5:])
+    kept = logs.batches(source, "events", 0, committed=True)
+    print("aborted batches of events:", [it.base for it in logs.batches(source, "events", 0) if it not in kept])
+
+
+if sys.argv[1] == "capture":
+    with Kafka() as kafka:
+        capture(kafka, pathlib.Path(sys.argv[2]))
+else:
+    old = {"kafka": Kafka(is_secure=True), "kauri": Kauri(is_secure=True, flags=FAST_COMPACTION)}[sys.argv[1]]
+    with old, Kauri(is_secure=True, flags=FAST_COMPACTION) as new:
+        check(old, new, dict(argument.split("=", 1) for argument in sys.argv[2:]))

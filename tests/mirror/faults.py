@@ -1,0 +1,121 @@
+"""faults.py: what a mirror does about a wrong login, an open transaction, and a Kafka that loses or damages records."""
+
+import os
+import signal
+
+import logs
+from harness import Kafka, Kauri, Mirror, passed, until
+
+TOPICS = "cut", "regrown", "recreated", "flipped", "open", "healthy"
+
+
+def segment(source, topic):
+    (path,) = (source.directory / "0" / f"{topic}-0").glob("*.log")
+    return path
+
+
+def end(cluster, topic):
+    return logs.offset(cluster, topic, 0, logs.LATEST)
+
+
+def stop_of(status, topic):
+    return status["topics"][topic]["partitions"][0]["stopped"]
+
+
+def refusals(source, here):
+    Mirror(source, here, "mirror", "wrong").do("run", code=1, says="(?i)the source.*(authentication|login)")
+    Mirror(source, here, "mirror").do("run", code=1, says="the source: reading ACLs.*--no-acls")
+    Mirror(source, here).do("run", code=1, says="the destination has no security")
+    Mirror(here, here).do("run", code=1, says="the same cluster")
+    assert "healthy" not in here.kauri("topic list")
+    passed("a wrong login, missing permissions and conflicts are named before any change")
+
+
+def open_transaction(source, here, mirror):
+    client = logs.producer(source, "hanging")
+    client.begin_transaction()
+    logs.write(client, "open", 0, 5)
+    logs.write(logs.producer(source), "open", 0, 5)
+    (batch,) = [it for it in logs.batches(source, "open", 0) if it.attributes & logs.TRANSACTIONAL]
+    sentence = rf"the transaction of producer {batch.producer} \(epoch \d+\) is open since offset {batch.base}"
+    mirror.do("status --no-acls", says=sentence)
+    mirror.do("promote --no-acls --topics open --quiet 1s --timeout 6s", code=1, says=sentence)
+    assert end(here, "open") == batch.base
+    client.abort_transaction()
+    until("the mirror passes the transaction", lambda: end(here, "open") == end(source, "open"))
+    passed("status and promote name the producer of an open transaction")
+
+
+def lost_records(source, here, mirror, running):
+    """As after an unclean election or a power cut. `regrown` is longer than its copy when the mirror sees it again."""
+    before = {topic: logs.batches(here, topic, 0) for topic in ("cut", "regrown")}
+
+    def truncate():
+        for topic, batches in before.items():
+            os.truncate(segment(source, topic), len(batches[0].data))
+
+    running.process.send_signal(signal.SIGSTOP)
+    source.crash(meanwhile=truncate)
+    logs.write(logs.producer(source), "regrown", 0, 50)
+    running.process.send_signal(signal.SIGCONT)
+    for topic, batches in before.items():
+        running.says(f"topic {topic} has stopped: diverged: the source was truncated to offset {batches[0].end}")
+        assert stop_of(mirror.status(), topic) == "diverged" and logs.batches(here, topic, 0) == batches
+    mirror.do("verify --topics regrown", code=1, says="diverged")
+    mirror.do("promote --no-acls --topics regrown", code=1, says="diverged")
+    passed("a truncated source stops its partitions, and the copy keeps its records")
+
+    source.kauri("topic delete recreated")
+    source.kauri("topic create recreated")
+    logs.write(logs.producer(source), "recreated", 0, 50)
+    running.says("topic recreated has stopped: diverged")
+    assert mirror.status()["topics"]["recreated"]["state"] == "diverged" and end(here, "recreated") == 15
+    passed("a topic that was created again stops")
+
+    here.kauri("topic delete cut regrown recreated")
+    mirror.catch_up()
+    mirror.do("verify", says="equal")
+    passed("after their deletion here, the running mirror copies them again")
+
+
+def flipped_byte(source, here, mirror):
+    client = logs.producer(source)
+    for topic in "flipped", "flipped", "flipped", "healthy":
+        logs.write(client, topic, 0, 5)
+    *earlier, damaged, last = logs.batches(source, "flipped", 0)
+    with open(segment(source, "flipped"), "r+b") as file:
+        file.seek(sum(len(it.data) for it in earlier) + 80)
+        file.write(bytes([damaged.data[80] ^ 1]))
+    running = mirror.start("run --no-acls")
+    sentence = f"damaged: the source's batch at offset {damaged.base} cannot be read"
+    running.says(sentence)
+    mirror.do("status --no-acls", code=1, says=sentence)
+    until("the other topics go on", lambda: end(here, "healthy") == end(source, "healthy"))
+    assert logs.batches(here, "flipped", 0) == earlier
+    passed("a flipped byte stops its partition, which has all batches before it")
+
+    running.stop()
+    source.kauri(f"topic delete-records flipped --before {last.base} --yes")
+    running = mirror.start("run --no-acls")
+    running.says(f"the source deleted offsets {damaged.base} to {last.base - 1} before they were copied")
+    mirror.catch_up()
+    until("the log start follows", lambda: logs.batches(here, "flipped", 0) == [last])
+    passed("it goes on once the source has deleted the batch")
+
+
+with Kafka(is_secure=True) as kafka, Kauri() as kauri:
+    for name in TOPICS:
+        kafka.kauri(f"topic create {name}")
+    writer = logs.producer(kafka)
+    for name in 3 * TOPICS:
+        logs.write(writer, name, 0, 5)
+    kafka.add_user("mirror")
+    kafka.kauri("acl allow mirror --operation read,describe-configs --topic *")
+    refusals(kafka, kauri)
+    commands = Mirror(kafka, kauri)
+    first = commands.start("run --no-acls")
+    commands.catch_up()
+    open_transaction(kafka, kauri, commands)
+    lost_records(kafka, kauri, commands, first)
+    first.stop()
+    flipped_byte(kafka, kauri, commands)

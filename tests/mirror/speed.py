@@ -1,0 +1,128 @@
+"""Measures a mirror from one warm Kafka broker into three Kauri nodes: its throughput, its lag and its memory."""
+
+import argparse
+import bisect
+import collections
+import json
+import pathlib
+import statistics
+import sys
+import time
+
+from harness import Kafka, Kauri, Mirror, Program, clusters, until
+from logs import LATEST, wire
+
+RECORD_BYTES, PARTITIONS = 1024, 6
+
+
+class WarmKafka(Kafka):
+    JVM = clusters.Kafka.JVM
+
+
+class Ends:
+    """Asks for the end offsets of a topic on lasting connections, so that measuring costs little."""
+
+    def __init__(self, cluster, topic):
+        self.cluster, self.topic, self.leaders = wire.Cluster(cluster.bootstrap), topic, {}
+
+    def read(self):
+        """The end offsets by partition, or nothing while a leader is missing."""
+        if not self.leaders:
+            led = collections.defaultdict(list)
+            for it in self.cluster.topic(self.topic).Partitions:
+                led[it.LeaderId].append({"PartitionIndex": it.PartitionIndex, "Timestamp": LATEST})
+            self.leaders = {} if -1 in led else {wire.Connection(self.cluster.brokers[node]): it for node, it in led.items()}
+        found = []
+        for leader, partitions in self.leaders.items():
+            found += leader.call("ListOffsets", 6, ReplicaId=-1, Topics=[{"Name": self.topic, "Partitions": partitions}]).Topics[0].Partitions
+        if any(it.ErrorCode for it in found):
+            self.leaders, found = {}, []
+        return {it.PartitionIndex: it.Offset for it in found}
+
+
+def produce(cluster, topic, records, partitions=PARTITIONS):
+    """Creates the topic, and returns the seconds that `kauri bench produce` took."""
+    wire.Cluster(cluster.bootstrap).create(topic, partitions)
+    report = json.loads(cluster.kauri(f"bench produce --topic {topic} --records {records} --size {RECORD_BYTES} --json"))
+    assert (report["records"], report["failures"]) == (records, 0), report
+    return report["seconds"]
+
+
+def copy(source, here, topic, pause):
+    """Returns the seconds from the start of the process until all is copied, and the process's peak memory in MB."""
+    wanted, ends, began = until("the source's ends", Ends(source, topic).read), Ends(here, topic), time.monotonic()
+    running = Mirror(source, here).start(f"run --topics {topic}")
+    while ends.read() != wanted:
+        assert running.process.poll() is None and time.monotonic() < began + 600, running
+        time.sleep(pause)
+    seconds, status = time.monotonic() - began, pathlib.Path(f"/proc/{running.process.pid}/status").read_text()
+    running.stop()
+    return seconds, int(status.split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+
+
+def throughput(source, here, records, runs):
+    produce(source, "large", records)
+    rates = {"kauri bench produce": [], "kauri mirror run": []}
+    # The first round warms up all sides.
+    for _ in range(1 + runs):
+        rates["kauri bench produce"].append(records * RECORD_BYTES / 1e6 / produce(here, "bench", records))
+        here.kauri("topic delete bench")
+        rates["kauri mirror run"].append(records * RECORD_BYTES / 1e6 / copy(source, here, "large", 0.05)[0])
+        here.kauri("topic delete large")
+    source.kauri("topic delete large")
+    for name, values in rates.items():
+        print(f"{name}: median {statistics.median(values[1:]):.0f} MB/s of {[round(it) for it in values[1:]]}")
+    produced, mirrored = (statistics.median(values[1:]) for values in rates.values())
+    return goal(f"the mirror has {mirrored / produced:.2f} times the throughput", "0.7 or more", mirrored >= 0.7 * produced)
+
+
+def lag(source, here, megabytes_per_second, seconds):
+    """The lag of a sample is the time until the copy has the ends that the source had. It includes the sampling interval."""
+    produce(source, "live", 1000)
+    running, sides = Mirror(source, here).start("run --topics live"), [Ends(source, "live"), Ends(here, "live")]
+    running.until("it has caught up", lambda: sides[1].read() == sides[0].read() != {})
+    rate = megabytes_per_second * 10**6 // RECORD_BYTES
+    load = Program("kauri", "bench", "produce", "--topic=live", f"--rate={rate}", f"--duration={seconds}s", "--json", *source.admin())
+    theirs, ours = [], []
+    while (is_loading := load.process.poll() is None) or ours[-1][1] != theirs[-1][1]:
+        assert time.monotonic() < (theirs[-1][0] if theirs else float("inf")) + 120, running
+        if is_loading:
+            theirs.append((time.monotonic(), until("the source's ends", sides[0].read)))
+        ends = until("the ends here", sides[1].read)
+        ours.append((time.monotonic(), ends))
+        time.sleep(0.02)
+    load.wait()
+    running.stop()
+    lags = []
+    for at, wanted in theirs:
+        has_arrived = lambda sample: sample[0] > at and all(sample[1][index] >= end for index, end in wanted.items())  # noqa: E731
+        lags.append(ours[bisect.bisect_left(ours, True, key=has_arrived)][0] - at)
+    written = json.loads(load.matches("^{.*")[-1][0])["megabytes_per_second"]
+    p50, p99 = (statistics.quantiles(lags, n=100, method="inclusive")[it] for it in (49, 98))
+    return goal(f"lag at {written:.1f} MB/s in {len(lags)} samples: p50 {p50:.3f} s, p99 {p99:.3f} s", "p99 under 1 s", p99 < 1)
+
+
+def memory(source, here, records, partitions):
+    produce(source, "wide", records, partitions)
+    seconds, megabytes = copy(source, here, "wide", 0.5)
+    node = here.peak_megabytes()
+    result = f"{partitions} partitions in {seconds:.0f} s: the mirror's peak memory is {megabytes:.0f} MB, the largest node's {node:.0f} MB"
+    return goal(result, "at most a node's", megabytes <= node)
+
+
+def goal(result, wanted, is_met):
+    print(f"{result}; goal: {wanted}, {'met' if is_met else 'MISSED'}", flush=True)
+    return is_met
+
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument("--quick", action="store_true", help="small sizes, only to see that it works")
+is_quick = parser.parse_args().quick
+count = (16 << 20 if is_quick else 2 << 30) // RECORD_BYTES
+with WarmKafka() as kafka:
+    with Kauri() as kauri:
+        met = [throughput(kafka, kauri, count, 1 if is_quick else 3), lag(kafka, kauri, *((2, 3) if is_quick else (20, 30)))]
+    # New nodes, so that their peak is that of this copy.
+    with Kauri() as kauri:
+        met.append(memory(kafka, kauri, count, 50 if is_quick else 1000))
+sys.exit(not is_quick and not all(met))
