@@ -183,8 +183,13 @@ impl Admin {
 
     /// Describes all topics that this client may see, internal ones included.
     pub async fn describe_all_topics(&self) -> Result<TopicResults<TopicDescription>> {
+        self.describe_all_topics_on(None).await
+    }
+
+    /// As [`Admin::describe_all_topics`], from this broker or from any.
+    pub async fn describe_all_topics_on(&self, node: Option<i32>) -> Result<TopicResults<TopicDescription>> {
         let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
-        self.call(Route::Any, request, |response| Ok(descriptions(response))).await
+        self.call(node.map_or(Route::Any, Route::Node), request, |response| Ok(descriptions(response))).await
     }
 
     /// Describes several topics in one request.

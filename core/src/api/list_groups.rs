@@ -1,14 +1,21 @@
 //! ListGroups: the groups that this node coordinates. Tools ask every node.
+//!
+//! Invariant: a response without an error has the groups of every partition whose leader is this node in its Metadata.
 
 use std::collections::BTreeMap;
 
 use kauri_protocol::{
+    error::ErrorCode,
     messages::{ListGroupsRequest, ListGroupsResponse, list_groups::ListedGroup},
     wire::Str,
 };
 
 use super::{Operation, Progress, RequestContext, Resource, access, done};
-use crate::{broker::Broker, coordinator::group::state::GroupsState, time::Now};
+use crate::{
+    broker::Broker,
+    coordinator::group::{GROUPS_TOPIC, state::GroupsState},
+    time::Now,
+};
 
 pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, request: ListGroupsRequest) -> Progress {
     let passes = |filter: &[Str], value: &str| {
@@ -31,5 +38,14 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         group_state: Str::from_static(group.state_name()),
         group_type: Str::from_static(group.group_type().name()),
     });
-    done(context, &ListGroupsResponse { groups: groups.collect(), ..Default::default() })
+    let error_code = if is_loading(broker) { ErrorCode::CoordinatorLoadInProgress } else { ErrorCode::None };
+    done(context, &ListGroupsResponse { error_code, groups: groups.collect(), ..Default::default() })
+}
+
+fn is_loading(broker: &Broker) -> bool {
+    let mut partitions = broker.image().topic_by_name(GROUPS_TOPIC).into_iter().flat_map(|topic| &topic.partitions);
+    partitions.any(|partition| {
+        let leader = broker.cluster.leader_of(&broker.replicas, partition.group);
+        leader.is_some_and(|it| it.node == broker.config.node) && !broker.coordinators.coordinates(partition.group)
+    })
 }

@@ -65,6 +65,11 @@ impl Coordinators {
         }
     }
 
+    /// Whether this node leads the partition, and has applied all of its earlier entries.
+    pub(crate) fn coordinates(&self, partition: GroupId) -> bool {
+        self.runtime.leads(partition)
+    }
+
     /// The states of all partitions of this kind that this node leads.
     pub(crate) fn led_coordinators<'a, C: Coordinator>(&self, replicas: &'a Replicas) -> impl Iterator<Item = &'a C> {
         self.runtime.led_partitions().filter_map(|partition| replicas.coordinator(partition))

@@ -155,7 +155,7 @@ impl Repository<'_> {
 impl Backup<'_> {
     async fn copy(&self) -> Result<()> {
         let (source, pattern) = (self.source, &self.options.topics);
-        let (cluster_id, topics) = (source.cluster_id().await?, source.topics(pattern).await?);
+        let (cluster_id, topics) = (source.cluster_id().await?, source.current_topics(pattern).await?);
         let copies = self.inherit(&cluster_id, &topics).await?;
         let security = if self.options.skips_security { None } else { Some(source.security().await?) };
         if security.as_ref().is_some_and(|security| security.users.values().any(Vec::is_empty)) {
@@ -357,7 +357,7 @@ impl Backup<'_> {
 
     /// Leaves out the topics that were deleted since the run began. Returns whether there were any.
     async fn forget_deleted_topics(&self) -> bool {
-        let Ok(topics) = self.source.topics(&self.options.topics).await else { return false };
+        let Ok(topics) = self.source.current_topics(&self.options.topics).await else { return false };
         let ids: BTreeMap<_, _> = topics.iter().map(|topic| (&topic.name, topic.id)).collect();
         let catalog = &mut *self.catalog.borrow_mut();
         let is_deleted = |copy: &mut TopicCopy| ids.get(&copy.topic.name) != Some(&copy.topic.id);

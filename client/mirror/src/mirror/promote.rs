@@ -121,7 +121,7 @@ impl Mirror {
         watermarks: &mut Watermarks,
     ) -> Result<Vec<String>> {
         let open: BTreeSet<&Str> = open.iter().map(|mirror| &mirror.name).collect();
-        let mut topics = self.source.topics(&self.options.topics).await?;
+        let mut topics = self.source.current_topics(&self.options.topics).await?;
         topics.retain(|topic| open.contains(&self.here(&topic.name)));
         let pairs = self.prepare(topics, false).await?;
         let asked = self.source.admin().now().monotonic;

@@ -14,11 +14,11 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kauri_client::{Admin, Client, io::Monotonic};
+use kauri_client::{Admin, Client, admin::AdminError, io::Monotonic};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
-        DescribeConfigsRequest, DescribeProducersRequest, FetchRequest, ListOffsetsRequest,
+        DescribeConfigsRequest, DescribeMirrorsRequest, DescribeProducersRequest, FetchRequest, ListOffsetsRequest,
         OffsetForLeaderEpochRequest,
         alter_mirror::SourceConfig,
         describe_configs::{DescribeConfigsResource, DescribeConfigsResult},
@@ -37,7 +37,7 @@ use crate::{
     Chunk, Error, Groups, Pattern, Position, Result, Security, Stop, Topic,
     error::reason,
     groups,
-    link::{Link, group_by},
+    link::{Link, RETRY_PAUSE, group_by},
 };
 
 /// The most bytes that one fetch asks for, in one partition.
@@ -83,11 +83,36 @@ impl Source {
         Ok(self.admin.describe_cluster().await.map_err(Error::source("describing the cluster"))?.cluster_id)
     }
 
-    /// The topics that match and are not internal, sorted by name.
+    /// The topics that match and are not internal, sorted by name. They come from any broker, which may lag behind.
     pub async fn topics(&self, pattern: &Pattern) -> Result<Vec<Arc<Topic>>> {
+        self.topics_on(None, pattern).await
+    }
+
+    /// As [`Source::topics`]. From Kauri, it has every topic and partition that existed before the call.
+    pub async fn current_topics(&self, pattern: &Pattern) -> Result<Vec<Arc<Topic>>> {
+        let deadline = self.deadline();
+        loop {
+            let cluster = self.admin.describe_cluster().await.map_err(Error::source("describing the cluster"))?;
+            for node in cluster.controller.into_iter().chain(cluster.nodes.into_keys()) {
+                // Kauri responds to this only when the node has the current metadata. Kafka has no such request.
+                let confirmed =
+                    self.admin.request_once(node, DescribeMirrorsRequest { topics: Some(Vec::new()) }).await;
+                if !confirmed.map_or_else(|error| error.is_retriable(), |it| it.error_code.is_retriable()) {
+                    return self.topics_on(Some(node), pattern).await;
+                }
+            }
+            if self.admin.now().monotonic >= deadline {
+                let error = AdminError::TimedOut { last: "no node has the current metadata".to_owned() }.into();
+                return Err(Error::Source { what: "listing topics", error });
+            }
+            self.admin.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn topics_on(&self, node: Option<i32>, pattern: &Pattern) -> Result<Vec<Arc<Topic>>> {
         let cluster_id = self.cluster_id().await?;
         let mut found = Vec::new();
-        for (name, topic) in self.admin.describe_all_topics().await.map_err(Error::source("listing topics"))? {
+        for (name, topic) in self.admin.describe_all_topics_on(node).await.map_err(Error::source("listing topics"))? {
             let topic = match topic {
                 _ if !pattern.matches(&name) => continue,
                 Ok(topic) if topic.is_internal => continue,
