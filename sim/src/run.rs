@@ -98,7 +98,8 @@ fn check_segments<C: Core>(world: &World<C>, healed: bool) -> Result<(), Failure
     let is_gone = |node, group, before| world.has_deleted(node, group, before);
     check::equal_segment_bytes::check(world.nodes_with_intact_wal().map(|node| (node, world.disk(node))), &is_gone)?;
     if healed {
-        check::compacted_files::check(world.repairable().map(|node| (node, world.disk(node))))?;
+        let disks = world.repairable().map(|node| (node, world.disk(node)));
+        check::compacted_files::check(disks, |group| world.log_start(group))?;
         check::segments_verify::check(world.repairable().map(|node| (node, world.disk(node))), &is_gone)?;
     }
     Ok(())

@@ -1,18 +1,24 @@
 //! At the end of a run, compacted files are intact, and replicas that applied the same compaction hold the same bytes.
+//!
+//! A pass begins at the log start of its time, so batches before the present log start are not compared.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kauri_core::{
-    ids::GroupId,
+    ids::{GroupId, Offset},
     io::FileName,
     log::segment::{CompactedCheck, Compaction},
 };
+use kauri_protocol::records::Batches;
 
 use crate::{failure::Failure, world::disk::Disk};
 
 /// Checks the files on `disks`, given as pairs of node index and disk.
-pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), Failure> {
+pub fn check<'a>(
+    disks: impl Iterator<Item = (usize, &'a Disk)>,
+    log_start: impl Fn(GroupId) -> Offset,
+) -> Result<(), Failure> {
     let mut known: BTreeMap<(GroupId, Compaction), (usize, Bytes)> = BTreeMap::new();
     for (node, disk) in disks {
         let mut newest = BTreeMap::new();
@@ -36,6 +42,11 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), F
                 return Err(Failure::new("compacted_files", format!("node {node}: {path} at byte {at}: {what}")));
             }
             let batches = content.slice(..usize::try_from(bytes).expect("a file in memory"));
+            let start = log_start(group);
+            let deleted = Batches::new(batches.clone())
+                .map_while(Result::ok)
+                .take_while(|it| it.header().next_offset() <= start.0);
+            let batches = batches.slice(deleted.map(|batch| batch.bytes().len()).sum::<usize>()..);
             let (other, same) = known.entry((group, compaction)).or_insert_with(|| (node, batches.clone()));
             if *same != batches {
                 let explanation = format!(
@@ -53,11 +64,12 @@ pub fn check<'a>(disks: impl Iterator<Item = (usize, &'a Disk)>) -> Result<(), F
 #[cfg(test)]
 mod tests {
     use kauri_core::{ids::ReplicaId, io::DiskAction};
+    use kauri_protocol::records::{BatchBuilder, BatchView, Compression, Producer};
 
     use super::*;
 
     /// A disk with a compacted file that holds `batches`, built from the format reference.
-    fn disk(replica: u64, until: i64, batches: &'static [u8]) -> Disk {
+    fn disk(replica: u64, until: i64, batches: &[u8]) -> Disk {
         let mut file = batches.to_vec();
         file.extend(crc32c::crc32c(batches).to_le_bytes());
         file.extend([0; 20]);
@@ -80,13 +92,26 @@ mod tests {
     }
 
     fn judge(disks: &[Disk]) -> Result<(), Failure> {
-        check(disks.iter().enumerate())
+        check(disks.iter().enumerate(), |_| Offset(0))
     }
 
     #[test]
     fn replicas_that_keep_different_records_are_caught() {
         assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"one"), disk(3, 8, b"two")]).is_ok(), "one is not so far yet");
         assert!(judge(&[disk(1, 9, b"one"), disk(2, 9, b"two")]).is_err());
+    }
+
+    #[test]
+    fn replicas_may_differ_only_before_the_log_start() {
+        let batch = |offset| {
+            let mut builder = BatchBuilder::new(Compression::None);
+            builder.append(0, None, None, &[]).unwrap();
+            let batch = BatchView::new(builder.build(Producer::default()).unwrap()).unwrap();
+            batch.patched(offset, 0, None).to_bytes()
+        };
+        let disks = [disk(1, 9, &[batch(3), batch(4)].concat()), disk(2, 9, &batch(4))];
+        assert!(check(disks.iter().enumerate(), |_| Offset(4)).is_ok());
+        assert!(check(disks.iter().enumerate(), |_| Offset(3)).is_err());
     }
 
     #[test]

@@ -264,6 +264,12 @@ impl<C: Core> World<C> {
         view.is_some_and(|view| view.log_start.max(view.compacted_until) >= before.unwrap_or(view.next_offset))
     }
 
+    /// The highest log start offset among the replicas of a partition.
+    pub(crate) fn log_start(&self, group: GroupId) -> Offset {
+        let views = self.nodes.iter().flat_map(|node| &node.view.groups).filter(|view| view.group == group);
+        views.filter_map(|view| Some(view.partition?.log_start)).max().unwrap_or_default()
+    }
+
     pub fn fault_effects(&self) -> &FaultEffects {
         &self.fault_effects
     }
