@@ -22,6 +22,7 @@ use kauri_sim::{
         summary::{self, Summary},
     },
     run::Outcome,
+    workload::Workload,
 };
 
 use super::{
@@ -35,8 +36,8 @@ use super::{
 const REPEATED: u64 = 64;
 /// The most failures printed as text. The rest are only counted.
 const PRINTED: u64 = 10;
-/// Above this many seeds, the progress line estimates the number of elastic seeds instead of counting them.
-const COUNTED_MAX: u64 = 1_000_000;
+/// Above this many seeds, the progress line estimates the number of selected seeds instead of counting them.
+const COUNTED_MAX: u64 = 10_000;
 
 /// The name of the check that fails if two runs of a seed end with different hashes.
 const DETERMINISM: &str = "determinism";
@@ -62,6 +63,9 @@ pub(super) struct Options {
     /// Run only the seeds whose clusters change their size, a quarter of all
     #[arg(long)]
     elastic: bool,
+    /// Run only the seeds that have this workload, named by the first word of its line in a plan
+    #[arg(long, value_name = "WORD", value_parser = workload)]
+    with: Option<String>,
     /// Run every seed twice and compare the hashes
     #[arg(long)]
     twice: bool,
@@ -85,7 +89,16 @@ pub(super) struct Options {
     json: bool,
 }
 
+fn workload(word: &str) -> Result<String, &'static str> {
+    Workload::default().has(word).map(|_| word.to_owned()).ok_or("no workload has this name; see `kauri-sim plan 1`")
+}
+
 impl Options {
+    fn selects(&self, seed: u64) -> bool {
+        (!self.elastic || Plan::is_elastic_seed(seed))
+            && self.with.as_ref().is_none_or(|word| self.media.draw(seed).workload.has(word) == Some(true))
+    }
+
     /// The options that determine a seed's plan, for another command, each with a leading space.
     fn words(&self) -> String {
         self.media.words() + &self.checks.words()
@@ -123,12 +136,10 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
     let (verdicts, results) = mpsc::channel();
     let mut summary = Summary::default();
     let mut cases = Vec::new();
-    let total = match options.elastic {
-        // Counting the elastic seeds of a huge range is too slow, so estimate them as a quarter.
-        true if options.seeds.end - options.seeds.start > COUNTED_MAX => (options.seeds.end - options.seeds.start) / 4,
-        true => options.seeds.clone().filter(|seed| Plan::is_elastic_seed(*seed)).count() as u64,
-        false => options.seeds.end - options.seeds.start,
-    };
+    // Counting the selected seeds of a huge range is too slow, so estimate them from its beginning.
+    let all = options.seeds.end - options.seeds.start;
+    let selected = options.seeds.clone().take(COUNTED_MAX as usize).filter(|seed| options.selects(*seed)).count();
+    let total = (u128::from(all) * selected as u128 / u128::from(all.clamp(1, COUNTED_MAX))) as u64;
     let mut progress = Progress::new(total, "seeds");
     thread::scope(|scope| {
         for _ in 0..options.jobs.threads(&options.seeds) {
@@ -136,9 +147,7 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
             let next = &next;
             scope.spawn(move || {
                 while let Some(seed) = arguments::take_seed(next, options.seeds.end) {
-                    if (!options.elastic || Plan::is_elastic_seed(seed))
-                        && verdicts.send(run_seed(seed, options)).is_err()
-                    {
+                    if options.selects(seed) && verdicts.send(run_seed(seed, options)).is_err() {
                         return;
                     }
                 }

@@ -112,6 +112,8 @@ impl Plan {
         plan.workload.auditors.clear();
         // The cluster may be shared, so leave its configuration alone.
         plan.workload.configurers.clear();
+        // Their checks rely on the simulator's settings for compaction.
+        plan.workload.mirrors.clear();
         // Real runs are few, so give each a consumer group, borrowed from another seed if necessary. Search in steps of
         // 1,000 seeds, so that neighbouring seeds do not borrow the same group.
         let mut groups = (seed..).step_by(1_000).map(|seed| MemberPlan::draw(seed, shared));

@@ -53,7 +53,7 @@ impl ExternalCluster {
         for topic in &mut plan.workload.topics {
             topic.name += suffix;
         }
-        let Workload { keepers, trimmers, hostiles, configurers, .. } = &mut plan.workload;
+        let Workload { keepers, trimmers, hostiles, configurers, mirrors, .. } = &mut plan.workload;
         // Kafka checks retention only every five minutes, which is longer than a run.
         trimmers.iter_mut().for_each(|trimmer| trimmer.dated = Dated::Never);
         let mut left_out = Vec::new();
@@ -68,6 +68,10 @@ impl ExternalCluster {
         // Nor change its configuration.
         if !std::mem::take(configurers).is_empty() {
             left_out.push("configurer");
+        }
+        // Only Kauri has mirror topics.
+        if !std::mem::take(mirrors).is_empty() {
+            left_out.push("mirror");
         }
         Ok(left_out)
     }

@@ -1,5 +1,5 @@
 //! The clients of a plan: producers, consumers, consumer groups, transactions, topic administration, retention,
-//! compaction, protocol violations, security, and the operator of an elastic cluster.
+//! compaction, mirrors, protocol violations, security, and the operator of an elastic cluster.
 //!
 //! Some run the same SDK state machines as applications; others speak the protocol directly. All record their
 //! operations in the history. Invariant: no client inspects a node's internal state.
@@ -12,6 +12,7 @@ pub mod consumer;
 pub mod hostile;
 pub mod keeper;
 pub mod member;
+pub mod mirror;
 mod operator;
 mod partitions;
 pub mod pipelined;

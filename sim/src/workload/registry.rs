@@ -173,9 +173,16 @@ workloads! {
     queues: queue::QueuePlan,
     /// The client that changes configurations, and sends administrative requests that must be refused.
     configurers: configurer::ConfigurerPlan,
+    /// Topics with their producers, which are mirrored or backed up within the cluster.
+    mirrors: mirror::MirrorPlan,
 }
 
 impl Workload {
+    /// Whether it has a client whose plan line begins with `word`. `None` if no workload has that keyword.
+    pub fn has(&self, word: &str) -> Option<bool> {
+        self.kinds().find(|(kind, _)| kind.word == word).map(|(_, lines)| lines > 0)
+    }
+
     /// Whether any client would mistake the expiry of a committed offset for data loss.
     pub(crate) fn relies_on_offsets(&self) -> bool {
         self.lines().any(|(_, _, line)| line.relies_on_offsets())

@@ -1,0 +1,187 @@
+//! Two processes that make backups into one store, and one that restores them under other names. All of them crash.
+//!
+//! Invariants: at every moment, each complete catalog has all of its objects. It reaches past every record that was
+//! committed before its run began, and has the group's offsets, none of them ahead of the records. A restore gives
+//! exactly that, and passes the ledger's checks.
+
+use std::{future::pending, time::Duration};
+
+use kauri_mirror::{
+    Destination, Source, SourceOptions,
+    backup::{CreateOptions, Error, Event, Repository, RestoreOptions, Run},
+};
+
+use super::{
+    Attempt, Program, Role,
+    ledger::Offsets,
+    link::Link,
+    store::{Connection, LATE_MAX},
+};
+use crate::time::Span;
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+const KEEP: Duration = Duration::from_secs(20);
+
+/// What a run must hold.
+#[derive(Clone)]
+pub(super) struct Promise {
+    /// The process that began it.
+    owner: Role,
+    ends: Offsets,
+    /// The group's acknowledged offsets. A late commit may lower them.
+    offsets: Offsets,
+}
+
+impl Program {
+    /// Makes backups during the chaos. The first process makes a last one afterwards.
+    pub(super) async fn back_up(&self, link: &Link) -> Attempt {
+        let store = Connection { program: self, admin: &link.admin, frozen: None };
+        let repository = Repository::new(&store, &link.admin, TIMEOUT);
+        let source = Source::new(&link.client, SourceOptions::default());
+        loop {
+            // Afterwards no write of this process's earlier runs can take effect, so it may unlock them.
+            self.nap(LATE_MAX + self.about(Span::seconds(5))).await;
+            if self.heals() {
+                break;
+            }
+            for run in repository.announced().await? {
+                if self.promise(run).owner == self.role {
+                    repository.unlock(run).await?;
+                }
+            }
+            self.or_crash(Span::seconds(10), self.create(repository, &source)).await?;
+        }
+        if self.role == Role::Backup(0) {
+            self.await_others(|role| matches!(role, Role::Writer(_) | Role::Operator)).await;
+            self.create(repository, &source).await?;
+        }
+        Ok(())
+    }
+
+    async fn create(&self, repository: Repository<'_>, source: &Source) -> Attempt {
+        let options = CreateOptions {
+            topics: self.pattern(""),
+            skips_security: true,
+            is_full: self.happens(10),
+            keep: Some(KEEP),
+            object_bytes: if self.happens(2) { 4_000 } else { 40_000 },
+            page_objects: 3,
+            checkpoint_interval: Duration::from_millis(300),
+            ..CreateOptions::default()
+        };
+        let id = self.state().runs.len() as u64;
+        let offsets = self.state().committed.clone();
+        let promise = Promise { owner: self.role, ends: self.committed_ends(), offsets };
+        self.state().runs.push(promise);
+        let interrupt = async {
+            if self.happens(10) { self.runtime.sleep(self.about(Span::seconds(1))).await } else { pending().await }
+        };
+        repository.create(source, id, &options, interrupt, &|event| self.tell(event)).await?;
+        Ok(())
+    }
+
+    /// Checks all backups in a frozen store.
+    pub(super) async fn audit(&self, store: &Connection<'_>) {
+        let audit = async {
+            let repository = Repository::new(store, store.admin, TIMEOUT);
+            let backups = repository.backups().await?;
+            if let Some(damage) = repository.verify(backups.clone(), &|_| {}).await?.damage.first() {
+                return Err(format!("a backup is incomplete: {damage:?}").into());
+            }
+            for backup in backups {
+                let (ends, offsets) = self.contents(repository, backup).await?;
+                let promise = self.promise(backup);
+                let is_past_end = |(log, offset): (_, &i64)| {
+                    *offset > self.ledger().trimmed(log).max(ends.get(log).copied().unwrap_or(0))
+                };
+                if promise.ends.iter().any(is_past_end) {
+                    return Err(format!("backup {backup} ends at {ends:?}, and began at {:?}", promise.ends).into());
+                }
+                let lacks_offset =
+                    self.common.keeps_offsets && promise.offsets.keys().any(|it| !offsets.contains_key(it));
+                if lacks_offset || offsets.iter().any(is_past_end) {
+                    return Err(format!("backup {backup} ends at {ends:?}, and has its group at {offsets:?}").into());
+                }
+            }
+            Attempt::Ok(())
+        };
+        audit.await.unwrap_or_else(|error| self.refuse(error.to_string()));
+    }
+
+    /// The ends and the group's offsets in a catalog.
+    async fn contents(&self, repository: Repository<'_>, backup: Run) -> Attempt<(Offsets, Offsets)> {
+        let mut catalog = repository.backup(backup).await?;
+        let offsets = catalog.groups.remove(self.common.group.as_str()).unwrap_or_default();
+        let ends = catalog.topics.iter().flat_map(|copy| {
+            copy.partitions.iter().zip(0..).map(|(it, index)| ((copy.topic.name.clone(), index), it.position.end))
+        });
+        Ok((ends.collect(), offsets.into_iter().map(|(log, it)| (log, it.offset)).collect()))
+    }
+
+    /// Restores some backups during the chaos, and the newest one afterwards.
+    pub(super) async fn rehearse(&self, link: &mut Link) -> Attempt {
+        let admin = link.admin.clone();
+        let store = Connection { program: self, admin: &admin, frozen: None };
+        let repository = Repository::new(&store, &admin, TIMEOUT);
+        loop {
+            if self.state().restoring.is_none() {
+                self.nap(self.about(Span::seconds(20))).await;
+            }
+            let is_last = self.heals();
+            if is_last {
+                self.await_others(|role| matches!(role, Role::Backup(_))).await;
+            }
+            let mut backups = repository.backups().await?;
+            backups.drain(..if is_last { backups.len().saturating_sub(1) } else { 0 });
+            let begun = self.state().restoring.filter(|begun| backups.contains(begun));
+            let any = || backups.get(self.below(backups.len().max(1) as u64) as usize).copied();
+            let backup = begun.or_else(any).ok_or("there is no backup")?;
+            self.state().restoring = Some(backup);
+            let prefix = format!("mirror-restore-{}-{}-", self.state().restores, backup.id);
+            self.or_crash(Span::seconds(3), self.restore(link, repository, backup, &prefix)).await?;
+            if is_last {
+                return Ok(());
+            }
+            self.state().restoring = None;
+            self.state().restores += 1;
+            for topic in &self.common.topics {
+                admin.delete_topic(&format!("{prefix}{topic}")).await?;
+            }
+        }
+    }
+
+    async fn restore(&self, link: &mut Link, repository: Repository<'_>, backup: Run, prefix: &str) -> Attempt {
+        let (at_ms, destination) = (Some(backup.started_ms), Destination::new(&link.client));
+        let options = RestoreOptions { at_ms, prefix: prefix.to_owned(), skips_security: true, ..Default::default() };
+        // It is another one if this one has just expired.
+        let plan = repository.plan(&destination, &options).await?;
+        let (ends, offsets) = self.contents(repository, plan.backup).await?;
+        match repository.restore(&destination, &plan, &|event| self.tell(event)).await {
+            Err(error @ Error::NotRestored(_)) if error.to_string().contains("has stopped") => {
+                self.fail(error.to_string())
+            }
+            result => Ok(result?),
+        }?;
+        let restored = link.group_offsets(prefix, &self.common.group).await?;
+        for (log, &end) in &ends {
+            self.check_log(link, "", log, 0, false).await?;
+            let reached = self.check_log(link, prefix, log, end, true).await?;
+            let offset = offsets.get(log).map(|offset| end.min(*offset));
+            if reached > end || self.common.keeps_offsets && restored.get(log) != offset.as_ref() {
+                let expected = format!("{ends:?} with its group at {offsets:?}");
+                return self.fail(format!("{prefix}{log:?} ends at {reached} with {restored:?}, not at {expected}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn promise(&self, run: Run) -> Promise {
+        self.state().runs[run.id as usize].clone()
+    }
+
+    fn tell(&self, event: Event<'_>) {
+        if let Event::Warning(warning) = event {
+            self.note(warning);
+        }
+    }
+}
