@@ -48,7 +48,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: cargo build --release --locked -p kauri
+      - run: cargo build --release --locked -p kauri --features cloud
       - name: The tag names the version
         run: target/release/kauri --version | grep -F "kauri ${GITHUB_REF_NAME#v} "
       - run: tar -czf "kauri-$GITHUB_REF_NAME-${{ matrix.system }}.tar.gz" LICENSE -C target/release kauri

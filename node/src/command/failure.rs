@@ -11,8 +11,8 @@ use kauri_client::{
 use kauri_core::{config::Endpoint, io::Exit, recover::TakeBackError};
 
 use super::{
-    access::AccessFlagError, acl::RulesError, cluster::origin, lines::LineError, mirror::PropertiesError, moves::list,
-    profile::ProfileError, time::exact,
+    access::AccessFlagError, acl::RulesError, backup::LocationError, cluster::origin, lines::LineError,
+    mirror::PropertiesError, moves::list, profile::ProfileError, time::exact,
 };
 use crate::{
     driver::{DataDirectoryError, NodeEnd},
@@ -207,6 +207,12 @@ pub(crate) enum Failure {
     CopyDiffers(usize),
     #[error("topics with a conflict, or with a partition that has stopped or is unavailable: {0}")]
     MirrorStopped(usize),
+    #[error("{0}")]
+    Location(#[from] LocationError),
+    #[error("{0}")]
+    Backup(#[from] kauri_mirror::backup::Error),
+    #[error("objects that cannot be used: {0}; `kauri backup create --full` makes a backup that needs none of them")]
+    BackupDamaged(usize),
 }
 
 /// The message of an administrative error without the SDK's advice, because commands give their own.
@@ -229,6 +235,7 @@ impl Failure {
             | Self::AccessFlags(_)
             | Self::Profile(_)
             | Self::Properties { .. }
+            | Self::Location(_)
             | Self::Rules(_)
             | Self::NotOneUser(_)
             | Self::AdminIsBuiltIn
@@ -246,6 +253,7 @@ impl Failure {
             | Self::OpenPort(_)
             | Self::KeyExists(_)
             | Self::NoConsent
+            | Self::Backup(kauri_mirror::backup::Error::OtherCluster { .. })
             | Self::RemovalRefused { .. }
             | Self::UnsafeToStop { .. }
             | Self::LevelRefused(_)
@@ -277,6 +285,8 @@ impl Failure {
             | Self::Copy(_)
             | Self::CopyDiffers(_)
             | Self::MirrorStopped(_)
+            | Self::Backup(_)
+            | Self::BackupDamaged(_)
             | Self::NoQuota(_)
             | Self::UserExists(_)
             | Self::NoUser(_)

@@ -8,6 +8,7 @@
 
 mod access;
 mod acl;
+mod backup;
 mod balance;
 mod bench;
 mod cluster;
@@ -88,6 +89,8 @@ enum Command {
     Consume(consume::Consume),
     Bench(bench::Bench),
     Mirror(mirror::MirrorCommand),
+    Backup(backup::BackupCommand),
+    Restore(backup::Restore),
     Log(log::Log),
     Recover(recover::Recover),
     Cluster(status::ClusterCommand),
@@ -118,6 +121,8 @@ pub fn run<C: Core>(new_core: impl Fn(NodeConfig, Logger) -> C + Clone + Send + 
         Command::Consume(consume) => consume.run(),
         Command::Bench(bench) => bench.run(),
         Command::Mirror(mirror) => mirror.run(),
+        Command::Backup(backup) => backup.run(),
+        Command::Restore(restore) => restore.run(),
         Command::Log(log) => log.run(),
         Command::Recover(recover) => recover.run(),
         Command::Cluster(cluster) => cluster.run(),

@@ -22,6 +22,6 @@ pub use self::{
 };
 
 #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it needs only a C compiler")]
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }

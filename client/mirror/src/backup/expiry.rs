@@ -114,7 +114,8 @@ impl Repository<'_> {
             };
             let has_expired = is_old && older.written_ms < cutoff_ms;
             let is_covered = std::iter::once(catalog).chain(&kept).any(|newer| newer.covers(&older));
-            if if is_complete { has_expired && is_covered } else { has_expired || is_covered } {
+            let is_outdated = if is_complete { has_expired && is_covered } else { has_expired || is_covered };
+            if is_outdated {
                 outdated.insert(name);
             } else if is_complete && has_expired {
                 tell(Event::Warning(&format!(

@@ -13,6 +13,8 @@ mod inventory;
 mod names;
 mod repository;
 mod restore;
+#[cfg(test)]
+mod tests;
 
 use kauri_protocol::wire::Str;
 

@@ -192,7 +192,14 @@ impl Repository<'_> {
     ) -> Result<(Run, Catalog, Vec<PlannedTopic>)> {
         let backups = self.backups().await?;
         let read = async |backup: Run| {
-            let mut catalog = self.backup(backup).await?;
+            let mut catalog = match self.backup(backup).await {
+                Err(Error::Unreadable { flaw: Flaw::Missing, .. }) => return Ok(None),
+                Err(error @ Error::Unreadable { flaw: Flaw::Damaged(_), .. }) => {
+                    let advice = format!("--backup {} takes an earlier backup", backup.started_ms - 1);
+                    return Err(crate::Error::Conflicts(vec![format!("{error}; {advice}")]).into());
+                }
+                catalog => catalog?,
+            };
             let topics = options.select(std::mem::take(&mut catalog.topics));
             Ok::<_, Error>(topics.map(|topics| (backup, catalog, topics)))
         };
