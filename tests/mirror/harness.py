@@ -19,7 +19,7 @@ import time
 sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "connectors"))
 from servers import PASSWORD, ROOT, TOOLS, clusters, free_port, until  # noqa: E402
 
-BEGAN = time.monotonic()
+BEGAN, RECORD_BYTES = time.monotonic(), 1024
 SCRATCH = tempfile.TemporaryDirectory(prefix="mirror-")
 WORK = pathlib.Path(SCRATCH.name)
 # No profile or variable of the user may choose a cluster.
@@ -31,6 +31,18 @@ signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
 
 def passed(what):
     print(f"ok {time.monotonic() - BEGAN:5.1f} s  {what}", flush=True)
+
+
+def goal(result, wanted, is_met):
+    print(f"{result}; goal: {wanted}, {'met' if is_met else 'MISSED'}", flush=True)
+    return is_met
+
+
+def bench(cluster, topic, records):
+    """The seconds that `kauri bench produce` takes for this many records."""
+    report = json.loads(cluster.kauri(f"bench produce --topic {topic} --records {records} --size {RECORD_BYTES} --json"))
+    assert (report["records"], report["failures"]) == (records, 0), report
+    return report["seconds"]
 
 
 def secret(name, text):

@@ -9,10 +9,10 @@ import statistics
 import sys
 import time
 
-from harness import Kafka, Kauri, Mirror, Program, clusters, until
+from harness import RECORD_BYTES, Kafka, Kauri, Mirror, Program, bench, clusters, goal, until
 from logs import LATEST, wire
 
-RECORD_BYTES, PARTITIONS = 1024, 6
+PARTITIONS = 6
 
 
 class WarmKafka(Kafka):
@@ -43,9 +43,7 @@ class Ends:
 def produce(cluster, topic, records, partitions=PARTITIONS):
     """Creates the topic, and returns the seconds that `kauri bench produce` took."""
     wire.Cluster(cluster.bootstrap).create(topic, partitions)
-    report = json.loads(cluster.kauri(f"bench produce --topic {topic} --records {records} --size {RECORD_BYTES} --json"))
-    assert (report["records"], report["failures"]) == (records, 0), report
-    return report["seconds"]
+    return bench(cluster, topic, records)
 
 
 def copy(source, here, topic, pause):
@@ -108,11 +106,6 @@ def memory(source, here, records, partitions):
     node = here.peak_megabytes()
     result = f"{partitions} partitions in {seconds:.0f} s: the mirror's peak memory is {megabytes:.0f} MB, the largest node's {node:.0f} MB"
     return goal(result, "at most a node's", megabytes <= node)
-
-
-def goal(result, wanted, is_met):
-    print(f"{result}; goal: {wanted}, {'met' if is_met else 'MISSED'}", flush=True)
-    return is_met
 
 
 parser = argparse.ArgumentParser(description=__doc__)

@@ -1,0 +1,130 @@
+"""Runs the commands of docs/operations/backup.md beside a live cluster with security. A directory stands for the bucket."""
+
+import json
+import re
+import stat
+import time
+
+from harness import PASSWORD, ROOT, WORK, Kauri, Program, passed, run, secret
+
+unused = re.findall(r"^```sh\n(.*?)^```", (ROOT / "docs/operations/backup.md").read_text(), re.M | re.S)
+PROD, BUCKET = WORK / "backups/prod", WORK / "bucket"
+FORMAT = r"%p %o %s\n"
+
+
+def block(word):
+    """The command that runs the first block with this word."""
+    text = next(it for it in unused if word in it)
+    unused.remove(text)
+    return ["bash", "-euo", "pipefail", "-c", text.replace("/mnt", str(WORK)).replace("s3://backups/prod", str(BUCKET))]
+
+
+def lines(first, last):
+    return "".join(f"{number}:{number}\n" for number in range(first, last))
+
+
+def read(cluster, topic, flags=""):
+    return sorted(cluster.kauri(f"consume {topic} --exit --format '{FORMAT}' {flags}").splitlines())
+
+
+def drill(live, rehearsal):
+    live.kauri("topic create orders --partitions 3")
+    live.kauri("topic create payments")
+    live.add_user("billing")
+    live.kauri("acl allow billing --consume orders --group billing")
+    live.kauri("produce orders --key-separator :", stdin=lines(0, 1000))
+    processed = read(live, "orders", "--group billing")
+    live.kauri("produce orders --key-separator :", stdin=lines(1000, 1500))
+    saved = read(live, "orders")
+    print(run(*block("backup list"), says=r"(?s)2 topics, 1 group.*sound: 1 backup, 3 objects"))
+    assert all(stat.S_IMODE(it.stat().st_mode) & 0o077 == 0 for it in [PROD, *PROD.rglob("*")]), "others can read the backup"
+    live.kauri("produce orders --key-separator :", stdin=lines(1500, 1600))
+
+    run("kauri", "restore", PROD, code=1, says=r"(?s)nothing was changed.*topic orders exists.*topic payments exists")
+    before = live.kauri("group describe billing --json"), live.kauri("topic list")
+    printed = run(*block("orders-drill"), says=r"orders-drill +3 .* missing")
+    assert sorted(re.findall(r"^\d+ \d+ \d+$", printed, re.M)) == saved
+    assert before == (live.kauri("group describe billing --json"), live.kauri("topic list"))
+    passed("a drill under another name has the records of the backup, and changes no group")
+
+    print(run(*block("--profile drill"), says="2 topics"))
+    login = ["--bootstrap", rehearsal.login_bootstrap, "--ca", rehearsal.ca, "--user", "billing"]
+    login += ["--password-file", secret("billing.password", PASSWORD)]
+    rest = run("kauri", "consume", "orders", "--group", "billing", "--exit", "--format", FORMAT, *login).splitlines()
+    assert len(rest) == 500 and sorted(processed + rest) == saved
+    rehearsal.kauri(f"restore {PROD}", says="restored from this backup before")
+    rehearsal.kauri(f"backup create {PROD}", code=3, says="holds backups of cluster")
+    passed("on another cluster, an application goes on with its password and its offsets")
+    return saved
+
+
+def deleted_topic(live, saved):
+    live.kauri("topic delete orders")
+    run(*block("--full"), says="1 topic")
+    command = block("--topic orders")
+    # The group has a member, which reads another topic.
+    member = Program("kauri", "consume", "payments", "--group", "billing")
+    live.kauri("produce payments", stdin="paid\n")
+    member.says("paid")
+    run(*command, code=1, says="group billing has members")
+    live.kauri("produce orders", stdin="early\n", code=1)
+    member.stop()
+    run(*command)
+    assert read(live, "orders") == saved and len(read(live, "orders", "--group billing")) == 500
+    assert read(live, "payments", "--group billing") == []
+    passed("a deleted topic comes back with its group's offsets, once the group has no members")
+
+
+def schedule(live):
+    command = block("--every")
+    command[-1] = "exec " + command[-1].replace("5m", "10ms").replace("7d", "500ms")
+    running, producer = Program(*command), Program("kauri", "produce", "payments", "--linger", "0")
+
+    def has_page():
+        for _ in range(30):
+            producer.tell("more\n")
+            time.sleep(0.01)
+        # The tenth byte is the kind.
+        return any(it.read_bytes()[9] == 2 for it in BUCKET.glob("data/*[0-9]"))
+
+    running.until("a page", has_page, seconds=120)
+    running.says("deleted [1-9]")
+    producer.wait()
+    running.process.terminate()
+    running.wait()
+    assert not list(BUCKET.glob("runs/*")), "a signal leaves the run announced"
+    run("kauri", "backup", "create", BUCKET)
+    run("kauri", "restore", BUCKET, "--topic", "payments", "--as", "paged")
+    assert read(live, "paged") == read(live, "payments")
+    passed("scheduled backups expire, and the last one restores through its pages")
+
+    live.kauri("topic delete payments")
+    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", "--topics", "orders", says="has expired, and stays")
+    assert [it["selection"] for it in json.loads(run("kauri", "backup", "list", BUCKET, "--json"))["backups"]] == [".*", "orders"]
+    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", says=r"deleted 2 backups and \d\d+ objects")
+    verified = json.loads(run("kauri", "backup", "verify", BUCKET, "--json"))
+    assert verified["objects"] == len(list(BUCKET.glob("data/*")))
+    passed("a narrower run keeps the last wide backup, and expiry leaves only the objects that are needed")
+
+
+def retention(live):
+    # Retention runs only every five minutes, so the backup gets the record.
+    live.kauri("topic create recent --config retention.ms=1")
+    live.kauri("produce recent", stdin="soon gone\n")
+    run("kauri", "backup", "create", PROD)
+    restore = ["kauri", "restore", PROD, "--topic", "recent", "--as", "kept"]
+    run(*restore, "--dry-run", says="topic kept: retention.ms=1 deletes all restored records")
+    assert not json.loads(run(*restore, "--no-retention", "--json"))["warnings"]
+    live.kauri("topic describe kept --json", says='"retention.ms": "-1"')
+    passed("a dry run warns of retention, and --no-retention turns it off")
+
+
+with Kauri(is_secure=True) as production, Kauri(1, is_secure=True) as other:
+    run("kauri", "profile", "save", "drill", *other.admin())
+    run("kauri", "profile", "save", "prod", *production.admin())
+    run("kauri", "profile", "use", "prod")
+    deleted_topic(production, drill(production, other))
+    schedule(production)
+    retention(production)
+    run(*block("unlock"), says="unlocked: 0 runs")
+    assert not unused, f"the page has blocks that this test does not run: {unused}"
