@@ -94,7 +94,7 @@ impl Mirror {
             match &prepared.standing {
                 Standing::Mirror(_) => {}
                 Standing::Missing => {
-                    conflicts.push(format!("topic {name} has no mirror; run `kauri mirror run` first"))
+                    conflicts.push(format!("topic {name} has no mirror; run `kauri mirror run` first"));
                 }
                 Standing::Diverged => conflicts.push(format!("topic {name}: {}", Stop::replaced())),
                 Standing::Conflict(conflict) => conflicts.push(conflict.clone()),

@@ -261,8 +261,9 @@ impl Source {
 
     /// Asks a leader for the ends of its partitions, and whether it still has what was copied.
     async fn check(&self, node: i32, mut readers: Vec<&mut Reader>) {
+        type Field = fn(&mut Ends) -> &mut i64;
         // In this order, so that the offsets ascend.
-        let queries: [(i64, i8, fn(&mut Ends) -> &mut i64); 3] = [
+        let queries: [(i64, i8, Field); 3] = [
             (EARLIEST_TIMESTAMP, 0, |ends| &mut ends.log_start),
             (LATEST_TIMESTAMP, READ_COMMITTED, |ends| &mut ends.stable),
             (LATEST_TIMESTAMP, 0, |ends| &mut ends.high_watermark),

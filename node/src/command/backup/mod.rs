@@ -6,17 +6,14 @@ mod create;
 mod directory;
 mod restore;
 
-use std::{
-    cell::RefCell,
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::{cell::RefCell, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use kauri_client::io::{Monotonic, Now};
 use kauri_mirror::backup::{Catalog, Clock, Damage, Error, Event, Flaw, Repository, Run, Store};
 use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use self::directory::Directory;
 pub(super) use self::restore::Restore;

@@ -257,7 +257,7 @@ impl Promote {
             let (mirror, mut line) = (sides.mirror(extras, SourceOptions::default())?, ProgressLine::new());
             let tell = |step: Step<'_>| match step {
                 Step::Promoting => {
-                    line.note("restart the producers against this cluster now; they wait for the promotion")
+                    line.note("restart the producers against this cluster now; they wait for the promotion");
                 }
                 Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
                 Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),

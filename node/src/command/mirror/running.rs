@@ -1,6 +1,6 @@
 //! What `kauri mirror run` shows while it runs: warnings, a progress line or JSON lines, and metrics.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::collections::BTreeMap;
 
 use kauri_core::{
     config::Endpoint,
@@ -11,7 +11,7 @@ use kauri_mirror::{
     mirror::{Event, PartitionProgress},
 };
 use serde_json::json;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{net::TcpListener, sync::watch, time::Instant};
 
 use crate::{
     command::{

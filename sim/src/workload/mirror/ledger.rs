@@ -143,7 +143,7 @@ impl Ledger {
             }
             let has_newer = |newest: &BTreeMap<u64, i64>| newest.get(&sent.key).is_some_and(|it| *it > offset);
             let is_replaced = has_newer(&newest_here) || sent.log != scan.log && has_newer(&newest_there);
-            if !is_compacted(&scan.log) || !is_replaced && !(sent.is_tombstone && self.may_forget_tombstones) {
+            if !(is_compacted(&scan.log) && (is_replaced || sent.is_tombstone && self.may_forget_tombstones)) {
                 return Err(format!("it lacks the record at offset {offset} that was committed to {}", sent.log.0));
             }
             if !is_replaced {

@@ -198,7 +198,7 @@ impl Program {
                 0 => {
                     admin
                         .set_topic_config(&log.0, CHANGED_CONFIG, Some(&(2_000 + self.below(4_000)).to_string()))
-                        .await?
+                        .await?;
                 }
                 1 if self.state().logs.len() == 2 => {
                     if admin.describe_topic(events).await?.partitions.len() < 2 {
