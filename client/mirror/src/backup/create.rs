@@ -30,7 +30,7 @@ use super::{
 use crate::{Pattern, Position, Reader, Source, Stop, Topic, TopicPartition, link::RETRY_PAUSE};
 
 /// Each holds one object and one fetch in memory.
-const PARTITIONS_AT_ONCE: usize = 6;
+const PARTITIONS_AT_ONCE: usize = 4;
 const FETCHES_PER_OBJECT: usize = 4;
 const CLOCK_SKEW_MS_MAX: i64 = 60_000;
 
@@ -303,6 +303,12 @@ impl Backup<'_> {
         let (fetch_bytes, mut buffer) = (self.options.object_bytes / FETCHES_PER_OBJECT, Buffer::new());
         loop {
             let chunk = self.source.read(&mut reader, fetch_bytes).await?;
+            if !reader.is_caught_up() {
+                // More follows. Growing by doubling would copy the object, and take twice its memory.
+                buffer
+                    .bytes
+                    .reserve_exact((self.options.object_bytes + fetch_bytes).saturating_sub(buffer.bytes.len()));
+            }
             chunk.into_iter().flat_map(|chunk| chunk.batches).for_each(|batch| buffer.push(&batch));
             if let Some(lost) = reader.take_overtaken() {
                 let (first, last) = (lost.start, lost.end - 1);
