@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 
-from harness import RECORD_BYTES, WORK, Kauri, bench, goal, until
+from harness import RECORD_BYTES, WORK, Kauri, bench, goal
 
 LOCATION = WORK / "backups"
 
@@ -63,7 +63,6 @@ def throughput(cluster, records, runs):
 
 
 def everything(cluster, partitions):
-    until("all nodes are up", lambda: cluster.kauri(f"restore {LOCATION} --dry-run", code=None))
     seconds, megabytes, _ = measure(cluster, "restore", LOCATION)
     node = cluster.peak_megabytes()
     assert len(cluster.kauri("consume small --exit").splitlines()) == partitions * 20

@@ -23,12 +23,14 @@ use crate::{
     Chunk, Error, GroupOffsets, Groups, Position, Result, Security, Stop, Topic, TopicPartition,
     error::reason,
     groups::GROUPS_AT_ONCE,
-    link::{Link, group_by},
+    link::{Link, RETRY_PAUSE, group_by},
     source::TOPICS_AT_ONCE,
 };
 
 /// A broker closes the connection at a request of more than 100 MiB, and could then not name the batch.
 const BATCH_BYTES_MAX: usize = 90 << 20;
+/// How long new topics wait for enough nodes. A cluster that has just started responds before all have registered.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(10);
 
 /// What the destination has under the name of a source's topic.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,7 +150,15 @@ impl Destination {
             configs: Some(topic.configs.clone()),
             ..Default::default()
         };
-        let mut results = self.alter(topics.iter().map(change).collect(), validate_only).await?;
+        let deadline = self.deadline().min(self.admin.now().monotonic + REGISTRATION_WAIT);
+        let mut results = loop {
+            let results = self.alter(topics.iter().map(change).collect(), validate_only).await?;
+            let lacks_nodes = results.values().any(|it| it.error_code == ErrorCode::InvalidReplicationFactor);
+            if !lacks_nodes || self.admin.now().monotonic >= deadline {
+                break results;
+            }
+            self.admin.sleep(RETRY_PAUSE).await;
+        };
         let mut mirrors = self.mirrors().await?;
         let prepared = |(name, topic): &(Str, &Topic)| {
             let result = results.remove(name).unwrap_or_default();
