@@ -28,7 +28,7 @@ use crate::{Chunk, Destination, Difference, Groups, Position, Security, Standing
 /// Precedes a backup's id where a mirror has the id of its source cluster.
 const SOURCE_PREFIX: &str = "backup:";
 const IMPORT_BYTES: usize = 4 << 20;
-/// A partition reads objects of this many bytes at once, or one larger object, while it imports as many.
+/// A partition reads objects of this many bytes at once, or one larger object.
 const STEP_BYTES: u64 = 16 << 20;
 const LARGE_PARTITIONS_AT_ONCE: usize = 3;
 /// Partitions of at most this size wait for responses rather than for bytes, so more of them run at once.
@@ -95,6 +95,8 @@ struct Restore<'a> {
     bytes: Cell<u64>,
     partitions_done: Cell<usize>,
     partitions: usize,
+    /// One partition at a time reads its next step while it imports. The others overlap with each other.
+    is_reading_ahead: Cell<bool>,
 }
 
 impl RestoreOptions {
@@ -249,9 +251,16 @@ impl Repository<'_> {
             }
         }
         destination.open(&mut writers).await?;
-        let (bytes, partitions_done) = Default::default();
-        let restore =
-            Restore { repository: *self, destination, tell, bytes, partitions_done, partitions: writers.len() };
+        let (bytes, partitions_done, is_reading_ahead) = Default::default();
+        let restore = Restore {
+            repository: *self,
+            destination,
+            tell,
+            bytes,
+            partitions_done,
+            partitions: writers.len(),
+            is_reading_ahead,
+        };
         let mut held = restore.import_all(writers.iter_mut().zip(copies).collect(), &mut problems).await?;
         if !held.is_empty() && !self.backups().await?.contains(&plan.backup) {
             return Err(Error::Expired);
@@ -321,9 +330,15 @@ impl Restore<'_> {
         let mut steps = steps(&objects).map(|step| join_all(step.iter().map(|object| self.repository.object(object))));
         let mut current = OptionFuture::from(steps.next()).await;
         while let Some(objects) = current {
-            let (next, imported) = join(OptionFuture::from(steps.next()), self.import(writer, copy, objects)).await;
-            imported?;
-            current = next;
+            let (next, import) = (OptionFuture::from(steps.next()), self.import(writer, copy, objects));
+            current = if self.is_reading_ahead.replace(true) {
+                import.await?;
+                next.await
+            } else {
+                let (next, imported) = join(next, import).await;
+                self.is_reading_ahead.set(false);
+                imported.map(|()| next)?
+            };
         }
         damage?;
         // A partition without batches still has its offsets.
