@@ -3,7 +3,11 @@
 use std::{cell::RefCell, time::Duration};
 
 use kauri::testing::Cluster;
-use kauri_client::{Client, ErrorCode, NewTopic, connect};
+use kauri_client::{
+    Client, ErrorCode, NewTopic,
+    admin::{NodeChange, NodeIntent},
+    connect,
+};
 use kauri_mirror::{
     Destination, Error, Mirror, Pattern, Position, Source, SourceOptions, Standing, Stop, Writer,
     mirror::{Event, Options, Promotion, Status, Step, TopicState, force_promotion},
@@ -198,6 +202,26 @@ async fn the_copy_follows_deleted_records_and_never_a_topic_that_was_created_aga
     .await;
     assert!(matches!(pair.mirror.promote(QUICK, |_| {}).await, Err(Error::Conflicts(_))));
     assert_eq!(pair.destination.admin().offsets(TOPIC).await.unwrap()[&0], 5..6);
+}
+
+#[tokio::test]
+async fn a_lack_of_nodes_postpones_only_new_topics_and_partitions() {
+    let pair = Pair::start().await;
+    pair.catch_up().await;
+    let set_intent = async |intent| {
+        let change =
+            NodeChange { nodes: vec![1], intent, lower_replicas: false, validate_only: false, successor: None };
+        pair.destination.admin().alter_nodes(change).await.unwrap();
+    };
+    set_intent(NodeIntent::Cordoned).await;
+    pair.source.admin().grow_topic(TOPIC, 2).await.unwrap();
+    pair.source.admin().create_topic("returns").await.unwrap();
+    send(&pair.source, ["d"]).await;
+    pair.catch_up().await;
+    assert_eq!(pair.warnings.borrow().iter().filter(|it| it.contains("kauri node activate 1")).count(), 2);
+
+    set_intent(NodeIntent::Active).await;
+    pair.run_until(|status| status.topics[1].state == TopicState::Mirroring).await;
 }
 
 #[tokio::test]

@@ -23,19 +23,17 @@ use crate::{
     Chunk, Error, GroupOffsets, Groups, Position, Result, Security, Stop, Topic, TopicPartition,
     error::reason,
     groups::GROUPS_AT_ONCE,
-    link::{Link, RETRY_PAUSE, group_by},
+    link::{Link, group_by},
     source::TOPICS_AT_ONCE,
 };
 
 /// A broker closes the connection at a request of more than 100 MiB, and could then not name the batch.
 const BATCH_BYTES_MAX: usize = 90 << 20;
-/// How long new topics wait for enough nodes. A cluster that has just started responds before all have registered.
-const REGISTRATION_WAIT: Duration = Duration::from_secs(10);
 
 /// What the destination has under the name of a source's topic.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Standing {
-    /// Nothing, and a mirror can be created.
+    /// Nothing.
     Missing,
     /// A mirror of that topic, in any state.
     Mirror(DescribedMirror),
@@ -48,6 +46,8 @@ pub enum Standing {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Prepared {
     pub standing: Standing,
+    /// Why the mirror cannot be created or changed at present, such as too few active nodes. It names the topic.
+    pub postponed: Option<String>,
     /// The keys of the configuration that Kauri does not take.
     pub skipped_configs: Vec<Str>,
 }
@@ -150,32 +150,31 @@ impl Destination {
             configs: Some(topic.configs.clone()),
             ..Default::default()
         };
-        let deadline = self.deadline().min(self.admin.now().monotonic + REGISTRATION_WAIT);
-        let mut results = loop {
-            let results = self.alter(topics.iter().map(change).collect(), validate_only).await?;
-            let lacks_nodes = results.values().any(|it| it.error_code == ErrorCode::InvalidReplicationFactor);
-            if !lacks_nodes || self.admin.now().monotonic >= deadline {
-                break results;
-            }
-            self.admin.sleep(RETRY_PAUSE).await;
-        };
+        let mut results = self.alter(topics.iter().map(change).collect(), validate_only).await?;
         let mut mirrors = self.mirrors().await?;
         let prepared = |(name, topic): &(Str, &Topic)| {
             let result = results.remove(name).unwrap_or_default();
             let is_same =
                 |it: &DescribedMirror| it.source_cluster_id == topic.cluster_id && it.source_topic_id == topic.id;
             let standing = match (mirrors.remove(name), result.error_code) {
-                (Some(mirror), error) if is_same(&mirror) && (error.is_ok() || mirror.state == PROMOTED) => {
-                    Standing::Mirror(mirror)
-                }
-                (Some(mirror), _) if !is_same(&mirror) && mirror.state != PROMOTED => Standing::Diverged,
-                (None, ErrorCode::None) => Standing::Missing,
+                (Some(mirror), _) if is_same(&mirror) => Standing::Mirror(mirror),
+                (Some(mirror), _) if mirror.state != PROMOTED => Standing::Diverged,
+                (None, ErrorCode::None | ErrorCode::InvalidReplicationFactor) => Standing::Missing,
                 (Some(_), ErrorCode::None | ErrorCode::PolicyViolation) | (_, ErrorCode::TopicAlreadyExists) => {
                     Standing::Conflict(format!("topic {name} exists here and is no mirror; delete it or leave it out"))
                 }
                 _ => Standing::Conflict(refusal(&result)),
             };
-            Prepared { standing, skipped_configs: result.skipped_configs }
+            let is_postponed = match &standing {
+                Standing::Missing => result.error_code.is_error(),
+                Standing::Mirror(mirror) => result.error_code.is_error() && mirror.state != PROMOTED,
+                Standing::Diverged | Standing::Conflict(_) => false,
+            };
+            Prepared {
+                standing,
+                postponed: is_postponed.then(|| refusal(&result)),
+                skipped_configs: result.skipped_configs,
+            }
         };
         Ok(topics.iter().map(prepared).collect())
     }

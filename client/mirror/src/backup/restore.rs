@@ -6,6 +6,7 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
 
 use futures_util::{
@@ -23,10 +24,12 @@ use super::{
     Catalog, Error, Event, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy, catalog::Part, place,
     repository::REQUESTS_AT_ONCE,
 };
-use crate::{Chunk, Destination, Difference, Groups, Position, Security, Standing, Topic, Writer};
+use crate::{Chunk, Destination, Difference, Groups, Position, Security, Standing, Topic, Writer, link::RETRY_PAUSE};
 
 /// Precedes a backup's id where a mirror has the id of its source cluster.
 const SOURCE_PREFIX: &str = "backup:";
+/// How long new topics wait for enough nodes. A cluster that has just started responds before all have registered.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(10);
 const IMPORT_BYTES: usize = 4 << 20;
 /// A partition reads objects of this many bytes at once, or one larger object.
 const STEP_BYTES: u64 = 16 << 20;
@@ -145,8 +148,16 @@ impl Repository<'_> {
                 .for_each(|it| (it.value, it.is_override) = ("-1".into(), true));
         }
         let existing = destination.admin().list_topics().await.map_err(crate::Error::destination("listing topics"))?;
-        let prepared = destination.prepare(&named(&topics), true).await?;
+        let deadline = self.clock.now().monotonic + REGISTRATION_WAIT;
+        let prepared = loop {
+            let prepared = destination.prepare(&named(&topics), true).await?;
+            if prepared.iter().all(|it| it.postponed.is_none()) || self.clock.now().monotonic >= deadline {
+                break prepared;
+            }
+            self.clock.sleep(RETRY_PAUSE).await;
+        };
         for (topic, prepared) in topics.iter_mut().zip(prepared) {
+            conflicts.extend(prepared.postponed);
             let name = &topic.name;
             match (prepared.standing, mirrors.get(name).filter(|it| it.state != PROMOTED).and_then(backup_of)) {
                 (Standing::Missing, _) => {}
@@ -247,7 +258,9 @@ impl Repository<'_> {
                     mirrors.push(mirror);
                 }
                 Standing::Conflict(conflict) => problems.push(conflict),
-                Standing::Missing | Standing::Diverged => problems.push(format!("topic {} has changed", topic.name)),
+                Standing::Missing | Standing::Diverged => {
+                    problems.push(prepared.postponed.unwrap_or_else(|| format!("topic {} has changed", topic.name)));
+                }
             }
         }
         destination.open(&mut writers).await?;

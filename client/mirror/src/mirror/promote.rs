@@ -127,7 +127,8 @@ impl Mirror {
         let asked = self.source.admin().now().monotonic;
         let readers = self.readers(&pairs).await?;
         let now = self.source.admin().now().monotonic;
-        let (mut obstacles, mut ends) = (Vec::new(), BTreeMap::new());
+        let mut obstacles: Vec<_> = pairs.iter().filter_map(|pair| pair.prepared.postponed.clone()).collect();
+        let mut ends = BTreeMap::new();
         for reader in &readers {
             let (key, end) = ((self.here(&reader.topic().name), reader.partition()), reader.ends().high_watermark);
             let seen = watermarks.entry(key.clone()).or_insert((end, now));

@@ -20,7 +20,7 @@ pub struct Status {
     pub topics: Vec<TopicStatus>,
     pub groups: Vec<GroupStatus>,
     pub security: Vec<Difference>,
-    /// Why some groups may be missing.
+    /// Why some groups may be missing, or a mirror lacks partitions.
     pub warnings: Vec<String>,
 }
 
@@ -110,6 +110,7 @@ impl Mirror {
         let mut partitions = probes.collect::<Vec<_>>().await.into_iter();
         let mut status = Status::default();
         for pair in &pairs {
+            status.warnings.extend(pair.prepared.postponed.clone());
             status.topics.push(TopicStatus {
                 name: pair.topic.name.clone(),
                 state: TopicState::of(pair),

@@ -75,7 +75,9 @@ impl Mirror {
         memory.sent.retain(|name, _| names.contains(name));
         let is_current = |topic: &Arc<Topic>| {
             memory.sent.get(&topic.name).is_some_and(|pair| {
-                pair.topic == *topic && pair.mirror().is_some_and(|mirror| mirrors.get(&mirror.name) == Some(mirror))
+                pair.topic == *topic
+                    && pair.prepared.postponed.is_none()
+                    && pair.mirror().is_some_and(|mirror| mirrors.get(&mirror.name) == Some(mirror))
             })
         };
         let changed: Vec<_> = topics.into_iter().filter(|topic| !is_current(topic)).collect();
@@ -92,10 +94,11 @@ impl Mirror {
                 Standing::Mirror(mirror) => drop(survey.mirrors.insert(name.clone(), (topic.clone(), mirror.clone()))),
                 Standing::Diverged => survey.diverged.push(Arc::clone(topic)),
                 Standing::Conflict(conflict) => survey.warnings.push(conflict.clone()),
-                // Deleted at once. The next round creates it again.
+                // The next round tries again.
                 Standing::Missing => {}
             }
             survey.is_finished = false;
+            survey.warnings.extend(prepared.postponed.clone());
             skipped.extend(prepared.skipped_configs.iter().map(Str::as_str));
         }
         survey.warnings.extend(skipped.into_iter().map(|key| format!("configuration {key} is not copied")));
