@@ -63,11 +63,23 @@ impl Catalog {
         self.topics.iter().map(|copy| copy.partitions.len()).sum()
     }
 
-    /// Whether this catalog selected all that an older one holds. A topic that it lacks was then deleted.
-    pub(super) fn covers(&self, older: &Self) -> bool {
+    pub(super) fn has_topic(&self, name: &Str) -> bool {
+        self.topics.binary_search_by(|copy| copy.topic.name.cmp(name)).is_ok()
+    }
+
+    fn has_passwords(&self) -> bool {
+        self.security.iter().flat_map(|it| it.users.values()).any(|credentials| !credentials.is_empty())
+    }
+
+    /// Whether this catalog selected all that an older one holds. A topic that it lacks was then deleted, unless it is
+    /// `hidden` from the login.
+    pub(super) fn covers(&self, older: &Self, hidden: &[Str]) -> bool {
+        let has_users = self.security.as_ref().is_some_and(|it| !it.users.is_empty());
         let selects_all = |pattern: Pattern| older.topics.iter().all(|copy| pattern.matches(&copy.topic.name));
         self.cluster_id == older.cluster_id
             && (self.security.is_some() || older.security.is_none())
+            && (self.has_passwords() || !has_users || !older.has_passwords())
+            && hidden.iter().all(|name| self.has_topic(name))
             && self.pattern.parse().is_ok_and(selects_all)
     }
 }

@@ -383,7 +383,8 @@ impl Backup<'_> {
         }
         self.save(State::Complete).await?;
         let catalog = self.catalog.take();
-        let expired = self.repository.expire(self.run, &catalog, self.options, self.tell).await;
+        let hidden_of = async |names: Vec<Str>| Ok(self.source.hidden_topics(&names).await?);
+        let expired = self.repository.expire(self.run, &catalog, self.options, hidden_of, self.tell).await;
         let expired = expired.map_err(|error| self.warn(&format!("old backups and objects stay for now: {error}")));
         let uploaded_bytes = self.progress.get().uploaded_bytes;
         Ok(Created { backup: self.run, catalog, uploaded_bytes, expired: expired.unwrap_or_default() })

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kauri_protocol::wire::Str;
 
 use super::{
     Catalog, CreateOptions, Error, Event, Flaw, Repository, Result, Run,
@@ -25,12 +26,13 @@ pub struct Expired {
 }
 
 impl Repository<'_> {
-    /// `own` must be announced, and have written `catalog`.
+    /// `own` must be announced, and have written `catalog`. `hidden_of` selects the topics that its login may not see.
     pub(super) async fn expire(
         &self,
         own: Run,
         catalog: &Catalog,
         options: &CreateOptions,
+        hidden_of: impl AsyncFn(Vec<Str>) -> Result<Vec<Str>>,
         tell: &dyn Fn(Event<'_>),
     ) -> Result<Expired> {
         let mut expired = Expired::default();
@@ -38,7 +40,7 @@ impl Repository<'_> {
         if !self.is_alone(own, tell).await? {
             return Ok(expired);
         }
-        let outdated = self.outdated(own, catalog, options.keep, tell).await?;
+        let outdated = self.outdated(own, catalog, options.keep, hidden_of, tell).await?;
         if outdated.is_empty() && !has_unlocked {
             return Ok(expired);
         }
@@ -93,6 +95,7 @@ impl Repository<'_> {
         own: Run,
         catalog: &Catalog,
         keep: Option<Duration>,
+        hidden_of: impl AsyncFn(Vec<Str>) -> Result<Vec<Str>>,
         tell: &dyn Fn(Event<'_>),
     ) -> Result<BTreeSet<CatalogName>> {
         let cutoff_ms = keep.map(millis).map_or(i64::MIN, |keep_ms| {
@@ -113,13 +116,15 @@ impl Repository<'_> {
                 older => older?,
             };
             let has_expired = is_old && older.written_ms < cutoff_ms;
-            let is_covered = std::iter::once(catalog).chain(&kept).any(|newer| newer.covers(&older));
+            let lacking = older.topics.iter().map(|copy| &copy.topic.name).filter(|name| !catalog.has_topic(name));
+            let hidden = hidden_of(lacking.cloned().collect()).await?;
+            let is_covered = std::iter::once(catalog).chain(&kept).any(|newer| newer.covers(&older, &hidden));
             let is_outdated = if is_complete { has_expired && is_covered } else { has_expired || is_covered };
             if is_outdated {
                 outdated.insert(name);
             } else if is_complete && has_expired {
                 tell(Event::Warning(&format!(
-                    "{name} has expired, and stays: it holds topics or ACLs that this run leaves out"
+                    "{name} has expired, and stays: it holds topics, ACLs or passwords that this run leaves out"
                 )));
                 kept.push(older);
             }

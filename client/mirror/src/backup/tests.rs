@@ -18,7 +18,7 @@ use kauri_client::{
 use kauri_protocol::{
     messages::{alter_mirror::SourceConfig, export_users::StoredCredential},
     records::{Attributes, BatchHeader, HEADER_BYTES, NO_PRODUCER},
-    wire::Uuid,
+    wire::{Str, Uuid},
 };
 use proptest::prelude::*;
 
@@ -130,7 +130,7 @@ proptest! {
             drop(format::decode_object(&bytes, &Part { checksum, ..part }));
             drop(format::decode_page(&bytes, &Part { checksum, ..part }));
             if let Ok(catalog) = format::decode_catalog(&bytes) {
-                black_box((catalog.bytes(), catalog.covers(&catalog)));
+                black_box((catalog.bytes(), catalog.covers(&catalog, &[])));
             }
         }
     }
@@ -194,7 +194,8 @@ impl Memory {
         self.announce(run(0));
         self.add(run(0).catalog(), catalog);
         let options = CreateOptions { keep: Some(Duration::from_secs(7 * 86_400)), ..CreateOptions::default() };
-        done(self.repository().expire(run(0), catalog, &options, &|_| {})).unwrap()
+        let hidden_of = async |names: Vec<Str>| Ok(names.into_iter().filter(|name| *name == "hidden").collect());
+        done(self.repository().expire(run(0), catalog, &options, hidden_of, &|_| {})).unwrap()
     }
 
     fn objects(&self) -> Vec<u64> {
@@ -263,7 +264,11 @@ fn expiry_deletes_only_what_no_kept_backup_needs() {
 
 #[test]
 fn a_narrower_run_keeps_the_last_backup_of_what_it_leaves_out() {
+    let mut without_passwords = full_catalog();
+    without_passwords.security.iter_mut().flat_map(|it| it.users.values_mut()).for_each(Vec::clear);
     for (older, own) in [
+        (catalog(".*", "hidden", &[1]), catalog(".*", "u", &[5])),
+        (Catalog { written_ms: 0, ..full_catalog() }, without_passwords),
         (catalog(".*", "t", &[1]), catalog("u", "u", &[5])),
         (Catalog { written_ms: 0, ..full_catalog() }, catalog(".*", "t", &[5])),
     ] {

@@ -14,7 +14,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kauri_client::{Admin, Client, admin::AdminError, io::Monotonic};
+use kauri_client::{Admin, Client, ErrorKind, admin::AdminError, io::Monotonic};
 use kauri_protocol::{
     error::ErrorCode,
     messages::{
@@ -131,6 +131,18 @@ impl Source {
         // A topic without configurations was deleted meanwhile.
         let configured = |topic: Topic| Some(Arc::new(Topic { configs: configs.remove(&topic.name)?, ..topic }));
         Ok(found.into_iter().filter_map(configured).collect())
+    }
+
+    /// Those of these topics that the login may not describe. They are in no list, although they may exist.
+    pub(crate) async fn hidden_topics(&self, names: &[Str]) -> Result<Vec<Str>> {
+        if names.is_empty() {
+            return Ok(Vec::new());
+        }
+        let described = self.admin.describe_topics(names.iter().map(Str::as_str)).await;
+        let described = described.map_err(Error::source("describing topics"))?.into_iter();
+        let denied =
+            described.filter(|(_, it)| it.as_ref().is_err_and(|error| error.kind() == ErrorKind::AccessDenied));
+        Ok(denied.map(|(name, _)| name).collect())
     }
 
     async fn configs(&self, topics: &[Topic]) -> kauri_client::Result<Vec<(Str, Vec<SourceConfig>)>> {
