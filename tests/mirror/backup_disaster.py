@@ -194,6 +194,8 @@ def back_up(cluster):
 
 def outage(cluster):
     """Makes a backup while the store restarts."""
+    for mistake in "AWS_ENDPOINT=127.0.0.1:9000", "AWS_SESSION_TOKEN=token\n":
+        run("env", mistake, "kauri", "backup", "list", store.location, code=2, says=mistake.split("=")[0])
     began, wrong = time.monotonic(), ["env", "AWS_SECRET_ACCESS_KEY=wrong-secret"]
     refused = Program(*wrong, "kauri", "backup", "list", store.location, "--timeout", "60s")
     refused.wait(code=1, says="SignatureDoesNotMatch")

@@ -98,6 +98,9 @@ def schedule(live):
     assert read(live, "paged") == read(live, "payments")
     passed("scheduled backups expire, and the last one restores through its pages")
 
+    run("kauri", "backup", "create", BUCKET, "--keep", "7", code=2, says="with a unit")
+    for mistyped in "s3:/backups", "s3://my backups":
+        run("kauri", "backup", "create", mistyped, code=2)
     live.kauri("topic delete payments")
     run("kauri", "backup", "create", BUCKET, "--keep", "1ms", "--topics", "orders", says="has expired, and stays")
     assert [it["selection"] for it in json.loads(run("kauri", "backup", "list", BUCKET, "--json"))["backups"]] == [".*", "orders"]

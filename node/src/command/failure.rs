@@ -211,7 +211,7 @@ pub(crate) enum Failure {
     Location(#[from] LocationError),
     #[error("{0}")]
     Backup(#[from] kauri_mirror::backup::Error),
-    #[error("objects that cannot be used: {0}; `kauri backup create --full` makes a backup that needs none of them")]
+    #[error("objects that cannot be used: {0}; if the newest backup needs one, run `kauri backup create --full`")]
     BackupDamaged(usize),
 }
 

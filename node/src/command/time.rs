@@ -16,6 +16,11 @@ pub(super) fn seconds(text: &str) -> Result<Duration, &'static str> {
     time.filter(|time| !time.is_zero()).ok_or("must be a duration above zero, such as 500ms, 20s, 5m or 1h30m")
 }
 
+/// As [`seconds`], for a flag whose usual unit is days, so that a plain number would be misread.
+pub(super) fn with_unit(text: &str) -> Result<Duration, &'static str> {
+    duration(text).filter(|time| !time.is_zero()).ok_or("must be a duration with a unit, such as 5m, 36h or 7d")
+}
+
 /// Parses a flag's duration, which may be zero. A plain number is milliseconds.
 pub(super) fn milliseconds(text: &str) -> Result<Duration, &'static str> {
     let time = text.parse().ok().map_or_else(|| duration(text), |millis| bounded(Duration::from_millis(millis)));
@@ -129,6 +134,7 @@ mod tests {
     fn a_plain_number_has_the_unit_of_its_flag() {
         assert_eq!([seconds("90"), seconds("1m30s"), seconds("1.5m")], [Ok(Duration::from_secs(90)); 3]);
         assert_eq!([milliseconds("5"), milliseconds("5ms")], [Ok(Duration::from_millis(5)); 2]);
+        assert_eq!([with_unit("7").ok(), with_unit("7d").ok()], [None, Some(Duration::from_secs(7 * 86_400))]);
         assert_eq!(milliseconds("0"), Ok(Duration::ZERO));
         for text in ["", "0", "0s", "-1", "-1s", "1y", "1x", "18446744073709551615", "7000000d"] {
             assert!(seconds(text).is_err(), "{text}");

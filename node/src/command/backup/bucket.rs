@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, TryFutureExt, TryStreamExt, future::LocalBoxFuture};
+use hyper::Uri;
 use kauri_mirror::backup::{Store, StoreError};
 use object_store::{
     ClientConfigKey, Error, ObjectStore, ObjectStoreExt, RetryConfig,
@@ -31,6 +32,8 @@ impl Bucket {
     pub(super) fn open(scheme: &str, rest: &str) -> Result<Self, LocationError> {
         // The HTTP client takes the provider of the process. It fails only if there is one already.
         drop(Arc::unwrap_or_clone(security::provider()).install_default());
+        let text = |it: std::ffi::OsString| it.to_string_lossy().into_owned();
+        std::env::vars_os().try_for_each(|(name, value)| check_variable(&text(name), &text(value)))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let prefix = Path::parse(prefix).map_err(|_| LocationError::Malformed)?;
         // The repository repeats requests until the command's timeout.
@@ -82,6 +85,23 @@ impl Store for Bucket {
     fn delete<'a>(&'a self, name: &'a str) -> LocalBoxFuture<'a, Result<(), StoreError>> {
         async move { if_present(self.store.delete(&self.path(name)).await).map(drop) }.boxed_local()
     }
+}
+
+/// object_store panics if a variable does not fit into a URL or a header, and prints a password in an endpoint.
+fn check_variable(name: &str, value: &str) -> Result<(), LocationError> {
+    let is_url = name.contains("ENDPOINT");
+    let is_word = ["_ID", "_KEY", "_TOKEN", "_REGION", "_ACCOUNT_NAME"].iter().any(|end| name.ends_with(end));
+    let is_http = |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && !value.contains('@');
+    let problem = if !(name.starts_with("AWS_") || name.starts_with("AZURE_")) {
+        return Ok(());
+    } else if is_url && !value.parse().is_ok_and(is_http) {
+        "must be a URL such as https://store.example.com:9000, without a login"
+    } else if is_word && !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        "contains a space, a line break or a character that is not ASCII"
+    } else {
+        return Ok(());
+    };
+    Err(LocationError::Variables(format!("{name} {problem}")))
 }
 
 fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {

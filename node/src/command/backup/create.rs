@@ -37,10 +37,10 @@ const FIRST_CONTACT: Duration = Duration::from_secs(20);
 )]
 pub(super) struct Create {
     /// Keep running, and begin a backup at this interval, such as 5m
-    #[arg(long, value_name = "DURATION", value_parser = time::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = time::with_unit)]
     every: Option<Duration>,
     /// Delete backups that are older than this, such as 7d, but never the newest [default: keep all]
-    #[arg(long, value_name = "DURATION", value_parser = time::seconds)]
+    #[arg(long, value_name = "DURATION", value_parser = time::with_unit)]
     keep: Option<Duration>,
     /// Only topics whose whole name matches [default: all but internal ones]
     #[arg(long, value_name = "REGEX")]

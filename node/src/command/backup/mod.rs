@@ -114,7 +114,9 @@ struct Unlock {
 /// Why a location cannot be used. It never quotes a URL, which may contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LocationError {
-    #[error("the location must be a directory, or a URL that begins with s3://, gs:// or az://")]
+    #[error(
+        "the location must be a directory, or a URL that begins with s3://, gs:// or az://; write ./NAME for a directory with a colon"
+    )]
     Scheme,
     #[error("a URL names only a bucket and a prefix; credentials and endpoints come from the provider's variables")]
     Malformed,
@@ -155,9 +157,13 @@ impl Place {
     /// `directory` opens the location if it is no URL.
     fn open(&self, directory: fn(PathBuf) -> Result<Directory, Failure>) -> Result<Location, Failure> {
         let store: Box<dyn Store> = match self.location.split_once("://") {
+            // Such as `s3:/backups`, which would silently be a local directory.
+            None if self.location.split('/').next().is_some_and(|first| first.contains(':')) => {
+                return Err(LocationError::Scheme.into());
+            }
             None => Box::new(directory(self.location.clone().into())?),
             Some((scheme, _)) if !CLOUD_SCHEMES.contains(&scheme) => return Err(LocationError::Scheme.into()),
-            Some((_, rest)) if rest.is_empty() || rest.starts_with('/') || rest.contains(['@', '?', '#']) => {
+            Some((_, rest)) if !begins_with_bucket(rest) || rest.contains(['@', '?', '#']) => {
                 return Err(LocationError::Malformed.into());
             }
             #[cfg(feature = "cloud")]
@@ -237,6 +243,7 @@ impl Verify {
         if let Some(at_ms) = self.backup {
             backups = backups.into_iter().rfind(|backup| backup.started_ms <= at_ms).into_iter().collect();
         }
+        let newest = backups.last().copied();
         let verified = repository.verify(backups, &progress("read", "object")).await?;
         if verified.backups == 0 {
             return Err(Error::NoBackup.into());
@@ -254,6 +261,8 @@ impl Verify {
         if damage.is_empty() {
             let (backups, objects) = (count(verified.backups, "backup"), count(verified.objects, "object"));
             text = format!("sound: {backups}, {objects}, {}\n", size(verified.bytes));
+        } else if verified.damage.iter().all(|it| Some(it.backups.1) != newest) {
+            text += "the newest backup is sound\n";
         }
         let json = json!({
             "backups": verified.backups, "objects": verified.objects, "bytes": verified.bytes, "damage": damage,
@@ -275,6 +284,11 @@ impl Unlock {
         }
         place.say(&json!({ "unlocked": unlocked }), &format!("unlocked: {}\n", count(unlocked.len(), "run")))
     }
+}
+
+fn begins_with_bucket(path: &str) -> bool {
+    let bucket = path.split('/').next().unwrap_or_default();
+    !bucket.is_empty() && bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 fn describe(backup: Run, catalog: &Catalog) -> Value {
