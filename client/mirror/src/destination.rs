@@ -126,16 +126,7 @@ impl Destination {
 
     /// All topics that are or were mirrors, by name.
     pub async fn mirrors(&self) -> Result<BTreeMap<Str, DescribedMirror>> {
-        let described = self.admin.request(None, DescribeMirrorsRequest { topics: None }, |response| {
-            if response.error_code.is_ok() { Ok(response.topics) } else { Err(response.error_code) }
-        });
-        match described.await {
-            Ok(mirrors) => Ok(mirrors.into_iter().map(|mirror| (mirror.name.clone(), mirror)).collect()),
-            Err(error) if error.kind() == ErrorKind::Unsupported => {
-                Err(Error::Conflicts(vec!["the destination is no Kauri cluster; --bootstrap names it".to_owned()]))
-            }
-            Err(error) => Err(Error::Destination { what: "listing mirror topics", error }),
-        }
+        mirrors_of(&self.admin).await.map_err(unless_kafka("listing mirror topics"))
     }
 
     /// Creates, enlarges and configures the mirrors of these topics, under the given names. With `validate_only`
@@ -219,7 +210,7 @@ impl Destination {
                 };
                 response.topics.iter().map(|it| it.error_code).find(ends_call).map_or(Ok(response.topics), Err)
             });
-            let altered = altered.await.map_err(Error::destination("changing mirror topics"))?;
+            let altered = altered.await.map_err(unless_kafka("changing mirror topics"))?;
             results.extend(altered.into_iter().map(|result| (result.name.clone(), result)));
         }
         Ok(results)
@@ -377,6 +368,24 @@ impl Destination {
     fn timeout_ms(&self) -> i32 {
         let timeout = self.admin.time_limit().min(Duration::from_secs(30)) * 3 / 4;
         timeout.as_millis().try_into().expect("it is less than a minute")
+    }
+}
+
+/// The topics of a Kauri cluster that are or were mirrors, by name. It needs Describe on the cluster.
+pub async fn mirrors_of(admin: &Admin) -> kauri_client::Result<BTreeMap<Str, DescribedMirror>> {
+    let described = admin.request(None, DescribeMirrorsRequest { topics: None }, |response| {
+        if response.error_code.is_ok() { Ok(response.topics) } else { Err(response.error_code) }
+    });
+    Ok(described.await?.into_iter().map(|mirror| (mirror.name.clone(), mirror)).collect())
+}
+
+/// As [`Error::destination`], for a request that only Kauri knows.
+fn unless_kafka(what: &'static str) -> impl Fn(kauri_client::Error) -> Error {
+    move |error| match error.kind() {
+        ErrorKind::Unsupported => {
+            Error::Conflicts(vec!["the destination is no Kauri cluster; --bootstrap names it".to_owned()])
+        }
+        _ => Error::Destination { what, error },
     }
 }
 

@@ -7,7 +7,7 @@ use kauri_client::{
     admin::{ConfigResource, NewTopic, Reassignments, TopicDescription},
     offsets::{OffsetAt, SearchResult},
 };
-use kauri_protocol::wire::Str;
+use kauri_protocol::{messages::alter_mirror::PROMOTED, wire::Str};
 use serde_json::{Value, json};
 
 use super::{
@@ -211,8 +211,10 @@ impl List {
 impl Describe {
     async fn run(self) -> Result<(), Failure> {
         let admin = self.cluster.admin()?;
-        // Ignore errors: listing moves needs a controller and cluster permissions, but describing a topic must not.
-        let moving = self.cluster.within(MOVES_TIMEOUT).admin()?.list_reassignments().await.unwrap_or_default();
+        // Ignore errors: listing moves and mirrors needs a controller and cluster permissions, but describing a topic must not.
+        let brief = self.cluster.within(MOVES_TIMEOUT).admin()?;
+        let (moving, mirrors) = tokio::join!(brief.list_reassignments(), kauri_mirror::mirrors_of(&brief));
+        let (moving, mirrors) = (moving.unwrap_or_default(), mirrors.unwrap_or_default());
         let mut text = String::new();
         let mut objects = Vec::new();
         for name in &self.names {
@@ -221,10 +223,14 @@ impl Describe {
             let configs = admin.describe_configs(ConfigResource::Topic(name.clone())).await.map_err(failure)?;
             let chosen = configs.into_iter().filter(|(_, entry)| !entry.is_default);
             let chosen: BTreeMap<Str, Str> = chosen.filter_map(|(name, entry)| Some((name, entry.value?))).collect();
+            let source = mirrors.get(name.as_str()).filter(|it| it.state != PROMOTED).map(|it| &it.source_cluster_id);
             if self.json {
-                objects.push(json_of(&topic, Some(&chosen), &moving));
+                let mut object = json_of(&topic, Some(&chosen), &moving);
+                source.into_iter().for_each(|source| object["mirror_of"] = source.as_str().into());
+                objects.push(object);
             } else {
                 text.push_str(&text_of(&topic, &chosen, &moving));
+                text.extend(source.map(|it| format!("  a mirror of {it}: it takes no writes until it is promoted\n")));
             }
         }
         say(&if self.json { format!("{:#}\n", Value::from(objects)) } else { text })

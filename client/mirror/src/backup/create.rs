@@ -161,6 +161,9 @@ impl Backup<'_> {
         if security.as_ref().is_some_and(|security| security.users.values().any(Vec::is_empty)) {
             self.warn("the backup has no passwords: only Kauri reveals them, and only to a super user over TLS");
         }
+        for name in source.unfinished_copies().await.iter().filter(|name| pattern.matches(name)) {
+            self.warn(&format!("topic {name} is a mirror or an unfinished restore, and may lack records"));
+        }
         if topics.is_empty() {
             self.warn(&format!("the cluster has no topic that matches {pattern} and that this login sees"));
         }

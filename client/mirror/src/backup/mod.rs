@@ -44,7 +44,9 @@ pub enum Error {
          cluster a location of its own"
     )]
     OtherCluster { there: Str, here: Str },
-    #[error("this location has no such backup; `kauri backup list` shows those that exist")]
+    #[error(
+        "this location has no backup of that time and with those topics; `kauri backup list --json` shows what it has"
+    )]
     NoBackup,
     #[error("no backup was made, because this run was unlocked while it ran; run it again")]
     Unlocked,
@@ -56,7 +58,7 @@ pub enum Error {
     /// One sentence for each reason.
     #[error(
         "some topics are incomplete, and take no writes:\n  {}\nRemove the cause and run the same command again. Or \
-         accept a topic as it is, with `kauri mirror promote --force --topics NAME`",
+         accept a topic as it is, with `kauri mirror promote --force --yes --topics NAME`",
         .0.join("\n  ")
     )]
     NotRestored(Vec<String>),

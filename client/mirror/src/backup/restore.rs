@@ -24,7 +24,9 @@ use super::{
     Catalog, Error, Event, Flaw, PartitionCopy, Repository, Result, Run, TopicCopy, catalog::Part, place,
     repository::REQUESTS_AT_ONCE,
 };
-use crate::{Chunk, Destination, Difference, Groups, Position, Security, Standing, Topic, Writer, link::RETRY_PAUSE};
+use crate::{
+    Chunk, Destination, Difference, Groups, Position, Security, Standing, Stop, Topic, Writer, link::RETRY_PAUSE,
+};
 
 /// Precedes a backup's id where a mirror has the id of its source cluster.
 const SOURCE_PREFIX: &str = "backup:";
@@ -170,11 +172,13 @@ impl Repository<'_> {
                 )),
                 (Standing::Conflict(conflict), _) if !existing.contains(name) => conflicts.push(conflict),
                 (Standing::Diverged | Standing::Conflict(_), _) => conflicts.push(format!(
-                    "topic {name} exists; choose other topics with --topic, or another name with --topic and --as"
+                    "topic {name} exists; delete it, choose other topics with --topic, or another name with --topic and --as"
                 )),
             }
             if topic.stage == Stage::Promoted {
-                warnings.push(format!("topic {name} was restored from this backup before, and stays as it is now"));
+                warnings.push(format!(
+                    "topic {name} was restored from this backup before, and stays as it is now, with its configuration"
+                ));
             } else {
                 warnings.extend(retention_warning(topic, self.clock.now().wall_ms));
                 skipped.extend(prepared.skipped_configs);
@@ -314,6 +318,9 @@ impl Restore<'_> {
                 let cause = match result {
                     Ok(()) => continue,
                     Err(error @ Error::Unreadable { .. }) => error.to_string(),
+                    Err(Error::Cluster(crate::Error::Stopped { stop: Stop::Promoted, .. })) => {
+                        "it was promoted before it was complete; delete the topic to restore it again".to_owned()
+                    }
                     Err(Error::Cluster(crate::Error::Stopped { stop, .. })) => stop.to_string(),
                     Err(error) => return Err(error),
                 };
@@ -466,7 +473,8 @@ fn retention_warning(PlannedTopic { name, copy, .. }: &PlannedTopic, now_ms: i64
     let amount = if is_expired(all.newest_ms) { "all" } else { "the oldest" };
     (copy.topic.has_policy("delete") && is_expired(all.oldest_ms.max(0))).then(|| {
         format!(
-            "topic {name}: retention.ms={retention_ms} deletes {amount} restored records; --no-retention keeps them"
+            "topic {name}: retention.ms={retention_ms} deletes {amount} restored records. To keep them, give \
+             --no-retention before the topic is complete, or raise it with `kauri topic configure`"
         )
     })
 }

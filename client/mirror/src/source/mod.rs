@@ -20,7 +20,7 @@ use kauri_protocol::{
     messages::{
         DescribeConfigsRequest, DescribeMirrorsRequest, DescribeProducersRequest, FetchRequest, ListOffsetsRequest,
         OffsetForLeaderEpochRequest,
-        alter_mirror::SourceConfig,
+        alter_mirror::{PROMOTED, SourceConfig},
         describe_configs::{DescribeConfigsResource, DescribeConfigsResult},
         describe_producers::DescribeProducersTopicRequest,
         fetch::{FetchPartition, FetchTopic},
@@ -35,6 +35,7 @@ pub(crate) use self::reader::tests::batch as test_batch;
 pub use self::reader::{Ends, Reader};
 use crate::{
     Chunk, Error, Groups, Pattern, Position, Result, Security, Stop, Topic,
+    destination::mirrors_of,
     error::reason,
     groups,
     link::{Link, RETRY_PAUSE, group_by},
@@ -131,6 +132,12 @@ impl Source {
         // A topic without configurations was deleted meanwhile.
         let configured = |topic: Topic| Some(Arc::new(Topic { configs: configs.remove(&topic.name)?, ..topic }));
         Ok(found.into_iter().filter_map(configured).collect())
+    }
+
+    /// The topics that are still being copied into this cluster, if it tells.
+    pub(crate) async fn unfinished_copies(&self) -> Vec<Str> {
+        let mirrors = mirrors_of(&self.admin).await.unwrap_or_default().into_values();
+        mirrors.filter(|mirror| mirror.state != PROMOTED).map(|mirror| mirror.name).collect()
     }
 
     /// Those of these topics that the login may not describe. They are in no list, although they may exist.
