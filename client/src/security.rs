@@ -30,7 +30,7 @@ pub struct ClientCertificate {
 pub enum Login {
     /// SCRAM-SHA-256 or SCRAM-SHA-512. A driver must supply [`Input::Random`](crate::io::Input::Random).
     Scram { hash: Hash, user: String, password: Secret },
-    /// Needs TLS.
+    /// Needs TLS, unless the [configuration](crate::cluster::ClusterConfig::allows_plain_without_tls) waives that.
     Plain { user: String, password: Secret },
     /// Needs TLS.
     OAuthBearer(TokenSource),

@@ -87,6 +87,8 @@ pub struct ClusterConfig {
     /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
+    /// Lets [`Login::Plain`] send its password without TLS, where anybody on the network can read it.
+    pub allows_plain_without_tls: bool,
     /// How long brokers may keep closing all connections before calls fail with [the likely
     /// cause](AccessError::is_guess), missing TLS or login. A stopping broker closes connections too, hence the wait.
     /// With `None`, calls run into their timeouts, whose errors name that cause.
@@ -106,6 +108,7 @@ impl ClusterConfig {
             metadata_pause: Duration::from_millis(50),
             tls: None,
             login: None,
+            allows_plain_without_tls: false,
             hang_up_timeout: None,
         }
     }
@@ -804,7 +807,9 @@ impl Cluster {
         if self.retries.get(&endpoint).is_some_and(|retry| retry.not_before > now.monotonic) {
             return None;
         }
+        let is_allowed = self.config.allows_plain_without_tls && matches!(self.config.login, Some(Login::Plain { .. }));
         if self.config.tls.is_none()
+            && !is_allowed
             && let Some(error) = self.authenticator.as_ref().and_then(Authenticator::needs_tls)
         {
             self.hold_rejection(now, endpoint, error);
