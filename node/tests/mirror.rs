@@ -105,6 +105,7 @@ async fn a_migration_keeps_offsets_configurations_and_the_positions_of_groups() 
     pair.run_until(|status| status.topics[0].partitions[0].end == 5).await;
     send(&pair.source, ["d"]).await;
     pair.source.admin().set_group_offsets("billing", [(TOPIC, 0, 2)]).await.unwrap();
+    pair.source.admin().set_group_offsets("past-the-end", [(TOPIC, 0, 5000)]).await.unwrap();
     pair.catch_up().await;
     let refused = pair.destination.send(TOPIC, "too early").await.unwrap_err();
     assert_eq!(refused.code(), Some(ErrorCode::PolicyViolation));
@@ -122,6 +123,8 @@ async fn a_migration_keeps_offsets_configurations_and_the_positions_of_groups() 
     assert_eq!(admin.topic_config(TOPIC).await.unwrap()["retention.ms"].value.as_deref(), Some("-1"));
     assert_eq!(admin.describe_topic(TOPIC).await.unwrap().partitions.len(), 2);
     assert_eq!(pair.differences().await, [""; 0]);
+    let groups = pair.mirror.status().await.unwrap().groups;
+    assert_eq!(groups.iter().map(|group| group.equal).collect::<Vec<_>>(), [1, 1]);
 }
 
 #[tokio::test]

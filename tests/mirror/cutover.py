@@ -162,6 +162,14 @@ def failed_promotions(source, here, mirror):
 
     promote = mirror.start("promote --topics killed")
     promote.says("restart the producers")
+    promote.process.send_signal(signal.SIGINT)
+    promote.wait(code=1, says="--cancel")
+    here.kauri("mirror promote --cancel --topics killed", says="mirroring: killed")
+    assert state("killed") == "mirroring"
+    passed("an interrupted promotion can be cancelled")
+
+    promote = mirror.start("promote --topics killed")
+    promote.says("restart the producers")
     promote.kill()
     waiting = Program("kauri", "produce", "killed", *here.admin(), "--timeout", "60s")
     waiting.tell("new\n")
@@ -173,7 +181,9 @@ def failed_promotions(source, here, mirror):
     passed("after kill -9 of promote, producers wait until it has run again")
 
     source.stop(0, signal.SIGKILL)
-    here.kauri("mirror promote --force --topics forced", says="promoted: forced")
+    here.kauri("mirror promote --force", code=3, says="forced")
+    here.kauri("topic describe forced", says="a mirror of")
+    here.kauri("mirror promote --force --yes --topics forced", says="promoted: forced")
     here.kauri("produce forced", stdin="new\n")
     assert [it[1:4:2] for it in logs.records(here, "forced", 1)[5:]] == [(5, b"new")]
     running.stop()

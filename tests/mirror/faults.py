@@ -4,7 +4,7 @@ import os
 import signal
 
 import logs
-from harness import Kafka, Kauri, Mirror, passed, until
+from harness import PASSWORD, WORK, Kafka, Kauri, Mirror, passed, until
 
 TOPICS = "cut", "regrown", "recreated", "flipped", "open", "healthy"
 
@@ -27,6 +27,11 @@ def refusals(source, here):
     Mirror(source, here, "mirror").do("run", code=1, says="the source: reading ACLs.*--no-acls")
     Mirror(source, here).do("run", code=1, says="the destination has no security")
     Mirror(here, here).do("run", code=1, says="the same cluster")
+    plain = WORK / "plain.properties"
+    plain.write_text(f"{source.transport()}\nsasl.mechanism=PLAIN\nsasl.username=mirror\nsasl.password={PASSWORD}\n")
+    here.kauri(f"mirror run --from {source.login_bootstrap} --from-config {plain}", code=1, says="the source: reading ACLs")
+    for command in "status", "verify":
+        Mirror(source, here).do(f"{command} --topics helthy", code=1, says="no topic")
     assert "healthy" not in here.kauri("topic list")
     passed("a wrong login, missing permissions and conflicts are named before any change")
 

@@ -14,6 +14,9 @@ pub enum Error {
     /// One sentence for each conflict.
     #[error("nothing was changed:\n  {}", .0.join("\n  "))]
     Conflicts(Vec<String>),
+    /// Holds the pattern.
+    #[error("the source has no topic that this login sees and whose whole name matches the regular expression {0}")]
+    NoTopics(String),
     #[error("partition {partition} of topic {topic} has stopped: {stop}")]
     Stopped { topic: Str, partition: i32, stop: Stop },
     /// A partition had only retriable failures until the client's timeout.
@@ -58,7 +61,11 @@ impl Error {
         match self {
             Self::Source { error, .. } | Self::Destination { error, .. } => error.is_retriable(),
             Self::Unavailable { .. } => true,
-            Self::Conflicts(_) | Self::Stopped { .. } | Self::NotPromoted(_) | Self::LeftBehind(_) => false,
+            Self::Conflicts(_)
+            | Self::NoTopics(_)
+            | Self::Stopped { .. }
+            | Self::NotPromoted(_)
+            | Self::LeftBehind(_) => false,
         }
     }
 

@@ -205,8 +205,17 @@ pub(crate) enum Failure {
     Properties { path: PathBuf, error: PropertiesError },
     #[error("partitions whose copy differs: {0}; delete their topics here, and let the mirror copy them again")]
     CopyDiffers(usize),
-    #[error("topics with a conflict, or with a partition that has stopped or is unavailable: {0}")]
+    #[error("topics that need you: {0}")]
     MirrorStopped(usize),
+    #[error("nothing was changed; give --yes to promote these topics for good, and lose what is not copied")]
+    NoConsentToPromote,
+    #[error("--quiet must be shorter than --timeout")]
+    QuietTooLong,
+    #[error(
+        "interrupted; unless the topics take writes already, producers go on waiting here. Run the command again, or \
+         return to mirroring with `kauri mirror promote --cancel`"
+    )]
+    PromotionInterrupted,
     #[error("{0}")]
     Location(#[from] LocationError),
     #[error("{0}")]
@@ -236,6 +245,7 @@ impl Failure {
             | Self::Profile(_)
             | Self::Properties { .. }
             | Self::Location(_)
+            | Self::QuietTooLong
             | Self::Rules(_)
             | Self::NotOneUser(_)
             | Self::AdminIsBuiltIn
@@ -259,6 +269,7 @@ impl Failure {
             | Self::LevelRefused(_)
             | Self::NoConsentToReset
             | Self::NoConsentToAbort
+            | Self::NoConsentToPromote
             | Self::NoConsentToDelete
             | Self::NoConsentToDeleteInternal { .. }
             | Self::GroupHasMembers { .. }
@@ -285,6 +296,7 @@ impl Failure {
             | Self::Copy(_)
             | Self::CopyDiffers(_)
             | Self::MirrorStopped(_)
+            | Self::PromotionInterrupted
             | Self::Backup(_)
             | Self::BackupDamaged(_)
             | Self::NoQuota(_)

@@ -8,13 +8,13 @@ mod status;
 mod survey;
 mod verify;
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_client::Client;
 use kauri_protocol::{messages::describe_mirrors::DescribedMirror, wire::Str};
 
 pub use self::{
-    promote::{Promotion, Step, force_promotion},
+    promote::{Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
     run::{Event, PartitionProgress},
     status::{GroupStatus, PartitionStatus, Status, TopicState, TopicStatus},
     verify::Verified,
@@ -135,6 +135,16 @@ impl Mirror {
             }
         }
         Ok(readers)
+    }
+
+    /// Lowers the offsets that lie past the source's end, as their copies are. Otherwise those would never be equal.
+    fn limit_to_source(&self, groups: &mut Groups, readers: &[Reader]) {
+        let opened = readers.iter().filter(|reader| reader.link.node().is_some());
+        let ends: BTreeMap<_, _> =
+            opened.map(|it| ((self.here(&it.topic().name), it.partition()), it.ends())).collect();
+        for (key, committed) in groups.values_mut().flatten() {
+            committed.offset = ends.get(key).map_or(committed.offset, |ends| committed.offset.min(ends.high_watermark));
+        }
     }
 
     /// The offsets that the source's groups have committed in these topics, under their names at the destination. Also

@@ -148,9 +148,10 @@ impl Mirror {
             ends.insert(key, reader.position().end);
         }
         if obstacles.is_empty() {
-            let (groups, failure) = self.source_groups(|topic| open.contains(&self.here(topic)), true).await;
+            let (mut groups, failure) = self.source_groups(|topic| open.contains(&self.here(topic)), true).await;
             failure.map_or(Ok(()), Err)?;
             let moved = self.destination.commit(&groups, &ends).await?;
+            self.limit_to_source(&mut groups, &readers);
             obstacles = self.moved_too_early(&moved, &groups).await;
             self.copy_security().await?;
         }
@@ -176,12 +177,23 @@ impl Mirror {
 /// Promotes the matching mirrors as they are, without their source, and returns their names. Their last transactions
 /// may be partial, and the offsets of their groups old.
 pub async fn force_promotion(destination: &Destination, topics: &Pattern) -> Result<Vec<Str>> {
-    let mirrors: Vec<_> = destination.mirrors().await?.into_values().filter(|it| topics.matches(&it.name)).collect();
-    if mirrors.is_empty() {
-        return Err(Error::Conflicts(vec![format!("no mirror matches {topics}")]));
-    }
+    let mirrors = matching_mirrors(destination, topics).await?;
     destination.set_state(&mirrors, PROMOTED).await?;
     Ok(mirrors.into_iter().map(|mirror| mirror.name).collect())
+}
+
+/// Returns the matching mirrors that are not promoted to mirroring, and returns their names. Waiting producers fail.
+pub async fn cancel_promotion(destination: &Destination, topics: &Pattern) -> Result<Vec<Str>> {
+    let mut mirrors = matching_mirrors(destination, topics).await?;
+    mirrors.retain(|mirror| mirror.state != PROMOTED);
+    destination.set_state(&mirrors, MIRRORING).await?;
+    Ok(mirrors.into_iter().map(|mirror| mirror.name).collect())
+}
+
+/// The topics that match, and are or were mirrors. Fails with [`Error::Conflicts`] if there is none.
+pub async fn matching_mirrors(destination: &Destination, topics: &Pattern) -> Result<Vec<DescribedMirror>> {
+    let mirrors: Vec<_> = destination.mirrors().await?.into_values().filter(|it| topics.matches(&it.name)).collect();
+    if mirrors.is_empty() { Err(Error::Conflicts(vec![format!("no mirror matches {topics}")])) } else { Ok(mirrors) }
 }
 
 /// Names the offsets that the source has and the copy lacks.

@@ -105,7 +105,15 @@ impl PartitionStatus {
 impl Mirror {
     pub async fn status(&self) -> Result<Status> {
         let pairs = self.pairs().await?;
+        let names: BTreeSet<&str> = pairs.iter().map(|pair| pair.topic.name.as_str()).collect();
+        // In this order, so that a running group never seems to be ahead here, or past the source's end.
+        let is_copied =
+            |group: &str| group.strip_prefix(&self.options.prefix).is_some_and(|it| self.options.groups.matches(it));
+        let (here, failure_here) = groups::read(self.destination.admin(), is_copied, |_| true, false).await;
+        let failure_here = failure_here.map(Error::destination("reading the offsets of groups"));
+        let (mut source, failure) = self.source_groups(|topic| names.contains(topic), false).await;
         let mut readers = self.try_readers(&pairs).await?;
+        self.limit_to_source(&mut source, &readers);
         let probes = stream::iter(&mut readers).map(|reader| self.probe(reader)).buffered(PROBES_AT_ONCE);
         let mut partitions = probes.collect::<Vec<_>>().await.into_iter();
         let mut status = Status::default();
@@ -118,7 +126,6 @@ impl Mirror {
                 skipped_configs: pair.prepared.skipped_configs.clone(),
             });
         }
-        let names: BTreeSet<&str> = pairs.iter().map(|pair| pair.topic.name.as_str()).collect();
         for mirror in self.destination.mirrors().await?.values().filter(|mirror| mirror.state != PROMOTED) {
             if let Some(name) = self.selected(&mirror.name).filter(|name| !names.contains(name)) {
                 let (name, state) = (name.into(), TopicState::Deleted);
@@ -126,10 +133,9 @@ impl Mirror {
             }
         }
 
-        let (source, failure) = self.source_groups(|topic| names.contains(topic), false).await;
-        let is_copied = |group: &str| source.contains_key(group);
-        let (here, failure_here) = groups::read(self.destination.admin(), is_copied, |_| true, false).await;
-        let failure_here = failure_here.map(Error::destination("reading the offsets of groups"));
+        if status.topics.is_empty() {
+            return Err(Error::NoTopics(self.options.topics.to_string()));
+        }
         status.warnings.extend(failure.iter().chain(&failure_here).map(Error::to_string));
         status.groups.extend(source.iter().map(|(name, offsets)| compare(name, offsets, here.get(name))));
         if !self.options.skips_security {

@@ -31,6 +31,8 @@ pub struct Verified {
     pub partition: i32,
     /// The end of the copy when the comparison began.
     pub end: i64,
+    /// The offsets that the source had after that end. They are not compared.
+    pub lag: i64,
     /// The source's batches before that end, and their bytes.
     pub batches: u64,
     pub bytes: u64,
@@ -125,9 +127,12 @@ impl Mirror {
     /// each partition's result, and the number of all partitions.
     ///
     /// # Errors
-    /// [`Error::Conflicts`] if a selected topic has no mirror.
+    /// [`Error::Conflicts`] if a selected topic has no mirror, and [`Error::NoTopics`].
     pub async fn verify(&self, mut tell: impl FnMut(Verified, usize)) -> Result<()> {
         let pairs = self.pairs().await?;
+        if pairs.is_empty() {
+            return Err(Error::NoTopics(self.options.topics.to_string()));
+        }
         let lacks_mirror = |pair: &Pair| format!("topic {} has no mirror of the source's topic", pair.topic.name);
         let conflicts: Vec<_> = pairs.iter().filter(|pair| pair.mirror().is_none()).map(lacks_mirror).collect();
         if !conflicts.is_empty() {
@@ -151,7 +156,13 @@ impl Mirror {
 
     async fn verify_partition(&self, checked: &Reader, copy: &Arc<Topic>) -> Result<Verified> {
         let (topic, partition, end) = (checked.topic(), checked.partition(), checked.position().end);
-        let mut verified = Verified { topic: topic.name.clone(), partition, end, ..Verified::default() };
+        let mut verified = Verified {
+            topic: topic.name.clone(),
+            partition,
+            end,
+            lag: checked.ends().lag_of(end),
+            ..Verified::default()
+        };
         let side = |source, topic| {
             let reader = Source::reader(source, topic, partition, Position::default()).allowing_stale();
             Side { source, reader, batches: VecDeque::new() }

@@ -7,12 +7,13 @@ mod status;
 use std::{num::NonZeroU64, path::PathBuf, time::Duration};
 
 use clap::{ArgGroup, Args, Subcommand};
-use kauri_client::{Builder, Client};
+use kauri_client::{Builder, Client, Str, cluster::ClusterConfig};
 use kauri_core::config::{Endpoint, parse_size};
 use kauri_mirror::{
     Destination, Mirror, Pattern, SourceOptions,
-    mirror::{Options, Promotion, Step, force_promotion},
+    mirror::{Options, Promotion, Step, cancel_promotion, force_promotion, matching_mirrors},
 };
+use kauri_protocol::messages::alter_mirror::PROMOTED;
 use serde_json::{Value, json};
 
 pub(super) use self::properties::PropertiesError;
@@ -23,7 +24,10 @@ use super::{
     moves::{count, size},
     profile::Profile,
     progress::ProgressLine,
-    say, time,
+    running::Signals,
+    say,
+    table::table,
+    time,
 };
 
 const SOURCE: &str = "The source";
@@ -115,9 +119,11 @@ struct Run {
 
 /// Shows the lag of topics, whether the offsets of groups are equal, and differences of ACLs and users
 #[derive(Debug, Args)]
-#[command(after_help = "Exits with 1 if a topic has a conflict or a partition has stopped or is unavailable.\n\n\
+#[command(
+    after_help = "Exits with 1 if a topic has a conflict or has grown since its promotion, or if a partition has stopped or is unavailable.\n\n\
                         Examples:\n  kauri mirror status --from kafka:9092\n  \
-                        kauri mirror status --from kafka:9092 --topics orders --json")]
+                        kauri mirror status --from kafka:9092 --topics orders --json"
+)]
 struct Status {
     #[command(flatten)]
     extras: Extras,
@@ -127,8 +133,10 @@ struct Status {
 
 /// Reads both clusters, and compares every copied batch with the source's
 #[derive(Debug, Args)]
-#[command(after_help = "Exits with 1 if a partition differs. What is not copied yet is not compared.\n\n\
-                        Examples:\n  kauri mirror verify --from kafka:9092 --topics orders")]
+#[command(
+    after_help = "Exits with 1 if a partition differs. What is not copied yet is not compared, nor are records that only the source has compacted away.\n\n\
+                        Examples:\n  kauri mirror verify --from kafka:9092 --topics orders"
+)]
 struct Verify {
     #[command(flatten)]
     sides: Sides,
@@ -140,9 +148,9 @@ struct Verify {
     after_help = "Leave `kauri mirror run` running. Start this command, then restart the producers against this cluster:\n\
                   they wait until the topics are promoted. After --timeout, mirroring goes on. A promotion is final.\n\n\
                   Examples:\n  kauri mirror promote --from kafka:9092\n  \
-                  kauri mirror promote --force --topics orders     the source is lost",
+                  kauri mirror promote --force --yes --topics orders     the source is lost",
     mut_arg("timeout", |timeout| timeout.default_value("90s")),
-    mut_group("source", |source| source.arg("force"))
+    mut_group("source", |source| source.args(["force", "cancel"]))
 )]
 struct Promote {
     #[command(flatten)]
@@ -153,6 +161,12 @@ struct Promote {
     /// Promote at once, without the source. Records that are not copied are lost, and the last transactions may be partial
     #[arg(long)]
     force: bool,
+    /// Apply --force, which otherwise only lists the topics
+    #[arg(long, requires = "force")]
+    yes: bool,
+    /// Return to mirroring after a promotion was interrupted. Producers that wait here then fail
+    #[arg(long, conflicts_with = "force")]
+    cancel: bool,
     #[command(flatten)]
     sides: Sides,
 }
@@ -187,7 +201,10 @@ impl Sides {
             (None, Some(path)) => (self.from.clone(), properties::read(path)?),
             (None, None) => (self.from.clone(), Credentials::default()),
         };
-        let builder = Builder::from(cluster_config(&bootstrap, credentials)).client_id("kauri-mirror");
+        // A properties file names PLAIN without TLS only because the source demands that.
+        let allows_plain_without_tls = self.from_config.is_some();
+        let config = ClusterConfig { allows_plain_without_tls, ..cluster_config(&bootstrap, credentials) };
+        let builder = Builder::from(config).client_id("kauri-mirror");
         Ok(builder.timeout(self.cluster.timeout().min(REQUEST_TIMEOUT)).connect_lazy()?)
     }
 
@@ -233,7 +250,7 @@ impl Verify {
         if self.sides.json {
             let partitions = results.iter().map(|it| {
                 json!({
-                    "topic": it.topic.as_str(), "partition": it.partition, "end": it.end, "batches": it.batches,
+                    "topic": it.topic.as_str(), "partition": it.partition, "end": it.end, "lag": it.lag, "batches": it.batches,
                     "bytes": it.bytes, "difference": it.difference,
                 })
             });
@@ -241,6 +258,10 @@ impl Verify {
         } else if differences.is_empty() {
             let batches: u64 = results.iter().map(|it| it.batches).sum();
             say(&format!("equal: {}, {batches} batches, {}\n", count(results.len(), "partition"), size(bytes)))?;
+            let lag = results.iter().map(|it| it.lag).fold(0, i64::saturating_add);
+            if lag > 0 {
+                say(&format!("not compared, because they are not copied yet: {lag} offsets\n"))?;
+            }
         } else {
             say(&differences.concat())?;
         }
@@ -250,26 +271,48 @@ impl Verify {
 
 impl Promote {
     async fn run(self) -> Result<(), Failure> {
-        let Self { extras, quiet, force, sides } = self;
-        let topics = if force {
-            force_promotion(&Destination::new(&sides.destination()?), &sides.topics.clone().unwrap_or_default()).await?
-        } else {
-            let (mirror, mut line) = (sides.mirror(extras, SourceOptions::default())?, ProgressLine::new());
-            let tell = |step: Step<'_>| match step {
-                Step::Promoting => {
-                    line.note("restart the producers against this cluster now; they wait for the promotion");
-                }
-                Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
-                Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),
-            };
-            mirror.promote(Promotion { quiet, timeout: sides.cluster.timeout() }, tell).await?
-        };
+        let (is_json, state) = (self.sides.json, if self.cancel { "mirroring" } else { "promoted" });
+        let topics = if self.force || self.cancel { self.without_source().await? } else { self.with_source().await? };
         let names: Vec<&str> = topics.iter().map(|name| name.as_str()).collect();
-        say(&if sides.json {
-            format!("{}\n", json!({ "promoted": names }))
+        let list =
+            if names.is_empty() { "none, because all are promoted already".to_owned() } else { names.join(", ") };
+        say(&if is_json { format!("{}\n", json!({ state: names })) } else { format!("{state}: {list}\n") })
+    }
+
+    async fn without_source(self) -> Result<Vec<Str>, Failure> {
+        let client = self.sides.destination()?;
+        let (destination, topics) = (Destination::new(&client), self.sides.topics.unwrap_or_default());
+        if self.cancel {
+            Ok(cancel_promotion(&destination, &topics).await?)
+        } else if self.yes {
+            Ok(force_promotion(&destination, &topics).await?)
         } else {
-            format!("promoted: {}\n", names.join(", "))
-        })
+            let mirrors = matching_mirrors(&destination, &topics).await?.into_iter().filter(|it| it.state != PROMOTED);
+            say(&table(
+                ["TOPIC", "SOURCE"],
+                mirrors.map(|it| [it.name.to_string(), it.source_cluster_id.to_string()]),
+            ))?;
+            Err(Failure::NoConsentToPromote)
+        }
+    }
+
+    async fn with_source(self) -> Result<Vec<Str>, Failure> {
+        let promotion = Promotion { quiet: self.quiet, timeout: self.sides.cluster.timeout() };
+        if promotion.quiet >= promotion.timeout {
+            return Err(Failure::QuietTooLong);
+        }
+        let mirror = self.sides.mirror(self.extras, SourceOptions::default())?;
+        let (mut line, mut signals) = (ProgressLine::new(), Signals::new().map_err(Failure::System)?);
+        let tell = |step: Step<'_>| match step {
+            Step::Promoting => line.note("restart the producers against this cluster now; they wait for the promotion"),
+            Step::Waiting(obstacle) => line.show(&format!("waiting: {obstacle}")),
+            Step::Promoted => line.note("the topics take writes; checking that the source stays quiet"),
+        };
+        tokio::select! {
+            result = mirror.promote(promotion, tell) => Ok(result?),
+            // Not cancelled, because producers that have moved would fail at once.
+            () = signals.next() => Err(Failure::PromotionInterrupted),
+        }
     }
 }
 

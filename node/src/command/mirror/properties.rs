@@ -40,7 +40,8 @@ struct Properties(BTreeMap<String, String>);
 impl Properties {
     /// The format of `java.util.Properties`, without escapes in keys.
     fn parse(text: &str) -> Self {
-        let (mut values, mut lines) = (BTreeMap::new(), text.lines().map(str::trim_start));
+        let (mut values, mut lines) =
+            (BTreeMap::new(), text.trim_start_matches('\u{feff}').lines().map(str::trim_start));
         while let Some(first) = lines.next() {
             if first.is_empty() || first.starts_with(['#', '!']) {
                 continue;

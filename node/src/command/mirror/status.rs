@@ -11,7 +11,7 @@ pub(super) fn show(status: &Status, is_json: bool) -> Result<(), Failure> {
     status.warnings.iter().for_each(|warning| note(&format!("warning: {}", one_line(warning))));
     let has_stopped = |topic: &&TopicStatus| match topic.state {
         TopicState::Diverged | TopicState::Conflict(_) => true,
-        TopicState::Promoted => false,
+        TopicState::Promoted => lag(topic) > 0,
         _ => topic.partitions.iter().any(|partition| partition.stop.is_some() || partition.failure.is_some()),
     };
     match status.topics.iter().filter(has_stopped).count() {
@@ -71,6 +71,9 @@ fn remarks(topic: &TopicStatus) -> impl Iterator<Item = String> {
     let own = match &topic.state {
         TopicState::Conflict(conflict) => Some(conflict.clone()),
         TopicState::Diverged => Some(format!("topic {name}: {}", kauri_mirror::Stop::replaced())),
+        TopicState::Promoting => Some(format!(
+            "topic {name}: producers wait here; if no `kauri mirror promote` runs, run it, or give it --cancel"
+        )),
         TopicState::Deleted => Some(format!("topic {name} is not at the source; promote or delete its mirror")),
         TopicState::Promoted if lag(topic) > 0 => {
             Some(format!("topic {name} has grown at the source since its promotion"))
