@@ -81,10 +81,12 @@ def lag(source, here, megabytes_per_second, seconds):
     running.until("it has caught up", lambda: sides[1].read() == sides[0].read() != {})
     rate = megabytes_per_second * 10**6 // RECORD_BYTES
     load = Program("kauri", "bench", "produce", "--topic=live", f"--rate={rate}", f"--duration={seconds}s", "--json", *source.admin())
-    theirs, ours = [], []
-    while (is_loading := load.process.poll() is None) or ours[-1][1] != theirs[-1][1]:
+    theirs, ours, is_loading = [], [], True
+    while is_loading or ours[-1][1] != theirs[-1][1]:
         assert time.monotonic() < (theirs[-1][0] if theirs else float("inf")) + 120, running
         if is_loading:
+            # The last sample follows the end of the load.
+            is_loading = load.process.poll() is None
             theirs.append((time.monotonic(), until("the source's ends", sides[0].read)))
         ends = until("the ends here", sides[1].read)
         ours.append((time.monotonic(), ends))
@@ -110,11 +112,14 @@ def memory(source, here, records, partitions):
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--quick", action="store_true", help="small sizes, only to see that it works")
-is_quick = parser.parse_args().quick
+parser.add_argument("--no-throughput", action="store_true", help="only the lag and the memory")
+options = parser.parse_args()
+is_quick = options.quick
 count = (16 << 20 if is_quick else 2 << 30) // RECORD_BYTES
 with WarmKafka() as kafka:
     with Kauri() as kauri:
-        met = [throughput(kafka, kauri, count, 1 if is_quick else 3), lag(kafka, kauri, *((2, 3) if is_quick else (20, 30)))]
+        met = [] if options.no_throughput else [throughput(kafka, kauri, count, 1 if is_quick else 3)]
+        met.append(lag(kafka, kauri, *((2, 3) if is_quick else (20, 30))))
     # New nodes, so that their peak is that of this copy.
     with Kauri() as kauri:
         met.append(memory(kafka, kauri, count, 50 if is_quick else 1000))
