@@ -32,7 +32,13 @@ def write(client, topic, partition, records):
     if isinstance(records, int):
         records = [(f"key {number}", f"value {number} " * 3) for number in range(records)]
     errors = []
-    until(f"{topic} has partition {partition}", lambda: partition in client.list_topics(topic).topics[topic].partitions)
+
+    def has_partition():
+        # The client may still ask on its connection to a broker that the test has killed.
+        with contextlib.suppress(confluent_kafka.KafkaException):
+            return partition in client.list_topics(topic, timeout=10).topics[topic].partitions
+
+    until(f"{topic} has partition {partition}", has_partition)
     for key, value in records:
         client.produce(topic, value, key, partition, headers={"of": topic}, on_delivery=lambda error, _: errors.append(error))
     client.flush()
