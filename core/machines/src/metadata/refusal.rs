@@ -279,6 +279,9 @@ mod tests {
             Refusal::TooFewActiveNodes { asked: 3, node },
             Refusal::InvalidGroupConfig("c".to_owned()),
             Refusal::GroupConfigsFull,
+            Refusal::OtherSource,
+            Refusal::Promoted,
+            Refusal::SourceEpochTooHigh,
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let bytes = refusal.to_bytes();
