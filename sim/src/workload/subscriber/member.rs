@@ -567,7 +567,9 @@ impl Subscriber {
 
     /// Waits after a request that succeeded. During the chaos, the member sometimes misbehaves.
     fn pause(&mut self, now: Instant) {
-        let has_worked = self.step == Step::Commit || self.step == Step::Beat && self.member.owned.is_empty();
+        // A member that owns only partitions of the extra topic has nothing to commit.
+        let is_idle = self.of_plan(&self.member.owned).next().is_none();
+        let has_worked = self.step == Step::Commit || self.step == Step::Beat && is_idle;
         self.act_at = now + self.kafka.rng.exponential(self.plan.pause);
         match (&mut self.done_since_heal, self.kafka.rng.below(400)) {
             (Some((has_committed, _)), _) => *has_committed |= has_worked,
