@@ -205,7 +205,7 @@ pub(crate) enum Failure {
     Properties { path: PathBuf, error: PropertiesError },
     #[error("partitions whose copy differs: {0}; delete their topics here, and let the mirror copy them again")]
     CopyDiffers(usize),
-    #[error("topics that need you: {0}")]
+    #[error("topics with a problem, which the status describes: {0}")]
     MirrorStopped(usize),
     #[error("nothing was changed; give --yes to promote these topics for good, and lose what is not copied")]
     NoConsentToPromote,
