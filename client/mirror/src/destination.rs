@@ -354,7 +354,7 @@ impl Destination {
         read.map_err(Error::destination("reading ACLs, quotas and users (--no-acls skips them)"))
     }
 
-    /// Adds the ACLs, quotas and users that are missing here. Returns a sentence for each kind that was refused.
+    /// Adds the ACLs, quotas and users that the destination lacks. Returns the messages of its refusals.
     pub async fn add_security(&self, source: &Security) -> Result<Vec<String>> {
         let added = source.add_to(&self.admin, &self.security().await?).await;
         added.map_err(Error::destination("adding ACLs, quotas and users"))

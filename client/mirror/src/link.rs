@@ -1,7 +1,7 @@
 //! Whether a partition of one cluster can be used, and the grouping of partitions into requests.
 //!
-//! Invariant: every failure of a request loses or stops the link. So a partition is used again only after its leader
-//! has been looked up, and its position checked.
+//! Invariant: after any failed request, a partition is used again only when its leader has been looked up and its
+//! position checked.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,9 +10,10 @@ use kauri_protocol::wire::Str;
 
 use crate::{Error, Result, Stop};
 
-/// The pause before a lost partition is looked up again.
+/// The backoff before a partition's leader is looked up again.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// Whether requests for a partition can be sent, and to which leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Link {
     /// The leader must be looked up. Holds the last failure, which is empty at the start.
@@ -58,7 +59,7 @@ impl Link {
         if let Self::Stopped(stop) = self { Some(stop) } else { None }
     }
 
-    /// Fails if the link has stopped, or is still lost at the deadline. Otherwise pauses if it is lost.
+    /// Backs off before a retry if there is no leader. Fails after the deadline, or if the partition has stopped.
     pub(crate) async fn wait(&self, admin: &Admin, deadline: Monotonic, topic: &Str, partition: i32) -> Result<()> {
         let topic = topic.clone();
         match self {

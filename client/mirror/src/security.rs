@@ -97,7 +97,7 @@ impl Security {
         found
     }
 
-    /// Adds what `here`, the state of `admin`'s cluster, lacks. Returns a sentence for each kind that was refused.
+    /// Adds what `here`, the state of `admin`'s cluster, lacks. Returns the messages of its refusals.
     pub(crate) async fn add_to(&self, admin: &Admin, here: &Self) -> kauri_client::Result<Vec<String>> {
         let (mut acls, mut credentials, mut results) = (Vec::new(), Vec::new(), Vec::new());
         for difference in self.differences(here) {

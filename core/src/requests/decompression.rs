@@ -44,7 +44,7 @@ struct Validated {
     unpacked_bytes: usize,
     /// The parts that a job found valid, with the rules that it applied.
     parts: BTreeMap<u32, (Rules, Option<i64>)>,
-    /// What a job found for each part of an import.
+    /// The validation result for each partition of an Import request, if a job has validated it.
     imports: Vec<Result<(), Invalid>>,
 }
 

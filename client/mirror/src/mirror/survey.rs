@@ -19,7 +19,7 @@ use crate::{Error, Groups, Result, Standing, Topic, TopicPartition};
 /// After this many rounds, everything is sent again.
 const ROUNDS_REMEMBERED: u32 = 12;
 
-/// What one round has found out about the topics.
+/// The state of the selected topics after one periodic check.
 #[derive(Default)]
 pub(super) struct Survey {
     /// The topics that take imports, by their name at the source.
@@ -30,7 +30,7 @@ pub(super) struct Survey {
     pub(super) warnings: Vec<String>,
 }
 
-/// What earlier rounds have sent.
+/// A cache of what was sent to the destination, by topic or group name.
 pub(super) struct Memory<T> {
     rounds: u32,
     sent: BTreeMap<Str, T>,

@@ -140,7 +140,7 @@ impl Source {
         mirrors.filter(|mirror| mirror.state != PROMOTED).map(|mirror| mirror.name).collect()
     }
 
-    /// Those of these topics that the login may not describe. They are in no list, although they may exist.
+    /// Selects the topics that the login may not describe. Brokers omit them from lists, even if they exist.
     pub(crate) async fn hidden_topics(&self, names: &[Str]) -> Result<Vec<Str>> {
         if names.is_empty() {
             return Ok(Vec::new());

@@ -111,7 +111,7 @@ impl PartitionCommand {
         Bytes::from(out)
     }
 
-    /// Whether this command kind has batches as its payload. A node with a full disk refuses a payload of this kind.
+    /// Whether commands of this kind carry record batches. A node with a full disk refuses those batches.
     pub fn is_batch(kind: u8) -> bool {
         matches!(kind, APPEND | IMPORT)
     }

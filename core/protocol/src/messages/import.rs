@@ -50,7 +50,7 @@ structure! {
 }
 
 structure! {
-    /// The partition's position after the request. It is no error if `from_offset` was not the end.
+    /// The partition's position afterwards. An import that does not begin at the end is ignored without an error.
     pub struct ImportPartitionResponse {
         partition: i32 [0..],
         /// POLICY_VIOLATION for an import into a topic that is no mirror. A promoted topic still tells its position.

@@ -1,4 +1,4 @@
-//! Creates, enlarges, configures or promotes a mirror topic: all of that, or nothing.
+//! Creates, enlarges, configures or promotes a mirror topic, in one atomic command.
 //!
 //! The command names its topic by name and source, and skips what is already done. So two mirrors may race.
 
