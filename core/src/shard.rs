@@ -367,6 +367,12 @@ impl Shard {
                     self.sessions.surplus_total() as f64,
                 ),
                 Family::single(
+                    Counter,
+                    "kauri_request_work_seconds_total",
+                    "The estimated processor time that requests were charged, by which users take turns.",
+                    self.sessions.work_total().as_secs_f64(),
+                ),
+                Family::single(
                     Gauge,
                     "kauri_waiting_requests",
                     "Requests that are started and not answered, such as fetches that wait for records.",

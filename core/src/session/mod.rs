@@ -338,9 +338,12 @@ impl Sessions {
 
     /// Charges a request's estimated processor time to the client's user.
     pub fn add_work(&mut self, now: Now, client: &Client, time: Duration) {
-        if let Some(user) = client.user_id() {
-            self.work.add(now.monotonic, user, time);
-        }
+        self.work.add(now.monotonic, client.user_id(), time);
+    }
+
+    /// The estimated processor time of all requests since the start.
+    pub fn work_total(&self) -> Duration {
+        self.work.total()
     }
 
     /// Whether unsent responses total enough bytes that a response memory limit may be blocking a request.

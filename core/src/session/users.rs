@@ -72,10 +72,17 @@ impl UnsentBytes {
 pub(super) struct Work {
     busy_until: BTreeMap<UserId, Monotonic>,
     sweep_at: Monotonic,
+    total: Duration,
 }
 
 impl Work {
-    pub(super) fn add(&mut self, now: Monotonic, user: UserId, time: Duration) {
+    pub(super) fn total(&self) -> Duration {
+        self.total
+    }
+
+    pub(super) fn add(&mut self, now: Monotonic, user: Option<UserId>, time: Duration) {
+        self.total += time;
+        let Some(user) = user else { return };
         if self.sweep_at <= now {
             self.sweep_at = now + Duration::from_secs(10);
             self.busy_until.retain(|_, until| *until > now);
