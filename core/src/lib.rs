@@ -33,6 +33,6 @@ pub use kauri_base::{codec, config, ids, io, limits, metrics, resources, rng, se
 #[cfg(feature = "simulation")]
 pub use kauri_base::{marks, testing};
 pub use kauri_log as log;
-pub use kauri_machines::{coordinator, metadata, participant, partition};
+pub use kauri_machines::{coordinator, metadata, participant, partition, pattern};
 pub use kauri_replication as replication;
 pub use kauri_replication::command;

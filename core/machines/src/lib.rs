@@ -10,3 +10,4 @@ pub mod coordinator;
 pub mod metadata;
 pub mod participant;
 pub mod partition;
+pub mod pattern;

@@ -7,13 +7,13 @@ use kauri_protocol::{
     messages::{ListTransactionsRequest, ListTransactionsResponse, list_transactions::ListedTransaction},
     wire::Str,
 };
-use regex_lite::{Regex, RegexBuilder};
 
-use super::{Operation, Progress, RequestContext, Resource, access, done, views};
+use super::{Operation, Progress, RequestContext, Resource, access, done, views, work};
 use crate::{
     broker::Broker,
     coordinator::transaction::{TRANSACTIONS_TOPIC, TransactionsState},
     ids::LeaderEpoch,
+    pattern::Pattern,
     time::Now,
 };
 
@@ -29,9 +29,10 @@ const STATES: [&str; 8] = [
     "PrepareEpochFence",
 ];
 
-/// Matching blocks the core's thread in proportion to compiled pattern size times id length, so both are bounded.
-const PATTERN_BYTES_MAX: usize = 8 << 10;
-const MATCHED_BYTES_MAX: usize = 1 << 20;
+/// Matching blocks the core's thread. This is the worst case, and usual patterns take a fraction of it.
+const MATCH_NANOS_MAX: usize = 200_000_000;
+/// The cost of looking at one id.
+const ID_NANOS: usize = 100;
 
 pub(super) fn start(
     broker: &mut Broker,
@@ -48,17 +49,18 @@ pub(super) fn start(
     {
         return refuse(context, ErrorCode::CoordinatorLoadInProgress);
     }
-    let pattern =
-        match request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()).map(|text| compile(&text)) {
-            None => None,
-            Some(Some(pattern)) => Some(pattern),
-            Some(None) => return refuse(context, ErrorCode::InvalidRegularExpression),
-        };
+    let text = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty());
+    work::charge(broker, text.as_deref().map_or(0, Pattern::compile_nanos));
+    let Ok(pattern) = text.as_deref().map(Pattern::new).transpose() else {
+        return refuse(context, ErrorCode::InvalidRegularExpression);
+    };
     let states: BTreeSet<&str> = request.state_filters.iter().map(Str::as_str).collect();
     let producers: BTreeSet<i64> = request.producer_id_filters.into_iter().collect();
     let all =
         broker.coordinators.led_coordinators::<TransactionsState>(&broker.replicas).flat_map(|state| state.iter());
+    let mut nanos = 0;
     let wanted = all.filter(|(_, known)| {
+        nanos += ID_NANOS;
         (states.is_empty() || states.contains(known.phase.name()))
             && (producers.is_empty() || producers.contains(&known.producer.id.0))
             && (request.duration_filter < 0 || now.wall.0.saturating_sub(known.started.0) > request.duration_filter)
@@ -67,9 +69,12 @@ pub(super) fn start(
         wanted.filter(|(id, _)| access(broker, context).may(Operation::Describe, Resource::TransactionalId, id));
     let mut wanted: Vec<_> = wanted.collect();
     if let Some(pattern) = pattern {
-        if wanted.iter().map(|(id, _)| id.len()).sum::<usize>() > MATCHED_BYTES_MAX {
+        let matching: usize = wanted.iter().map(|(id, _)| pattern.match_nanos(id)).sum();
+        if matching > MATCH_NANOS_MAX {
+            work::charge(broker, nanos);
             return refuse(context, ErrorCode::PolicyViolation);
         }
+        nanos += matching;
         wanted.retain(|(id, _)| pattern.is_match(id));
     }
     response.transaction_states.extend(wanted.into_iter().map(|(id, known)| ListedTransaction {
@@ -78,16 +83,10 @@ pub(super) fn start(
         transaction_state: Str::from_static(known.phase.name()),
     }));
     response.unknown_state_filters.extend(states.into_iter().filter(|state| !STATES.contains(state)).map(Str::from));
+    work::charge(broker, nanos);
     done(context, &response)
 }
 
 fn refuse(context: &RequestContext, error_code: ErrorCode) -> Progress {
     done(context, &ListTransactionsResponse { error_code, ..Default::default() })
-}
-
-/// A pattern that matches whole ids.
-fn compile(text: &str) -> Option<Regex> {
-    let build = |text: &str| RegexBuilder::new(text).size_limit(PATTERN_BYTES_MAX).build().ok();
-    // Compile the bare pattern first: `a)|(b` is invalid, but would be valid in parentheses.
-    build(text).and_then(|_| build(&format!("^(?:{text})$")))
 }

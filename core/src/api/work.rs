@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kauri_protocol::api::ApiKey;
 
-use crate::session::RequestContext;
+use crate::{broker::Broker, session::RequestContext};
 
 const REQUEST: Duration = Duration::from_micros(2);
 /// The base cost of a request that may scan all topics, groups or users.
@@ -34,6 +34,11 @@ pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration 
         _ => SEARCH,
     };
     base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
+}
+
+/// Charges the current request for work that depends on the node's state, and not on the request's size.
+pub(super) fn charge(broker: &mut Broker, nanos: usize) {
+    broker.clients.add_work(Duration::from_nanos(nanos as u64));
 }
 
 /// The cost of one evaluation of a fetch. Counted separately, because a session's partitions are not in the request.

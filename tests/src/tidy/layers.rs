@@ -16,7 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["waits", "network"],
     &["session"],
     &["partition", "coordinator"],
-    &["metadata", "participant"],
+    &["metadata", "participant", "pattern"],
     &["replication"],
     &["command"],
     &["codec"],
