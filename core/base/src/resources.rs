@@ -44,6 +44,10 @@ pub struct Resources {
     pub segment_index_bytes: usize,
     /// Keys that compaction remembers (Kafka's log.cleaner.dedupe.buffer.size).
     pub compaction_key_bytes: usize,
+    /// Consumer groups and share groups, with their offsets.
+    pub group_bytes: usize,
+    /// The replicas of partitions that this node adds to the cluster's limit.
+    pub replicas: usize,
     /// Partitions that are compacted at a time (Kafka's log.cleaner.threads).
     pub compaction_threads: usize,
     /// Produce requests whose compressed batches are validated at a time.
@@ -62,6 +66,8 @@ impl Resources {
     pub const REFERENCE: Self = Self::of(Machine::REFERENCE);
     /// The minimum memory for requests: enough for one of the largest size, plus some small ones.
     pub const REQUEST_BYTES_MIN: usize = 128 * MIB;
+    /// The memory of a replica without records, rounded up.
+    pub const REPLICA_BYTES: usize = 16 << 10;
 
     /// The defaults for a machine. docs/reference/settings.md lists those that a setting overrides.
     pub const fn of(machine: Machine) -> Self {
@@ -79,6 +85,8 @@ impl Resources {
             tail_bytes: clamp(memory / 16, 0, 256 * MIB),
             segment_index_bytes: memory / 32,
             compaction_key_bytes: memory / 8,
+            group_bytes: memory / 4,
+            replicas: memory / Self::REPLICA_BYTES,
             compaction_threads: clamp(machine.cores / 2, 1, 8),
             validation_threads: clamp(machine.cores.saturating_sub(1), 1, 32),
             background_bytes_per_second: (clamp(machine.cores, 2, 16) * 8 * MIB) as u64,

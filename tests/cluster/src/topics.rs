@@ -533,3 +533,18 @@ fn config_values_cannot_make_the_metadata_too_large_for_a_snapshot() {
     assert_eq!(world.call(connection, &deletion, 5).responses[0].error_code, ErrorCode::None);
     assert_eq!(change(&mut world, node, &[(TEXTS[0], 0, Some("*"))]), ErrorCode::None);
 }
+
+#[test]
+fn a_cluster_takes_no_more_replicas_than_its_memory_holds() {
+    let mut world = World::formed_with(3, |config| config.resources.replicas = 10);
+    let create =
+        |world: &mut World, name, partitions| world.create_topics(NodeId(1), &[name], partitions, 3).topics.remove(0);
+    assert_eq!(create(&mut world, TOPIC, 8).error_code, ErrorCode::None);
+    let refused = create(&mut world, "more", 3);
+    assert!(refused.error_code == ErrorCode::PolicyViolation && refused.error_message.unwrap().contains("30 replicas"));
+    let connection = world.connect(NodeId(1));
+    let grown = world.call(connection, &more_partitions_request(&[(TOPIC, 11)]), 3);
+    assert_eq!(grown.results[0].error_code, ErrorCode::PolicyViolation);
+    world.call(connection, &delete_request(), 6);
+    assert_eq!(create(&mut world, "more", 10).error_code, ErrorCode::None);
+}

@@ -58,6 +58,8 @@ pub(super) struct Topics {
     /// Maps the first group id of each [`Run`] to its topic and partition.
     pub(super) runs: BTreeMap<GroupId, (TopicId, PartitionIndex)>,
     pub(super) partition_count: usize,
+    /// The replicas that those were created with.
+    replica_count: usize,
     /// The total [`Footprint`] of each owner's topics, here and in the next two fields.
     bytes: Shares,
     text_bytes: Shares,
@@ -319,6 +321,13 @@ impl MetadataImage {
         Ok(owner)
     }
 
+    /// Checks that the nodes together have the memory for these new partitions.
+    pub(super) fn check_memory(&self, partitions: &[Vec<NodeId>]) -> Result<(), Refusal> {
+        let limit = self.nodes().filter_map(|node| Some(u64::from(node.registration.as_ref()?.replicas_max))).sum();
+        let replicas = self.topics.replica_count + partitions.iter().map(Vec::len).sum::<usize>();
+        if (1..replicas as u64).contains(&limit) { Err(Refusal::NoMemoryForReplicas(limit)) } else { Ok(()) }
+    }
+
     /// Checks that the metadata limits allow a topic of `owner` to go from size `before` to `after`.
     pub(super) fn check_room(&self, owner: Option<UserId>, before: Footprint, after: Footprint) -> Result<(), Refusal> {
         let text = after.text_bytes.saturating_sub(before.text_bytes);
@@ -339,6 +348,7 @@ impl Topics {
     pub(super) fn insert(&mut self, topic: Arc<Topic>) {
         assert!(!topic.partitions.is_empty(), "a topic has at least one partition");
         self.partition_count += topic.partitions.len();
+        self.replica_count += topic.created_replicas();
         self.resize(topic.owner, Footprint::default(), Footprint::of(&topic));
         let mut replaced = self.by_name.insert(topic.name.clone(), topic.id).is_some()
             | self.by_collision_key.insert(topic.name.collision_key(), topic.id).is_some();
@@ -361,6 +371,7 @@ impl Topics {
     pub(super) fn remove(&mut self, id: TopicId) -> Arc<Topic> {
         let topic = self.by_id.remove(&id).expect("the caller looked the topic up");
         self.partition_count -= topic.partitions.len();
+        self.replica_count -= topic.created_replicas();
         self.resize(topic.owner, Footprint::of(&topic), Footprint::default());
         let mut removed = self.by_name.remove(&topic.name).is_some()
             & self.by_collision_key.remove(&topic.name.collision_key()).is_some();
@@ -373,6 +384,10 @@ impl Topics {
 }
 
 impl Topic {
+    fn created_replicas(&self) -> usize {
+        self.partitions.iter().map(|partition| partition.created_with().len()).sum()
+    }
+
     /// Splits the partitions, in index order, into runs with consecutive group ids.
     pub(super) fn runs(&self) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();

@@ -63,6 +63,8 @@ pub struct Registration {
     pub capacity: Option<NonZeroU32>,
     /// The size of the node's disk, if known.
     pub disk_bytes: Option<NonZeroU64>,
+    /// See [`kauri_base::resources::Resources::replicas`].
+    pub replicas_max: u32,
     /// The feature levels that its build supports.
     pub levels: RangeInclusive<FeatureLevel>,
     /// The highest `transaction.version` that its build serves (KIP-890).
@@ -82,6 +84,7 @@ impl Registration {
             peer_address: peer_address.to_owned(),
             capacity: None,
             disk_bytes: None,
+            replicas_max: u32::MAX,
             levels: FeatureLevel::FIRST..=FeatureLevel::NEWEST,
             transaction_version: TRANSACTION_VERSION,
         }
@@ -97,7 +100,7 @@ impl Registration {
 }
 
 impl Codec for Registration {
-    const BYTES_MIN: usize = 31;
+    const BYTES_MIN: usize = 35;
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_u64(self.boot.0);
@@ -112,6 +115,7 @@ impl Codec for Registration {
         out.put_text(&self.peer_address);
         out.put_u32(self.capacity.map_or(0, NonZeroU32::get));
         out.put_u64(self.disk_bytes.map_or(0, NonZeroU64::get));
+        out.put_u32(self.replicas_max);
         out.put(&[self.levels.start().0, self.levels.end().0, self.transaction_version]);
     }
 
@@ -125,6 +129,7 @@ impl Codec for Registration {
             peer_address: from.text()?.to_owned(),
             capacity: NonZeroU32::new(from.u32()?),
             disk_bytes: NonZeroU64::new(from.u64()?),
+            replicas_max: from.u32()?,
             levels: FeatureLevel(from.u8()?)..=FeatureLevel(from.u8()?),
             transaction_version: from.u8()?,
         })

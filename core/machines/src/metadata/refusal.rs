@@ -62,6 +62,8 @@ record! {
             "the topics of this user take their whole share of the cluster: delete some, add nodes, or create the topic as kauri-admin"
         )]
         ShareFull = 46,
+        #[error("the memory of the nodes holds {0} replicas of partitions: delete topics, add nodes, or raise `memory`")]
+        NoMemoryForReplicas(u64) = 53,
         #[error(
             "a replication factor of {asked} is not possible: {live} nodes are up, and at most {} replicas are allowed",
             kauri_base::limits::REPLICAS_MAX
@@ -209,9 +211,11 @@ impl Refusal {
             // Admin clients retry on this error code.
             Self::OutdatedPlan => ErrorCode::NotController,
             Self::LevelCannotFall(_) | Self::NodeLacksLevel { .. } => ErrorCode::InvalidUpdateVersion,
-            Self::InvalidSuccessor(_) | Self::ConfigsFull | Self::GroupConfigsFull | Self::ShareFull => {
-                ErrorCode::PolicyViolation
-            }
+            Self::InvalidSuccessor(_)
+            | Self::ConfigsFull
+            | Self::GroupConfigsFull
+            | Self::ShareFull
+            | Self::NoMemoryForReplicas(_) => ErrorCode::PolicyViolation,
             Self::Promoted => ErrorCode::PolicyViolation,
             Self::SourceEpochTooHigh => ErrorCode::InvalidRequest,
             Self::ProducerIdsExhausted => ErrorCode::UnknownServerError,
@@ -276,6 +280,7 @@ mod tests {
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
             Refusal::ShareFull,
+            Refusal::NoMemoryForReplicas(1),
             Refusal::TooFewActiveNodes { asked: 3, node },
             Refusal::InvalidGroupConfig("c".to_owned()),
             Refusal::GroupConfigsFull,

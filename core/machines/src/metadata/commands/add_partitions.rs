@@ -47,6 +47,7 @@ impl AddPartitions {
         let grown = Footprint::new(&topic.name, &topic.configs, count + self.partitions.len());
         let owner = image.check_change(topic, self.user, grown)?;
         state.check_nodes(&self.partitions, topic.partitions[0].replicas.len(), self.are_pinned)?;
+        image.check_memory(&self.partitions)?;
         Ok(owner)
     }
 

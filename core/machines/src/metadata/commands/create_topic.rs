@@ -69,6 +69,9 @@ impl CreateTopic {
         let configs = TopicConfigs::new(configs)?;
         let footprint = Footprint::new(&name, &configs, self.partitions.len());
         image.check_room(self.owner, Footprint::default(), footprint)?;
+        if self.machine == MachineKind::PARTITION {
+            image.check_memory(&self.partitions)?;
+        }
         Ok((name, configs))
     }
 

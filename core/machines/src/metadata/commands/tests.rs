@@ -55,7 +55,7 @@ fn golden_bytes() {
             registration: registration.clone(),
         }),
         2,
-        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
+        &[&[0, 0, 0, 1], &[7; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2]],
     );
     check(
         MetadataCommand::ReplaceNode(ReplaceNode(RegisterNode {
@@ -64,7 +64,7 @@ fn golden_bytes() {
             registration,
         })),
         7,
-        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[1, 1, 2]],
+        &[&[0, 0, 0, 1], &[8; 16], &[0, 0, 0, 0, 0, 0, 0, 3], registered, &[0; 12], &[0xff; 4], &[1, 1, 2]],
     );
     check(
         MetadataCommand::CreateTopic(CreateTopic {
