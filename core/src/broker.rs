@@ -515,7 +515,10 @@ impl Broker {
         for (waiter, partition, lookup) in self.share_groups.take_reads() {
             let outcome = self.with_storage(|storage, host| match lookup {
                 Lookup::Records(read) => storage.read(host, partition, read, waiter).outcome(),
-                Lookup::Since(time) => storage.search(host, partition, TimeQuery::AtLeast(time), waiter).outcome(),
+                Lookup::Since(time) => {
+                    storage.search(host, partition, TimeQuery::AtLeast(time), waiter);
+                    None
+                }
             });
             outcome.into_iter().for_each(|outcome| self.share_groups.on_read(waiter, outcome));
         }
@@ -856,6 +859,7 @@ impl Broker {
         self.waits.forget(request);
         self.response_budget.remove(request);
         self.cluster.controller_client_mut().forget(request);
+        self.storage.forget(request);
         self.coordinators.forget(request);
         self.share_groups.end_read(&mut self.waits, request);
         self.security.forget(request);

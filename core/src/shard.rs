@@ -104,9 +104,11 @@ impl Shard {
             Input::Disk { operation, result } => return self.disk(now, operation, result),
             Input::JobDone { job, output } => {
                 if let Phase::Running(broker) = &mut self.phase {
-                    match broker.decompression.job_done(job) {
-                        Some(connection) => self.sessions.resume(connection, output),
-                        None => return broker.handle(now, Input::JobDone { job, output }),
+                    if !broker.decompression.owns(job) {
+                        return broker.handle(now, Input::JobDone { job, output });
+                    }
+                    if let Some((connection, output)) = broker.decompression.job_done(&mut broker.ids, job, output) {
+                        self.sessions.resume(connection, output);
                     }
                 }
             }

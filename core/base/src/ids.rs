@@ -234,8 +234,8 @@ impl LeaderEpoch {
 }
 
 impl Offset {
-    pub fn plus(self, records: u32) -> Self {
-        Self(self.0 + i64::from(records))
+    pub fn plus(self, records: impl Into<i64>) -> Self {
+        Self(self.0 + records.into())
     }
 }
 

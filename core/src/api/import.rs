@@ -127,8 +127,12 @@ fn begin(
         log_start: Offset(asked.log_start_offset),
         synced: Wall(asked.synced_ms),
     };
-    check_import(tag, &records, LeaderEpoch::from_term(broker.replicas[&group].group.term()))?;
+    let offsets = check_import(tag, &records, LeaderEpoch::from_term(broker.replicas[&group].group.term()))?;
     broker.decompression.validate_import(waiter.part, &records)?;
+    if !broker.storage.admit_import(&broker.replicas, group, offsets) {
+        let sentence = "the gaps between imported offsets need more segments than the node allows now";
+        return Err(Refusal::explained(ErrorCode::ThrottlingQuotaExceeded, sentence));
+    }
     let command = PartitionCommand::Import(append::detached_if_small(records, context));
     let proposal = Proposal::new(command.kind(), command.into_data(), ProposalOrigin::Produce(waiter));
     broker.replicas.queue_proposal(&broker.network, group, Proposal { import: Some(tag), ..proposal });

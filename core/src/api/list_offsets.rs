@@ -18,11 +18,11 @@ use kauri_protocol::{
     wire::Str,
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, done, views, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, views, wait, waits_for, work};
 use crate::{
     broker::Broker,
     ids::{GroupId, LeaderEpoch, Offset, Waiter},
-    storage::{SearchStart, TimeQuery},
+    storage::TimeQuery,
     time::{Monotonic, Now, Wall},
     waits::{Found, ReadOutcome},
 };
@@ -137,7 +137,7 @@ fn wait_for_leaders(
 fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, request: ListOffsetsRequest) -> Progress {
     let read_committed = request.isolation_level == 1;
     let mut pending = Lookups { response: ListOffsetsResponse::default(), parts: Vec::new(), open: 0, read_committed };
-    let mut largest_asked = BTreeSet::new();
+    let mut searched = BTreeSet::new();
     for topic in request.topics {
         let authorized = access(broker, context).topic(Operation::Describe, &topic.name);
         let topic_place = pending.response.topics.len();
@@ -150,9 +150,9 @@ fn start_lookups(broker: &mut Broker, now: Now, context: &RequestContext, reques
             let started = authorized.and(check_timestamp(context.version, partition.timestamp)).and_then(|()| {
                 let view = views::fetch_view(broker, &topic.name, partition.partition_index, leader_epoch)
                     .map_err(|refusal| not_available(context.version, refusal.error))?;
-                // Allow one MAX_TIMESTAMP query per partition, since each may take many searches. Kafka refuses any
-                // partition that a request lists twice.
-                if partition.timestamp == MAX_TIMESTAMP && !largest_asked.insert(view.group) {
+                // Allow one search per partition, since each reads a batch or more. Kafka refuses any partition that a
+                // request lists twice.
+                if matches!(partition.timestamp, MAX_TIMESTAMP | 0..) && !searched.insert(view.group) {
                     return Err(ErrorCode::InvalidRequest);
                 }
                 broker.replicas.confirm(view.group, Waiter { request: context.id, part })?;
@@ -255,16 +255,14 @@ impl Lookups {
         self.search(broker, context, part, query);
     }
 
-    fn search(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, query: TimeQuery) {
+    fn search(&self, broker: &mut Broker, context: &RequestContext, part: u32, query: TimeQuery) {
         let (group, waiter) = (self.parts[part as usize].group, Waiter { request: context.id, part });
-        match broker.with_storage(|storage, host| storage.search(host, group, query, waiter)) {
-            SearchStart::Found(found) => self.searched(broker, context, part, found),
-            SearchStart::Waiting => {}
-            SearchStart::Failed(error) => self.close(part, |response| response.error_code = error),
-        }
+        broker.with_storage(|storage, host| storage.search(host, group, query, waiter));
     }
 
     fn searched(&mut self, broker: &mut Broker, context: &RequestContext, part: u32, found: Option<Found>) {
+        // About a nanosecond for each byte.
+        work::charge(broker, found.map_or(0, |found| found.searched_bytes));
         let asked = &mut self.parts[part as usize];
         let (next, found) = match &mut asked.bisection {
             Some(bisection) => (bisection.advance(found), bisection.best),

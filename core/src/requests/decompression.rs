@@ -4,7 +4,8 @@
 //! A request with much compressed data is validated by a job before it starts, while its connection pauses. The shard
 //! validates all other batches itself, and also those that a job found invalid. So a job only saves time: the response
 //! is the same without it. The job of an import is different: its errors are final, and each batch has a budget of its
-//! own, because only administrators import and they cannot split the source's batches.
+//! own, because only administrators import and they cannot split the source's batches. It queues again after
+//! each [`UNPACKED_TURN_BYTES`], so that it holds up no producer.
 //!
 //! Invariants: a Produce request decompresses to at most a fixed size plus a multiple of its own size. Once the shard
 //! has decompressed [`UNPACKED_TURN_BYTES`] in a turn, further requests with records wait for the next turn.
@@ -12,6 +13,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use kauri_protocol::records::BatchHeader;
 
 use crate::{
     ids::{ConnectionId, OperationId},
@@ -46,6 +48,8 @@ struct Validated {
     parts: BTreeMap<u32, (Rules, Option<i64>)>,
     /// The validation result for each partition of an Import request, if a job has validated it.
     imports: Vec<Result<(), Invalid>>,
+    /// The batches of the further partitions that are not validated yet.
+    unvalidated: VecDeque<Bytes>,
 }
 
 #[derive(Debug, Default)]
@@ -54,7 +58,8 @@ pub(crate) struct Decompression {
     turn_bytes: usize,
     /// At most one job per connection.
     queued: VecDeque<(ConnectionId, Job)>,
-    running: BTreeMap<OperationId, ConnectionId>,
+    /// Each with its connection, and whether that is still open.
+    running: BTreeMap<OperationId, (ConnectionId, bool)>,
 }
 
 impl Decompression {
@@ -81,11 +86,8 @@ impl Decompression {
 
     /// As [`Self::offload`], with the records of all parts of an Import request.
     pub(crate) fn offload_imports(&mut self, ids: &mut OperationIds, context: &RequestContext, parts: Vec<Bytes>) {
-        let job = Job::new(ids.next_id(), move || {
-            let imports = parts.into_iter().map(|records| validate_import(records, &mut 0)).collect();
-            Validated { imports, ..Validated::default() }
-        });
-        self.queued.push_back((context.id.connection, job));
+        let validated = Validated { unvalidated: parts.into(), ..Validated::default() };
+        self.queued.push_back((context.id.connection, validated.import_job(ids.next_id())));
     }
 
     /// Hands queued jobs to the driver, oldest first, until `threads` are running.
@@ -93,18 +95,34 @@ impl Decompression {
         while self.running.len() < threads
             && let Some((connection, job)) = self.queued.pop_front()
         {
-            self.running.insert(job.id, connection);
+            self.running.insert(job.id, (connection, true));
             effects.jobs.push(job);
         }
     }
 
-    /// The connection whose job has ended; `None` for the job of another owner.
-    pub(crate) fn job_done(&mut self, job: OperationId) -> Option<ConnectionId> {
-        self.running.remove(&job)
+    pub(crate) fn owns(&self, job: OperationId) -> bool {
+        self.running.contains_key(&job)
+    }
+
+    /// The connection whose request can start now, with the output for it.
+    pub(crate) fn job_done(
+        &mut self,
+        ids: &mut OperationIds,
+        job: OperationId,
+        output: JobOutput,
+    ) -> Option<(ConnectionId, JobOutput)> {
+        let (connection, _) = self.running.remove(&job).filter(|(_, is_open)| *is_open)?;
+        let validated: Box<Validated> = output.downcast().expect("`offload` made the job");
+        if validated.unvalidated.is_empty() {
+            return Some((connection, validated));
+        }
+        self.queued.push_back((connection, validated.import_job(ids.next_id())));
+        None
     }
 
     pub(crate) fn connection_closed(&mut self, connection: ConnectionId) {
         self.queued.retain(|(of, _)| *of != connection);
+        self.running.values_mut().for_each(|(of, is_open)| *is_open &= *of != connection);
     }
 
     /// Called before a request starts, with the output of its job if it had one.
@@ -156,6 +174,21 @@ impl Decompression {
 }
 
 impl Validated {
+    fn import_job(mut self, id: OperationId) -> Job {
+        Job::new(id, move || {
+            let mut unpacked_bytes = 0;
+            while let Some(rest) = self.unvalidated.front_mut().filter(|_| unpacked_bytes < UNPACKED_TURN_BYTES) {
+                let length = BatchHeader::batch_bytes(rest).map_or(rest.len(), |length| length.min(rest.len()));
+                let result = validate_import(rest.split_to(length), &mut unpacked_bytes);
+                if rest.is_empty() || result.is_err() {
+                    self.unvalidated.pop_front();
+                    self.imports.push(result);
+                }
+            }
+            self
+        })
+    }
+
     /// Validates the request's next batch, and returns how many bytes that decompressed. Up to `max.message.bytes`, any
     /// ratio of compression is allowed.
     fn check(

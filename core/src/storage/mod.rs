@@ -22,6 +22,7 @@ mod reads;
 mod removals;
 mod retention;
 mod scrub;
+mod searches;
 mod segment_repair;
 mod small_segments;
 mod verification;
@@ -52,7 +53,8 @@ pub(crate) use self::{
     compaction::compaction_backlog,
     move_budget::MoveBudgets,
     opening::OpeningLogs,
-    reads::{ReadStart, SearchStart, TimeQuery},
+    reads::ReadStart,
+    searches::TimeQuery,
     writer::{HasLog, LogWriter},
 };
 pub use self::{scrub::ScrubCounts, segment_repair::RepairCounts};
@@ -91,6 +93,7 @@ pub struct Storage {
     /// Applied batches exceed their memory limit, and the disk is too full to flush them.
     segments_full: bool,
     reads: Reads,
+    searches: searches::Searches,
     retention: RetentionClock,
     trims: Trims,
     small_segments: small_segments::SmallSegments,
@@ -187,6 +190,7 @@ impl Storage {
             tails_full: false,
             segments_full: false,
             reads: Reads::default(),
+            searches: searches::Searches::default(),
             retention: RetentionClock::new(now, config.retention_check),
             trims: Trims::default(),
             small_segments: small_segments::SmallSegments::default(),
@@ -220,8 +224,9 @@ impl Storage {
         }
     }
 
-    /// Continues repairs, scrubbing and compaction.
+    /// Continues searches, repairs, scrubbing and compaction.
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now) {
+        self.advance_searches(host);
         self.advance_segment_repairs(host, now);
         self.advance_verifications(host, now);
         self.advance_scrub(host, now);
@@ -233,6 +238,7 @@ impl Storage {
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         let deadlines = [
             self.write_deadline(),
+            self.searches.next_deadline(),
             self.segment_repairs.next_deadline(),
             self.verifications.next_deadline(),
             self.scrub.next_deadline(),
@@ -269,6 +275,11 @@ impl Storage {
             partition.log.allow_extra_small_segments(self.small_segments.limit());
         }
         self.writer.appending(machine, append)
+    }
+
+    /// Whether an import may be proposed, given the offsets that its check has counted.
+    pub(crate) fn admit_import(&mut self, replicas: &Replicas, group: GroupId, offsets: i64) -> bool {
+        self.small_segments.admit(replicas[&group].partition().map_or(0, |it| it.log.extra_small_segments()), offsets)
     }
 
     /// Schedules a log that has work other than new batches.

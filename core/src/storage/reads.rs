@@ -6,14 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kauri_protocol::{
-    error::ErrorCode,
-    records::{BatchView, Batches as RecordBatches},
-};
+use kauri_protocol::error::ErrorCode;
 
-use super::{Host, PendingRepairRead, PendingResponse, Storage, StorageEvent, coalesced_reads::Run};
+use super::{Host, PendingRepairRead, PendingResponse, Storage, StorageEvent, coalesced_reads::Run, searches::Search};
 use crate::{
-    ids::{GroupId, LeaderEpoch, LogIndex, NodeId, Offset, OperationId, Waiter},
+    ids::{GroupId, LogIndex, NodeId, OperationId, Waiter},
     io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, SegmentFile},
     log::{
         read::EntryRead,
@@ -25,12 +22,9 @@ use crate::{
         group::{Fetch, Payload},
         segment_repair::PeerRequest,
     },
-    time::{Now, Wall},
-    waits::{Found, ReadOutcome},
+    time::Now,
+    waits::ReadOutcome,
 };
-
-/// The most bytes that a timestamp search decompresses from one batch. A larger batch yields its first record.
-const SEARCH_RECORDS_BYTES_MAX: usize = 4 << 20;
 
 /// The result of starting a read for a fetch.
 #[derive(Debug)]
@@ -46,22 +40,6 @@ pub(crate) enum ReadStart {
     Failed(ErrorCode),
 }
 
-/// A search for a record by its timestamp.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TimeQuery {
-    /// The first record with this timestamp or a later one.
-    AtLeast(Wall),
-    /// The first record with the largest timestamp that the index knows. Finds nothing if that record is deleted.
-    Max,
-}
-
-#[derive(Debug)]
-pub(crate) enum SearchStart {
-    Found(Option<Found>),
-    Waiting,
-    Failed(ErrorCode),
-}
-
 impl ReadStart {
     /// The outcome that a disk read would have had; `None` if one has started.
     pub(crate) fn outcome(self) -> Option<ReadOutcome> {
@@ -69,17 +47,6 @@ impl ReadStart {
             Self::Ready(batches) => Some(ReadOutcome::Records(batches)),
             Self::Waiting { .. } => None,
             Self::Empty | Self::OutOfRange => Some(ReadOutcome::Records(Batches::default())),
-            Self::Failed(error) => Some(ReadOutcome::Failed(error)),
-        }
-    }
-}
-
-impl SearchStart {
-    /// As [`ReadStart::outcome`].
-    pub(crate) fn outcome(self) -> Option<ReadOutcome> {
-        match self {
-            Self::Found(found) => Some(ReadOutcome::Found(found)),
-            Self::Waiting => None,
             Self::Failed(error) => Some(ReadOutcome::Failed(error)),
         }
     }
@@ -106,10 +73,8 @@ pub(super) enum Purpose {
         waiter: Waiter,
     },
     Search {
-        group: GroupId,
         plan: ReadPlan,
-        waiter: Waiter,
-        goal: i64,
+        search: Search,
     },
     Entries {
         group: GroupId,
@@ -268,67 +233,6 @@ impl Storage {
             ReadResult::Damaged => {
                 self.damage_met(group);
                 ReadStart::Failed(ErrorCode::KafkaStorageError)
-            }
-        }
-    }
-
-    /// Searches the committed records by timestamp.
-    pub(crate) fn search(
-        &mut self,
-        host: &mut Host<'_>,
-        group: GroupId,
-        query: TimeQuery,
-        waiter: Waiter,
-    ) -> SearchStart {
-        if !host.replicas.contains_key(&group) {
-            return SearchStart::Failed(ErrorCode::NotLeaderOrFollower);
-        }
-        let Some(partition) = host.replicas.partition_mut(group) else { return SearchStart::Found(None) };
-        let (from, goal) = match query {
-            TimeQuery::AtLeast(at) => (partition.log.log_start(), at.0),
-            TimeQuery::Max => match partition.log.max_timestamp() {
-                Some((timestamp, offset)) => (offset, timestamp),
-                None => return SearchStart::Found(None),
-            },
-        };
-        match self.continue_search(host, group, from, goal, waiter) {
-            Ok(Some(outcome)) => match outcome {
-                ReadOutcome::Found(found) => SearchStart::Found(found),
-                ReadOutcome::Failed(error) => SearchStart::Failed(error),
-                ReadOutcome::Records(_) => unreachable!("a search finds one record"),
-            },
-            Ok(None) => SearchStart::Waiting,
-            Err(error) => SearchStart::Failed(error),
-        }
-    }
-
-    /// Continues a search from an offset. Returns `None` if it waits for the disk.
-    fn continue_search(
-        &mut self,
-        host: &mut Host<'_>,
-        group: GroupId,
-        mut from: Offset,
-        goal: i64,
-        waiter: Waiter,
-    ) -> Result<Option<ReadOutcome>, ErrorCode> {
-        loop {
-            let partition = host.replicas.partition_mut(group).ok_or(ErrorCode::NotLeaderOrFollower)?;
-            let (log_start, upper) = (partition.state.log_start(), partition.state.next_offset());
-            match partition.log.find_timestamp(from, upper, goal) {
-                ReadResult::Ready(batches) => match resolve(&batches, log_start, goal)? {
-                    Ok(found) => return Ok(Some(ReadOutcome::Found(Some(found)))),
-                    Err(next) => from = next,
-                },
-                ReadResult::NeedsDisk(plan) => {
-                    let id = host.ids.next_id();
-                    self.reads.start(id, plan.action(), Purpose::Search { group, plan, waiter, goal });
-                    return Ok(None);
-                }
-                ReadResult::Empty | ReadResult::OutOfRange => return Ok(Some(ReadOutcome::Found(None))),
-                ReadResult::Damaged => {
-                    self.damage_met(group);
-                    return Err(ErrorCode::KafkaStorageError);
-                }
             }
         }
     }
@@ -523,41 +427,7 @@ impl Storage {
                 }
                 None => self.serve_of_removed(request.group, plan),
             },
-            Purpose::Search { group, plan, waiter, goal } => {
-                let Some(partition) = host.replicas.partition_mut(group) else {
-                    self.read_of_removed(group, plan);
-                    self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
-                    return Ok(());
-                };
-                let log_start = partition.state.log_start();
-                let outcome = match partition.log.complete_read(plan, result) {
-                    Ok(ReadResult::Ready(batches)) => match resolve(&batches, log_start, goal) {
-                        Ok(Ok(found)) => Some(ReadOutcome::Found(Some(found))),
-                        Ok(Err(next)) => match self.continue_search(host, group, next, goal, waiter) {
-                            Ok(outcome) => outcome,
-                            Err(error) => Some(ReadOutcome::Failed(error)),
-                        },
-                        Err(error) => Some(ReadOutcome::Failed(error)),
-                    },
-                    Ok(ReadResult::NeedsDisk(plan)) => {
-                        let id = host.ids.next_id();
-                        self.reads.start(id, plan.action(), Purpose::Search { group, plan, waiter, goal });
-                        None
-                    }
-                    Ok(ReadResult::Empty | ReadResult::OutOfRange) => Some(ReadOutcome::Found(None)),
-                    Ok(ReadResult::Damaged) => {
-                        self.damage_met(group);
-                        Some(ReadOutcome::Failed(ErrorCode::KafkaStorageError))
-                    }
-                    Err(error) => {
-                        self.damage_found(host, group, &error);
-                        Some(ReadOutcome::Failed(ErrorCode::KafkaStorageError))
-                    }
-                };
-                if let Some(outcome) = outcome {
-                    self.notify_read(waiter, outcome);
-                }
-            }
+            Purpose::Search { plan, search } => self.search_read_ended(host, search, plan, result),
         }
         Ok(())
     }
@@ -572,7 +442,7 @@ impl Storage {
         self.reads.start(id, plan.action(), Purpose::Transfer { group, plan, pending });
     }
 
-    fn notify_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
+    pub(super) fn notify_read(&mut self, waiter: Waiter, outcome: ReadOutcome) {
         self.events.push(StorageEvent::Read(waiter, outcome));
     }
 
@@ -632,40 +502,7 @@ impl Storage {
     }
 
     /// Completes a read whose partition was deleted meanwhile.
-    fn read_of_removed(&mut self, group: GroupId, plan: ReadPlan) {
+    pub(super) fn read_of_removed(&mut self, group: GroupId, plan: ReadPlan) {
         self.removals.read_ended(group, |removal| removal.read_ended(plan));
     }
-}
-
-/// Finds the first undeleted record with a timestamp of at least `goal`. If there is none, despite the batch header,
-/// returns the offset at which to continue.
-fn resolve(batches: &Batches, log_start: Offset, goal: i64) -> Result<Result<Found, Offset>, ErrorCode> {
-    let bytes = match batches.slices.as_slice() {
-        [one] => one.clone(),
-        slices => Bytes::from(slices.concat()),
-    };
-    let mut next = Offset(0);
-    for batch in RecordBatches::new(bytes) {
-        let batch: BatchView = batch.map_err(|_| ErrorCode::CorruptMessage)?;
-        let leader_epoch = LeaderEpoch(batch.header().partition_leader_epoch);
-        // For oversized or malformed records, return the batch's first offset: clients read extra but miss nothing.
-        let first_of_batch = Found {
-            offset: Offset(batch.header().base_offset).max(log_start),
-            timestamp: Wall(batch.header().max_timestamp),
-            leader_epoch,
-        };
-        let Ok(records) = batch.records(SEARCH_RECORDS_BYTES_MAX) else { return Ok(Ok(first_of_batch)) };
-        for record in records {
-            let Ok(record) = record else { return Ok(Ok(first_of_batch)) };
-            if record.timestamp >= goal && record.offset >= log_start.0 {
-                return Ok(Ok(Found {
-                    offset: Offset(record.offset),
-                    timestamp: Wall(record.timestamp),
-                    leader_epoch,
-                }));
-            }
-        }
-        next = Offset(batch.header().next_offset());
-    }
-    Ok(Err(next))
 }

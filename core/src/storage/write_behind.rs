@@ -23,6 +23,7 @@ impl Storage {
     /// Issues the reads of this turn, and removes the files of replicas that are gone.
     pub(crate) fn issue_reads_and_removals(&mut self, host: &mut Host<'_>, effects: &mut Effects) {
         self.reads.take_operations(effects);
+        self.searches.end_turn();
         self.compactions.take_jobs(effects);
         self.removals.poll(host.replicas.wal().durable(), effects, host.ids);
     }

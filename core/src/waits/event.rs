@@ -93,6 +93,8 @@ pub(crate) struct Found {
     pub(crate) offset: Offset,
     pub(crate) timestamp: Wall,
     pub(crate) leader_epoch: LeaderEpoch,
+    /// The uncompressed size of its batch.
+    pub(crate) searched_bytes: usize,
 }
 
 /// Why a command was refused, for the client.

@@ -45,10 +45,6 @@ fn import(log_start: Offset, imports: &[Bytes]) {
             apply(&mut state, &mut log, PartitionCommand::Import(records.clone()), Some(tag));
             taken.extend(Batches::new(records.clone()).map(|batch| batch.expect("it was checked")));
         }
-        // A long run of fillers finds nothing new.
-        if state.next_offset().0 > 1 << 40 {
-            break;
-        }
     }
     let mut image = Vec::new();
     state.encode_image(&mut image);

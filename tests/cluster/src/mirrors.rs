@@ -334,6 +334,38 @@ fn the_log_start_follows_the_source_until_promotion() {
 }
 
 #[test]
+fn a_gap_of_any_length_takes_one_segment_and_many_gaps_must_wait() {
+    const FAR: i64 = 1 << 60;
+    let mut mirror = Mirror::new(1, &[]);
+    let batches = [at(0, 1), at(FAR, 1)];
+    let mut end = mirror.import(0, &batches);
+    mirror.world.run_for(Duration::from_secs(60));
+    assert_eq!(mirror.segment_files(NODE).len(), 3);
+    mirror.restart();
+    assert_eq!((mirror.read(0, 1), mirror.read(FAR / 2, 1)), (batches.to_vec(), batches[1..].to_vec()));
+
+    let apart = |from: i64, count: i64| (1..=count).map(|index| at(from + (index << 32), 1)).collect::<Vec<_>>();
+    assert_eq!(mirror.send(part(end, &apart(end, 1000))).error_code, ErrorCode::InvalidRecord);
+    end = mirror.import(end, &apart(end, 512));
+    assert_eq!(mirror.send(part(end, &apart(end, 1))).error_code, ErrorCode::ThrottlingQuotaExceeded);
+    end = mirror.import(end, &[at(end + 1000, 1)]);
+    mirror.world.run_for(A_WHILE);
+    mirror.import(end, &apart(end, 1));
+}
+
+#[test]
+fn an_import_that_takes_several_jobs_is_validated_to_its_end() {
+    let mut builder = BatchBuilder::new(Compression::Zstd);
+    builder.append(TIME, None, Some(&vec![0; 9 << 20]), &[]).unwrap();
+    let (mut mirror, packed) = (Mirror::new(1, &[]), builder.build(Producer::default()).unwrap());
+    let mut batches = vec![placed(&batch_of_bytes(9_000, 0), 0, 1)];
+    batches.extend((1..5).map(|offset| placed(&packed, offset, 1)));
+    batches.push(changed(&at(5, 1), |header| header.record_count = 1));
+    assert_eq!(mirror.send(part(0, &batches)).error_code, ErrorCode::InvalidRecord);
+    assert_eq!(mirror.import(0, &batches[..5]), 5);
+}
+
+#[test]
 fn a_full_disk_refuses_batches_and_takes_a_log_start() {
     let world = World::formed_with(1, |config| {
         config.segment_bytes = 8 << 20;
@@ -557,7 +589,7 @@ fn a_malformed_import_names_its_offset_and_changes_nothing() {
             (changed(&at(12, 1), |header| header.last_offset_delta = 0), invalid, 12),
             (at(11, 1), invalid, 11),
             (at(12, 200_000), invalid, 12),
-            (at(1 << 46, 1), invalid, 1 << 46),
+            (at(1 << 62, 1), invalid, 1 << 62),
             (placed(&at(0, 1), i64::MAX - 1, 1), invalid, i64::MAX - 1),
             (filler.clone(), invalid, 12),
         ] {

@@ -290,7 +290,7 @@ impl PartitionLog {
     fn append_from(&mut self, at: Monotonic, batch: AppliedBatch, present: usize) -> Result<(), Damage> {
         assert_eq!(batch.base_offset, self.next_offset(), "offsets are dense");
         let bytes = batch.header.len() + batch.body.len();
-        let last_offset = Offset(batch.base_offset.0 + i64::from(batch.records) - 1);
+        let last_offset = Offset(batch.base_offset.0 + batch.records - 1);
         // Limit rolling by age: a producer's timestamps could force one file per batch, exhausting syncs and inodes.
         let may_age = self.unsynced_segments() < self.unsynced_segments_max
             && self.extra_small_segments() < self.small_segments_max;

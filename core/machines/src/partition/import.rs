@@ -21,8 +21,10 @@ use kauri_replication::command::ImportTag;
 
 use super::{Invalid, LeaderEpochs};
 
-/// The most offsets that one import may span. It bounds the fillers to about 16,000, each of which begins a segment.
-const SPAN_MAX: i64 = 1 << 45;
+/// A segment spans fewer than 2^31 offsets. So batches and fillers with this many offsets together may begin one.
+pub const SEGMENT_OFFSETS: i64 = 1 << 30;
+/// The most segments that the offsets of one import may begin.
+const SEGMENTS_MAX: i64 = 512;
 /// Leaves half of all offsets to producers.
 const OFFSET_MAX: i64 = 1 << 62;
 
@@ -46,13 +48,14 @@ impl Default for Imported {
 }
 
 /// Checks the headers of an import: whole batches of format 2 with ascending offsets, and no epoch above the leader's.
-pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) -> Result<(), Invalid> {
+/// Returns how many offsets it takes, with at most [`SEGMENT_OFFSETS`] for each batch and each gap.
+pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) -> Result<i64, Invalid> {
     let invalid = |message: String| Err(Invalid::new(ErrorCode::InvalidRecord, message));
-    let end_max = tag.from.0.saturating_add(SPAN_MAX).min(OFFSET_MAX);
-    if !(0..=end_max).contains(&tag.from.0) || tag.log_start.0 > end_max {
+    if !(0..=OFFSET_MAX).contains(&tag.from.0) || tag.log_start.0 > OFFSET_MAX {
         return invalid(format!("an import from offset {} cannot reach offset {}", tag.from, tag.log_start));
     }
-    let (mut batches, mut next) = (Batches::new(records.clone()), tag.from.0);
+    let (mut batches, mut next, mut offsets) = (Batches::new(records.clone()), tag.from.0, 0);
+    let counted = |from: i64, to: i64| to.saturating_sub(from).clamp(0, SEGMENT_OFFSETS);
     for batch in &mut batches {
         let header = match batch {
             Ok(batch) => *batch.header(),
@@ -61,13 +64,16 @@ pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) 
         let (base, epoch) = (header.base_offset, header.partition_leader_epoch);
         let reason = if base < next {
             format!("it begins before offset {next}, where the log would end")
-        } else if header.next_offset() > end_max {
-            format!("this import must end by offset {end_max}")
+        } else if header.next_offset() > OFFSET_MAX {
+            format!("this import must end by offset {OFFSET_MAX}")
         } else if epoch > leader_epoch.0 {
             format!("its leader epoch {epoch} is above this partition's, {leader_epoch}")
         } else if AppliedBatch::is_filler(&header) {
             "it is a filler, which only a broker writes".to_owned()
+        } else if offsets > SEGMENTS_MAX * SEGMENT_OFFSETS {
+            format!("the batches before it are so far apart that they need {SEGMENTS_MAX} segments")
         } else {
+            offsets += counted(next, base) + counted(base, header.next_offset());
             next = header.next_offset();
             continue;
         };
@@ -75,7 +81,7 @@ pub fn check_import(tag: ImportTag, records: &Bytes, leader_epoch: LeaderEpoch) 
     }
     // A message of format 0 or 1 can be shorter than a header, and parsing names its format.
     match &records[records.len() - batches.remaining()..] {
-        [] => Ok(()),
+        [] => Ok(offsets + counted(next, tag.log_start.0)),
         rest => {
             let reason = BatchHeader::parse(rest).map_or_else(|error| error.to_string(), |_| "it is cut off".into());
             invalid(format!("the first batch from offset {next} on is malformed: {reason}"))
@@ -139,10 +145,9 @@ impl Imported {
     /// Fills the offsets before `end`. A gap belongs to the epoch before it. In the next one, OffsetForLeaderEpoch
     /// would report a truncation to a consumer whose position lies in the gap.
     fn fill(&mut self, end: Offset, epoch: LeaderEpoch, timestamp: i64, batches: &mut Vec<AppliedBatch>) {
-        while self.until < end {
-            let filler = AppliedBatch::filler(self.until..end, epoch, timestamp);
-            self.until = self.until.plus(filler.records);
-            batches.push(filler);
+        if self.until < end {
+            batches.push(AppliedBatch::filler(self.until..end, epoch, timestamp));
+            self.until = end;
         }
     }
 }
@@ -153,7 +158,7 @@ fn applied(batch: &BatchView, leader_epoch: LeaderEpoch) -> AppliedBatch {
         header: Bytes::copy_from_slice(&batch.patch_header(header.base_offset, leader_epoch.0, None)),
         body: batch.body(),
         base_offset: Offset(header.base_offset),
-        records: header.last_offset_delta.unsigned_abs() + 1,
+        records: i64::from(header.last_offset_delta) + 1,
         max_timestamp: header.max_timestamp,
         leader_epoch,
         allocation_bytes: header.batch_bytes,

@@ -18,7 +18,7 @@ mod write_times;
 pub use aborted::{Aborted, AbortedIndex};
 pub use compactions::Compactions;
 pub use epochs::LeaderEpochs;
-pub use import::{Imported, check_import, validate_import};
+pub use import::{Imported, SEGMENT_OFFSETS, check_import, validate_import};
 pub use producers::{KnownProducer, Producers, Verdict};
 pub use refused::RefusedBatches;
 pub use state::{AppendOutcome, ApplyConfig, PartitionCommand, PartitionState};

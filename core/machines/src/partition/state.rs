@@ -264,7 +264,7 @@ impl PartitionState {
         }
         let base_offset = self.next_offset;
         let leader_epoch = LeaderEpoch::from_term(entry.term);
-        let records = u32::try_from(header.record_count).expect("a leader proposes only batches that it has checked");
+        let records = i64::from(header.record_count);
         let (patched, max_timestamp) = match (log_append_time, entry.header.correction) {
             (None, Some(right)) => (view.correct_header(base_offset.0, leader_epoch.0, right), right),
             (time, _) => {

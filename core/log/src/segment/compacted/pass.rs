@@ -264,7 +264,10 @@ impl Pass {
         }
         let (capacity, records) = (keys::capacity(memory_bytes), self.new_records(self.target.until));
         if self.keys.len() == 0 || self.keys.len() + entries.len() <= capacity {
-            self.keys.reserve(capacity.min(records));
+            // Imported offsets may be far apart, so the first keys must show that there are many records.
+            if self.keys.len() + entries.len() > capacity / 64 {
+                self.keys.reserve(capacity.min(records));
+            }
             for entry in entries {
                 self.keys.note(*entry);
             }

@@ -11,7 +11,7 @@ use kauri_base::{
 };
 use kauri_protocol::{
     crc,
-    records::{self, Attributes, BatchError, HEADER_BYTES, NO_PRODUCER},
+    records::{self, Attributes, BatchError, HEADER_BYTES, NO_PRODUCER, Producer},
 };
 
 /// The base timestamp that tells a filler from an empty batch of Kafka's log cleaner, which has -1.
@@ -51,9 +51,13 @@ impl BatchHeader {
         if header.base_offset < 0 || header.last_offset() == i64::MAX {
             return Err(NoBatch);
         }
+        let next_offset = match AppliedBatch::is_filler(header) {
+            true => header.base_offset.checked_sub(header.producer.id).filter(|next| *next >= header.next_offset()),
+            false => Some(header.next_offset()),
+        };
         Ok(Self {
             base_offset: Offset(header.base_offset),
-            next_offset: Offset(header.next_offset()),
+            next_offset: Offset(next_offset.ok_or(NoBatch)?),
             leader_epoch: LeaderEpoch(header.partition_leader_epoch),
             max_timestamp: header.max_timestamp,
             is_control: header.attributes.is_control(),
@@ -89,8 +93,8 @@ pub struct AppliedBatch {
     /// Everything after the header.
     pub body: Bytes,
     pub base_offset: Offset,
-    /// Offsets the batch takes: last offset delta + 1.
-    pub records: u32,
+    /// Offsets the batch takes: last offset delta + 1, or more in a filler.
+    pub records: i64,
     /// Milliseconds since 1970.
     pub max_timestamp: i64,
     pub leader_epoch: LeaderEpoch,
@@ -99,10 +103,11 @@ pub struct AppliedBatch {
 }
 
 impl AppliedBatch {
-    /// A batch without records that takes the first of these offsets, fewer than 2^31 of them. It keeps a log dense
-    /// where imported batches leave a gap. Only state transfer reads fillers; all other reads skip them.
+    /// A batch without records that takes these offsets. It keeps a log dense where imported batches leave a gap. Only
+    /// state transfer reads fillers; all other reads skip them. The producer id is minus the number of offsets, which
+    /// may not fit the last offset delta. Such a filler is alone in its segment.
     pub fn filler(offsets: Range<Offset>, leader_epoch: LeaderEpoch, max_timestamp: i64) -> Self {
-        let count = i32::try_from(offsets.end.0 - offsets.start.0).unwrap_or(i32::MAX);
+        let count = offsets.end.0 - offsets.start.0;
         assert!(count > 0, "a filler takes an offset");
         let mut header = records::BatchHeader {
             base_offset: offsets.start.0,
@@ -110,10 +115,10 @@ impl AppliedBatch {
             partition_leader_epoch: leader_epoch.0,
             checksum: 0,
             attributes: Attributes::default(),
-            last_offset_delta: count - 1,
+            last_offset_delta: i32::try_from(count).unwrap_or(i32::MAX) - 1,
             base_timestamp: FILLER_MARK,
             max_timestamp,
-            producer: NO_PRODUCER,
+            producer: Producer { id: -count, ..NO_PRODUCER },
             record_count: 0,
         };
         header.checksum = crc::of(&header.encode()[records::CHECKSUM_START..]);
@@ -121,7 +126,7 @@ impl AppliedBatch {
             header: Bytes::copy_from_slice(&header.encode()),
             body: Bytes::new(),
             base_offset: offsets.start,
-            records: count.unsigned_abs(),
+            records: count,
             max_timestamp,
             leader_epoch,
             allocation_bytes: HEADER_BYTES,
@@ -153,12 +158,11 @@ pub(crate) fn check_header(batch: &AppliedBatch) {
 /// here; a small one is copied when appended to the log.
 pub(crate) fn applied_batch(header: BatchHeader, bytes: &Bytes) -> AppliedBatch {
     let own = if bytes.len() < BATCH_SHARED_BYTES_MIN { bytes.clone() } else { Bytes::copy_from_slice(bytes) };
-    let records = header.next_offset.0 - header.base_offset.0;
     AppliedBatch {
         header: own.slice(..HEADER_BYTES),
         body: own.slice(HEADER_BYTES..),
         base_offset: header.base_offset,
-        records: u32::try_from(records).expect("a batch has at most 2^31 offsets"),
+        records: header.next_offset.0 - header.base_offset.0,
         max_timestamp: header.max_timestamp,
         leader_epoch: header.leader_epoch,
         allocation_bytes: own.len(),

@@ -39,7 +39,7 @@ fn applied(base: Offset, builder: BatchBuilder, producer: Producer) -> AppliedBa
         header: Bytes::copy_from_slice(&view.patch_header(base.0, 3, None)),
         body: view.body(),
         base_offset: base,
-        records: view.header().record_count as u32,
+        records: view.header().record_count.into(),
         max_timestamp: view.header().max_timestamp,
         leader_epoch: LeaderEpoch(3),
         allocation_bytes: view.bytes().len(),
@@ -309,9 +309,8 @@ fn records_are_found_by_their_time_among_gaps() {
         let result = node.world.log.find_timestamp(Offset(0), end, timestamp);
         let found = node.world.finish(result).unwrap().and_then(|batches| batches.next_offset);
         let wanted = node.batches.iter().find(|batch| {
-            let is_left = |(offset, ..): &Seen| {
-                (batch.base_offset.0..batch.base_offset.0 + i64::from(batch.records)).contains(offset)
-            };
+            let is_left =
+                |(offset, ..): &Seen| (batch.base_offset.0..batch.base_offset.0 + batch.records).contains(offset);
             batch.max_timestamp >= timestamp && left.iter().any(is_left)
         });
         assert_eq!(found, wanted.map(|batch| batch.base_offset.plus(batch.records)), "{timestamp}");

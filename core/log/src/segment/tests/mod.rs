@@ -84,7 +84,7 @@ fn batch(base_offset: Offset, records: u32, bytes: usize, max_timestamp: i64, rn
         header: Bytes::copy_from_slice(&header.encode()),
         body: Bytes::from(body),
         base_offset,
-        records,
+        records: records.into(),
         max_timestamp,
         leader_epoch: LeaderEpoch(3),
         allocation_bytes: bytes,

@@ -1,0 +1,191 @@
+//! Searches for records by their timestamps.
+//!
+//! A request names a search in a few bytes, and each step of it reads and decompresses a batch. Invariant: at most
+//! [`READS_MAX`] searches wait for the disk, and a turn starts no step after [`TURN_BYTES`]. Connections take turns.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::{
+        Bound::{Excluded, Unbounded},
+        ControlFlow::{self, Break, Continue},
+    },
+};
+
+use bytes::Bytes;
+use kauri_protocol::{error::ErrorCode, records::Batches as RecordBatches};
+
+use super::{Host, Storage, reads::Purpose};
+use crate::{
+    ids::{GroupId, LeaderEpoch, Offset, RequestId, Waiter},
+    io::{DiskError, DiskOutput},
+    log::segment::{Batches, ReadPlan, ReadResult},
+    time::{Monotonic, Wall},
+    waits::{Found, ReadOutcome},
+};
+
+/// The most bytes that a search decompresses from one batch. A larger batch yields its first record.
+const RECORDS_BYTES_MAX: usize = 4 << 20;
+const READS_MAX: usize = 4;
+const TURN_BYTES: usize = 4 << 20;
+/// What a step counts as beside its records.
+const STEP_BYTES: usize = 4 << 10;
+
+/// A search for a record by its timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TimeQuery {
+    /// The first record with this timestamp or a later one.
+    AtLeast(Wall),
+    /// The first record with the largest timestamp that the index knows. Finds nothing if that record is deleted.
+    Max,
+}
+
+#[derive(Debug)]
+pub(super) struct Search {
+    group: GroupId,
+    waiter: Waiter,
+    from: Offset,
+    goal: i64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Searches {
+    /// No queue is empty.
+    queued: BTreeMap<RequestId, VecDeque<Search>>,
+    /// The next step goes to the first request after this one.
+    served: Option<RequestId>,
+    reads: usize,
+    turn_bytes: usize,
+}
+
+impl Searches {
+    pub(super) fn next_deadline(&self) -> Option<Monotonic> {
+        (!self.queued.is_empty() && self.reads < READS_MAX).then_some(Monotonic(0))
+    }
+
+    pub(super) fn end_turn(&mut self) {
+        self.turn_bytes = 0;
+    }
+
+    fn push(&mut self, search: Search) {
+        self.queued.entry(search.waiter.request).or_default().push_back(search);
+    }
+
+    fn pop(&mut self) -> Option<Search> {
+        if self.reads >= READS_MAX || self.turn_bytes >= TURN_BYTES {
+            return None;
+        }
+        let later = self.queued.range((self.served.map_or(Unbounded, Excluded), Unbounded));
+        let request = *later.chain(&self.queued).next()?.0;
+        self.served = Some(RequestId { sequence: u64::MAX, ..request });
+        let queue = self.queued.get_mut(&request)?;
+        if queue.len() == 1 { self.queued.remove(&request)?.pop_front() } else { queue.pop_front() }
+    }
+}
+
+impl Storage {
+    /// Searches the committed records by timestamp. The waiter gets one event.
+    pub(crate) fn search(&mut self, host: &mut Host<'_>, group: GroupId, query: TimeQuery, waiter: Waiter) {
+        let Some(replica) = host.replicas.get(&group) else {
+            return self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
+        };
+        let start = replica.partition().and_then(|partition| match query {
+            TimeQuery::AtLeast(at) => Some((at.0, partition.log.log_start())),
+            TimeQuery::Max => partition.log.max_timestamp(),
+        });
+        match start {
+            Some((goal, from)) => self.searches.push(Search { group, waiter, from, goal }),
+            None => self.notify_read(waiter, ReadOutcome::Found(None)),
+        }
+    }
+
+    /// Drops the queued searches of a request that has ended.
+    pub(crate) fn forget(&mut self, request: RequestId) {
+        self.searches.queued.remove(&request);
+    }
+
+    pub(super) fn advance_searches(&mut self, host: &mut Host<'_>) {
+        while let Some(search) = self.searches.pop() {
+            let Some(partition) = host.replicas.partition_mut(search.group) else {
+                self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
+                continue;
+            };
+            let result = partition.log.find_timestamp(search.from, partition.state.next_offset(), search.goal);
+            self.step(host, search, result);
+        }
+    }
+
+    pub(super) fn search_read_ended(
+        &mut self,
+        host: &mut Host<'_>,
+        search: Search,
+        plan: ReadPlan,
+        result: Result<DiskOutput, DiskError>,
+    ) {
+        self.searches.reads -= 1;
+        let Some(partition) = host.replicas.partition_mut(search.group) else {
+            self.read_of_removed(search.group, plan);
+            return self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
+        };
+        match partition.log.complete_read(plan, result) {
+            Ok(result) => self.step(host, search, result),
+            Err(error) => {
+                self.damage_found(host, search.group, &error);
+                self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
+            }
+        }
+    }
+
+    fn step(&mut self, host: &mut Host<'_>, search: Search, result: ReadResult) {
+        self.searches.turn_bytes += STEP_BYTES;
+        let outcome = match result {
+            ReadResult::Ready(batches) => {
+                let log_start = host.replicas.partition_state(search.group).expect("its log was just read").log_start();
+                match resolve(&batches, log_start, search.goal, &mut self.searches.turn_bytes) {
+                    Break(outcome) => outcome,
+                    Continue(from) => return self.searches.push(Search { from, ..search }),
+                }
+            }
+            ReadResult::NeedsDisk(plan) => {
+                self.searches.reads += 1;
+                return self.reads.start(host.ids.next_id(), plan.action(), Purpose::Search { plan, search });
+            }
+            ReadResult::Empty | ReadResult::OutOfRange => ReadOutcome::Found(None),
+            ReadResult::Damaged => {
+                self.damage_met(search.group);
+                ReadOutcome::Failed(ErrorCode::KafkaStorageError)
+            }
+        };
+        self.notify_read(search.waiter, outcome);
+    }
+}
+
+/// Finds the first undeleted record with a timestamp of at least `goal`. If there is none, despite the batch header,
+/// returns the offset at which to continue. Adds the bytes that it has looked at to `total`.
+fn resolve(batches: &Batches, log_start: Offset, goal: i64, total: &mut usize) -> ControlFlow<ReadOutcome, Offset> {
+    let bytes = match batches.slices.as_slice() {
+        [one] => one.clone(),
+        slices => Bytes::from(slices.concat()),
+    };
+    let mut next = Offset(0);
+    for batch in RecordBatches::new(bytes) {
+        let Ok(batch) = batch else { return Break(ReadOutcome::Failed(ErrorCode::CorruptMessage)) };
+        let (header, records) = (batch.header(), batch.records(RECORDS_BYTES_MAX));
+        let searched_bytes = header.batch_bytes.max(records.as_ref().map_or(RECORDS_BYTES_MAX, |it| it.bytes()));
+        *total += searched_bytes;
+        let found = |offset, timestamp| {
+            let (timestamp, leader_epoch) = (Wall(timestamp), LeaderEpoch(header.partition_leader_epoch));
+            let offset = Offset(offset).max(log_start);
+            Break(ReadOutcome::Found(Some(Found { offset, timestamp, leader_epoch, searched_bytes })))
+        };
+        // For oversized or malformed records, return the batch's first offset: clients read extra but miss nothing.
+        let Ok(records) = records else { return found(header.base_offset, header.max_timestamp) };
+        for record in records {
+            let Ok(record) = record else { return found(header.base_offset, header.max_timestamp) };
+            if record.timestamp >= goal && record.offset >= log_start.0 {
+                return found(record.offset, record.timestamp);
+            }
+        }
+        next = Offset(header.next_offset());
+    }
+    Continue(next)
+}
