@@ -32,6 +32,8 @@ pub(super) const REPEAT: Duration = Duration::from_secs(1);
 const SILENCE_STEP: Duration = Duration::from_secs(5);
 /// A pending member id keeps its group's name in memory, so this many bytes of name count as one id towards the limit.
 const NAME_BYTES_PER_ID: usize = 256;
+/// The timer of a group takes the memory of this many pending ids.
+const IDS_PER_TIMER: usize = 8;
 /// How long a join waits for a target that includes its member.
 const JOIN_HOLD: Duration = Duration::from_millis(500);
 /// The heartbeat interval of a member that is new or waits for a partition, and for how long it gets that.
@@ -195,7 +197,7 @@ impl Timers {
     fn given(&self) -> impl Iterator<Item = (&GroupName, Option<UserId>, usize)> {
         let holding = self.groups.iter().filter(|(_, timer)| !timer.given.is_empty());
         holding.map(|(name, timer)| {
-            (name, timer.given_to, timer.given.len() * (1 + name.as_str().len() / NAME_BYTES_PER_ID))
+            (name, timer.given_to, IDS_PER_TIMER.max(timer.given.len() * (1 + name.as_str().len() / NAME_BYTES_PER_ID)))
         })
     }
 
@@ -325,8 +327,11 @@ impl Timer {
     ) -> Option<(Monotonic, Action)> {
         let generation = group.generation();
         let formation = self.since + Duration::from_millis(group.rebalance_timeout().into());
+        let is_absent_static = |member: &Member| member.profile.instance.is_some() && !member.has_joined();
         match group.phase() {
             Phase::Empty => None,
+            // The command would change nothing, and be due again as soon as it is applied.
+            Phase::PreparingRebalance if group.members().values().all(is_absent_static) => None,
             Phase::PreparingRebalance => {
                 let is_awaited = !group.has_all_joined() || !self.given.is_empty();
                 let ready = match (group.is_first_generation(), is_awaited) {
