@@ -12,6 +12,7 @@ use kauri_protocol::{
 use super::{
     Progress, RequestContext, done, groups,
     member_heartbeat::{self, Beat, Refused},
+    work,
 };
 use crate::{
     broker::Broker,
@@ -22,7 +23,6 @@ use crate::{
             managed::{
                 assignors::Assignor,
                 member::{Member, Partitions},
-                patterns::{Pattern, Viewer},
             },
             names::{GroupName, MemberId},
             state::GroupsState,
@@ -30,7 +30,7 @@ use crate::{
         partition_for,
     },
     ids::{PartitionIndex, TopicId},
-    security::Mode,
+    pattern::Pattern,
     time::Now,
 };
 
@@ -93,10 +93,11 @@ fn parse(
     let assignor = request.server_assignor.as_ref().map(|name| Assignor::parse(name).ok_or(unsupported)).transpose()?;
     let regex = request.subscribed_topic_regex.as_deref();
     let is_known = known.is_some_and(|known| known.settings.subscription.regex.as_deref() == regex);
-    if !is_known && regex.is_some_and(|regex| Pattern::new(regex).is_none()) {
-        return Err((ErrorCode::InvalidRegularExpression, "the regular expression is invalid or too large"));
+    let owned = request.topic_partitions.as_ref().map(|topics| owned(topics, known));
+    if let Some(regex) = regex.filter(|regex| !is_known && !regex.is_empty()) {
+        work::charge(broker, Pattern::compile_nanos(regex));
+        Pattern::new(regex).map_err(|why| (ErrorCode::InvalidRegularExpression, why))?;
     }
-    let has_acls = broker.config.security.as_ref().is_some_and(|config| config.mode == Mode::On);
     let text = |text: &Str| text.as_str().into();
     Ok(Heartbeat {
         instance: groups::instance(request.instance_id.as_ref()),
@@ -104,9 +105,8 @@ fn parse(
         rebalance_timeout: u32::try_from(request.rebalance_timeout_ms).ok(),
         topics: request.subscribed_topic_names.as_ref().map(|names| names.iter().map(text).collect()),
         regex: regex.map(Into::into),
-        viewer: has_acls.then(|| Viewer { user: context.client.user().into(), address: context.client.address }),
         assignor,
-        owned: request.topic_partitions.as_ref().map(|topics| owned(topics, known)),
+        owned,
         // Clients send all fields after an error, when they may have missed a response.
         wants_assignment: request.rebalance_timeout_ms != UNCHANGED
             && has_subscription(request)

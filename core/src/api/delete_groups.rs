@@ -1,5 +1,7 @@
 //! DeleteGroups: deletes empty groups, with their committed offsets or delivery states.
 
+use std::collections::BTreeSet;
+
 use kauri_protocol::{
     error::ErrorCode,
     messages::{DeleteGroupsRequest, DeleteGroupsResponse, delete_groups::DeletableGroupResult},
@@ -36,8 +38,10 @@ waits_for! {
 }
 
 pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, request: DeleteGroupsRequest) -> Progress {
-    let mut open = 0;
-    let results = request.groups_names.into_iter().zip(0..).map(|(group_id, part)| {
+    // Deduplicate as Kafka does, because each command costs by the size of its group.
+    let (mut seen, mut open) = (BTreeSet::new(), 0);
+    let names = request.groups_names.into_iter().filter(|name| seen.insert(name.clone()));
+    let results = names.zip(0..).map(|(group_id, part)| {
         let error_code = match access(broker, context)
             .group(Operation::Delete, &group_id)
             .and_then(|()| delete(broker, context, &group_id, part))

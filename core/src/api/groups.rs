@@ -8,7 +8,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, views, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, views, wait, waits_for, work};
 use crate::{
     broker::{Broker, host},
     coordinator::{
@@ -16,14 +16,18 @@ use crate::{
         group::{
             any_group::Group,
             commands::{Action, GroupCommand},
+            managed::{ManagedGroup, member::Partitions},
+            memory::GroupMemory,
             names::{GroupName, InstanceId, MemberId},
-            reply::GroupReply,
+            reply::{GroupReply, Refusal},
             state::GroupsState,
             timers::Timers,
+            viewer::Viewer,
         },
         runtime::Caller,
     },
     ids::{GroupId, Offset, TopicId, Waiter},
+    security::Mode,
     time::Now,
     waits::Event,
 };
@@ -126,6 +130,27 @@ pub(super) fn client_host(context: &RequestContext) -> Box<str> {
     format!("/{}", context.client.address.to_canonical()).into()
 }
 
+/// The client, if ACLs are enforced.
+pub(super) fn viewer(broker: &Broker, context: &RequestContext) -> Option<Viewer> {
+    let has_acls = broker.config.security.as_ref().is_some_and(|config| config.mode == Mode::On);
+    has_acls.then(|| Viewer { user: context.client.user().into(), address: context.client.address.to_canonical() })
+}
+
+/// Whether the client may be told about these partitions. Targets respect ACLs, but a target may be older than a
+/// revocation, and a client may use the id of another member.
+pub(super) fn may_see(
+    broker: &Broker,
+    context: &RequestContext,
+    group: &ManagedGroup,
+    partitions: &Partitions,
+) -> bool {
+    viewer(broker, context).is_none_or(|viewer| {
+        let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
+        let mut topics = topics.iter().filter_map(|id| group.topics().get(id));
+        topics.all(|topic| viewer.may_describe(&broker.config, broker.image(), &topic.name))
+    })
+}
+
 pub(super) fn instance(id: Option<&Str>) -> Option<InstanceId> {
     id.map(|id| InstanceId::new(id))
 }
@@ -154,6 +179,12 @@ pub(super) fn submit(
     action: Action,
     part: u32,
 ) {
+    work::charge(broker, get(broker, partition, group).map_or(0, |known| action.nanos(known)));
+    if action.enlarges(get(broker, partition, group)) && !memory(broker, context, partition, group).may_grow() {
+        let refusal =
+            if matches!(action, Action::CommitOffsets(_)) { Refusal::OffsetsFull } else { Refusal::GroupFull };
+        return broker.waits.notify(context.id, Event::Coordinator { part, outcome: Err(refusal.code()) });
+    }
     let command = GroupCommand { group: group.clone(), user: context.client.owner(), action };
     let caller = Caller::Client(Waiter { request: context.id, part });
     broker.coordinators.submit::<GroupsState>(host!(broker, coordinators), partition, &command, caller);
@@ -171,10 +202,18 @@ pub(super) fn why_not_found(known: Option<&Group>) -> Str {
     })
 }
 
-/// Whether the partition or the group's owner is at its size limit, so that new members and offsets are refused.
+/// Whether the partition, the node or the group's owner is at its limit, so that new members and offsets are refused.
 pub(super) fn is_full(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> bool {
     let groups = broker.replicas.coordinator::<GroupsState>(partition);
     groups.is_some_and(|groups| groups.is_full(group, context.client.owner()))
+        || memory(broker, context, partition, group).is_full()
+}
+
+/// The node's memory for groups, as the owner of this group sees it.
+pub(super) fn memory(broker: &Broker, context: &RequestContext, partition: GroupId, group: &GroupName) -> GroupMemory {
+    let owner =
+        broker.replicas.coordinator::<GroupsState>(partition).and_then(|it| it.owner(group, context.client.owner()));
+    GroupMemory::of(owner, &broker.config, broker.image(), &broker.replicas)
 }
 
 pub(super) fn timers(broker: &mut Broker, partition: GroupId) -> Option<&mut Timers> {

@@ -130,6 +130,7 @@ fn join(
         instance,
         client: client.into(),
         host: groups::client_host(context),
+        viewer: groups::viewer(broker, context),
         session_timeout: request.session_timeout_ms.unsigned_abs(),
         rebalance_timeout: rebalance_timeout.unsigned_abs(),
         protocols: protocols.collect(),

@@ -12,6 +12,7 @@ use kauri_protocol::{
 
 use super::{
     Operation, Progress, RequestContext, access, groups, groups::GroupEvent, security_changes::confirmed, views, wait,
+    work,
 };
 use crate::{
     broker::Broker,
@@ -27,6 +28,9 @@ use crate::{
     ids::GroupId,
     time::Now,
 };
+
+/// The cost of looking at one partition of a member.
+const PARTITION_NANOS: usize = 100;
 
 /// The content of a successful response.
 #[derive(Debug)]
@@ -53,7 +57,8 @@ struct Pending {
 }
 
 pub(super) fn refused(error: ErrorCode) -> Refused {
-    (error, error.message())
+    let full = "the group is too large, or the node has no memory for more: delete unused groups, or raise `memory`";
+    (error, if error == ErrorCode::GroupMaxSizeReached { full } else { error.message() })
 }
 
 /// Checks that the client may read the group, and describe the topics that it subscribes to by name.
@@ -90,7 +95,7 @@ pub(super) fn empty(
         members_max,
         topics: None,
         regex: None,
-        viewer: None,
+        viewer: groups::viewer(broker, context),
         assignor: None,
         owned: None,
         wants_assignment: false,
@@ -140,6 +145,12 @@ pub(super) fn start(
         // The member may have missed a response that was sent on another connection.
         heartbeat.wants_assignment |= timer.has_reconnected(context.id.connection);
     }
+    let known =
+        groups::get(broker, partition, &pending.group).and_then(|it| it.managed()?.members().get(&pending.member));
+    // The heartbeat of a member that has its whole target looks at no partition.
+    let busy = known
+        .filter(|it| heartbeat.wants_assignment || !it.revoking.is_empty() || it.assigned.len() != it.target.len());
+    work::charge(broker, busy.map_or(0, |it| it.target.len() + it.revoking.len()) * PARTITION_NANOS);
     if let Some(reply) = groups::get(broker, partition, &pending.group).and_then(|known| heartbeat.unchanged(known)) {
         if heartbeat.wants_assignment
             && let Some(timer) = member_timer(broker, now, &pending)
@@ -148,9 +159,8 @@ pub(super) fn start(
         }
         return answer(broker, now, context, &pending, reply);
     }
-    if topic_ids(broker, &pending).is_empty() {
-        return submit(broker, now, context, pending, heartbeat);
-    }
+    let Some(classic) = upgraded(broker, &pending) else { return submit(broker, now, context, pending, heartbeat) };
+    work::charge(broker, classic.claims_nanos());
     // An upgrade must know every partition that a classic member owns, however new it is.
     confirmed(broker, now, context, (pending, heartbeat), |broker, now, context, (pending, heartbeat), read| {
         let is_led = views::coordinated::<GroupsState>(broker, pending.group.as_str());
@@ -161,12 +171,11 @@ pub(super) fn start(
     })
 }
 
-/// The topics that the members own, if the heartbeat upgrades a classic group.
-fn topic_ids(broker: &Broker, pending: &Pending) -> TopicIds {
+/// The classic group with members that the heartbeat upgrades.
+fn upgraded<'a>(broker: &'a Broker, pending: &Pending) -> Option<&'a Group> {
     let upgrades = pending.is_join && pending.group_type == GroupType::Consumer;
-    let classic = groups::get(broker, pending.partition, &pending.group).and_then(Group::classic).filter(|_| upgrades);
-    let find = |name: &str| broker.image().topic_by_name(name).map(|topic| (topic.id, topic.partitions.len() as u32));
-    classic.into_iter().flat_map(|group| group.topics_owned()).map(|name| (name.into(), find(name))).collect()
+    let known = groups::get(broker, pending.partition, &pending.group);
+    known.filter(|known| upgrades && known.classic().is_some() && known.member_count() > 0)
 }
 
 fn submit(
@@ -179,7 +188,12 @@ fn submit(
     if let Err(error) = admit(broker, now, context, &pending, &heartbeat) {
         return (pending.respond)(context, Err(refused(error)));
     }
-    heartbeat.topic_ids = topic_ids(broker, &pending);
+    if let Some(classic) = upgraded(broker, &pending).and_then(Group::classic) {
+        match classic.topics_owned(&broker.config, broker.image()) {
+            Ok(ids) => heartbeat.topic_ids = ids,
+            Err(refusal) => return (pending.respond)(context, Err(refused(refusal.code()))),
+        }
+    }
     groups::submit(broker, context, pending.partition, &pending.group, Action::Heartbeat(heartbeat), 0);
     wait(pending, |broker, now, context, pending, GroupEvent { outcome }| match outcome {
         Ok(GroupReply::Member(reply)) => answer(broker, now, context, &pending, reply),
@@ -233,6 +247,18 @@ fn answer(broker: &mut Broker, now: Now, context: &RequestContext, pending: &Pen
     });
     groups::heard(broker, now, pending.partition, &pending.group, &pending.member);
     let group = groups::get(broker, pending.partition, &pending.group).and_then(Group::managed);
+    if group.zip(reply.assignment.as_ref()).is_some_and(|(group, it)| !groups::may_see(broker, context, group, it)) {
+        // The member asks again, and its next target lacks those topics.
+        return (pending.respond)(context, Err(refused(ErrorCode::CoordinatorLoadInProgress)));
+    }
+    // The memory ran out between the join and the first target. The member would wait for partitions without a reason.
+    if !pending.is_join
+        && reply.epoch > 0
+        && group.is_some_and(|group| group.topics().is_empty())
+        && groups::memory(broker, context, pending.partition, &pending.group).is_full()
+    {
+        return (pending.respond)(context, Err(refused(ErrorCode::GroupMaxSizeReached)));
+    }
     let is_settled = group.and_then(|group| Some(group.is_settled(group.members().get(&pending.member)?)));
     if let Some(is_settled) = is_settled
         && let Some(timer) = member_timer(broker, now, pending)

@@ -178,12 +178,12 @@ pub(super) fn coordinated_with_room(
     topics: &Positions,
 ) -> Result<GroupId, ErrorCode> {
     let partition = views::coordinated_with_room::<GroupsState>(broker, group.as_str())?;
-    if groups::is_full(broker, context, partition, group) {
-        let known = groups::get(broker, partition, group).map(|group| group.offsets());
-        let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
-        if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index))) {
-            return Err(ErrorCode::InvalidCommitOffsetSize);
-        }
+    let known = groups::get(broker, partition, group).map(|group| group.offsets());
+    let is_known = |topic: &str, index| known.is_some_and(|offsets| offsets.get(topic, index).is_some());
+    if !topics.iter().all(|(topic, partitions)| partitions.iter().all(|(index, _)| is_known(topic, *index)))
+        && groups::is_full(broker, context, partition, group)
+    {
+        return Err(ErrorCode::InvalidCommitOffsetSize);
     }
     Ok(partition)
 }

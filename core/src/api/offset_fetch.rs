@@ -37,6 +37,8 @@ const RETRY_OFFSET: i64 = -1000;
 #[derive(Debug)]
 struct Pending {
     groups: Vec<GroupFetch>,
+    /// The number of groups that wait.
+    open: usize,
     require_stable: bool,
 }
 
@@ -75,11 +77,14 @@ pub(super) fn start(broker: &mut Broker, _: Now, context: &RequestContext, reque
         }
         asked
     });
-    respond_if_complete(context, Pending { groups: groups.collect(), require_stable: request.require_stable })
+    let groups: Vec<_> = groups.collect();
+    let open = groups.iter().filter(|asked| asked.waits.is_some()).count();
+    respond_if_complete(context, Pending { groups, open, require_stable: request.require_stable })
 }
 
 fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
     let Event::Confirmed { part, result } = event;
+    pending.open -= 1;
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
     let confirmed = result.map_err(|_| ErrorCode::NotCoordinator);
@@ -91,7 +96,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
 }
 
 fn respond_if_complete(context: &RequestContext, pending: Pending) -> Progress {
-    if pending.groups.iter().any(|asked| asked.waits.is_some()) {
+    if pending.open > 0 {
         return wait(pending, resume);
     }
     let mut groups = pending.groups.into_iter().map(|asked| asked.response);

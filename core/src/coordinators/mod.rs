@@ -16,7 +16,7 @@ use crate::{
     cluster::Cluster,
     config::NodeConfig,
     coordinator::{
-        AnyOutput, AnyReply, Coordinator, LeaderContext,
+        AnyOutput, AnyReply, Coordinator, LeaderContext, Pace,
         batch::ENTRY_KIND,
         group::share::Order,
         runtime::{Caller, Runtime, Ticket},
@@ -32,6 +32,7 @@ use crate::{
 
 pub(crate) struct Coordinators {
     runtime: Runtime,
+    pace: Pace,
     transactions: Transactions,
     producer_expiry: ProducerExpiry,
     share_orders: Vec<(GroupId, Order)>,
@@ -48,9 +49,10 @@ pub(crate) struct Host<'a> {
 }
 
 impl Host<'_> {
-    fn leader_context(&self, now: Now) -> LeaderContext<'_> {
+    fn leader_context<'a>(&'a self, now: Now, pace: &'a Pace) -> LeaderContext<'a> {
         let (agreed_wall, has_full_disk) = (self.network.agreed_wall(now), self.replicas.has_full_disk());
-        LeaderContext { now, agreed_wall, config: self.config, image: self.cluster.image(), has_full_disk }
+        let (config, image, replicas) = (self.config, self.cluster.image(), &*self.replicas);
+        LeaderContext { now, agreed_wall, config, image, has_full_disk, replicas, pace }
     }
 }
 
@@ -59,6 +61,7 @@ impl Coordinators {
     pub(crate) fn new(now: Now, config: &NodeConfig, incarnation: u64) -> Self {
         Self {
             runtime: Runtime::default(),
+            pace: Pace::default(),
             share_orders: Vec::new(),
             transactions: Transactions::new(config.node, incarnation),
             producer_expiry: ProducerExpiry::new(now.monotonic, config.producer_id_expiration_check),
@@ -96,7 +99,7 @@ impl Coordinators {
     pub(crate) fn begin_coordinating(&mut self, host: &mut Host<'_>, now: Now, id: GroupId) {
         let Some(replica) = host.replicas.get(&id) else { return };
         let Some(state) = replica.machine.coordinator() else { return };
-        let context = host.leader_context(now);
+        let context = host.leader_context(now, &self.pace);
         self.runtime.lead(&context, id, replica.group.term(), state);
         self.transactions.coordinator_changed(id);
         self.wake_coordinator_requests(host.waits);
@@ -124,7 +127,7 @@ impl Coordinators {
         if !self.runtime.is_due(now.monotonic) {
             return;
         }
-        let context = host.leader_context(now);
+        let context = host.leader_context(now, &self.pace);
         let state_of = |id| host.replicas[&id].machine.coordinator().expect("the runtime leads coordinators only");
         let entries = self.runtime.poll(&context, state_of);
         self.queue_entries(host, entries);

@@ -45,7 +45,7 @@ pub(crate) use self::{
 };
 use crate::{
     config::NodeConfig,
-    coordinator::Coordinator,
+    coordinator::{Coordinator, LocalReplicas, group::state::GroupsState},
     ids::{GroupId, NodeId, ReplicaId, Term},
     log::{record::WalEvent, wal::Wal},
     metadata::MetadataImage,
@@ -225,5 +225,15 @@ impl Replicas {
 
     pub(crate) fn wal(&self) -> &Wal {
         &self.wal
+    }
+}
+
+impl LocalReplicas for Replicas {
+    fn groups(&self, partition: GroupId) -> Option<&GroupsState> {
+        self.coordinator(partition)
+    }
+
+    fn unapplied_bytes(&self, partition: GroupId) -> usize {
+        self.proposed_bytes().by_group.get(&partition).copied().unwrap_or(0)
     }
 }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use crate::{
     broker::Broker,
+    coordinator::group::memory::GroupMemory,
     coordinator::{
         group::{any_group::Group, state::GroupsState},
         transaction::TransactionsState,
@@ -16,6 +17,7 @@ use crate::{
         Kind::{Counter, Gauge, Histogram},
     },
     replicas::{Replica, in_sync},
+    resources::Resources,
     storage::compaction_backlog,
     time::Now,
 };
@@ -294,6 +296,8 @@ fn measure_storage(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         ("entries", broker.replicas.values().map(|replica| replica.group.cached_bytes()).sum()),
         ("records not in segments yet", partitions.map(|partition| partition.log.memory_bytes()).sum()),
         ("proposals", broker.replicas.proposed_bytes().total()),
+        ("groups", GroupMemory::of(None, &broker.config, broker.image(), &broker.replicas).total()),
+        ("replicas", broker.replicas.len() * Resources::REPLICA_BYTES),
         ("write-ahead log", broker.replicas.wal().queued_bytes()),
     ];
     for (holds, bytes) in uses {

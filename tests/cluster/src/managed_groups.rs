@@ -371,6 +371,106 @@ fn a_regular_expression_follows_topics_and_acls() {
     assert_eq!(member.settle(&mut world).len(), 0);
 }
 
+/// A secured node, on which the user `u` may read the group and no topic.
+fn world_with_hidden_topic() -> World {
+    let mut world = World::secured(1, secure);
+    world.create_topics(NODE, &[TOPIC], 4, 1);
+    world.grant(&[allow("u", Operation::Read, Resource::Group, &NAME)]);
+    world
+}
+
+#[test]
+fn a_classic_member_gets_no_hidden_topic_by_subscribing_or_by_claiming_it() {
+    for claims_before_upgrade in [false, true] {
+        let mut world = world_with_hidden_topic();
+        let mut classic = Classic { connection: world.connect_as(NODE, "u"), ..Classic::new(&mut world, None) };
+        if claims_before_upgrade {
+            classic.join(&mut world);
+            classic.sync(&mut world, &[0, 1, 2, 3, 4, 5]);
+        }
+        let mut member = Member::new(&mut world, "a");
+        member.full.subscribed_topic_names = Some(Vec::new());
+        member.settle(&mut world);
+        if claims_before_upgrade {
+            assert_eq!(classic.sync(&mut world, &[]), [0; 0]);
+        }
+        assert_eq!(classic.rebalance(&mut world), [0; 0]);
+        world.grant(&[allow("u", Operation::Describe, Resource::Topic, TOPIC)]);
+        world.run_for(MOMENT);
+        assert_eq!(classic.rebalance(&mut world), [0, 1, 2, 3]);
+    }
+}
+
+#[test]
+fn a_member_loses_a_named_topic_with_its_right_and_cannot_borrow_another_id() {
+    let mut world = world_with_hidden_topic();
+    world.grant(&[allow("u", Operation::Read, Resource::Topic, TOPIC)]);
+    let mut other = Member::joined(&mut world, "a");
+    let mut member = Member { connection: world.connect_as(NODE, "u"), ..Member::new(&mut world, "b") };
+    member.settle(&mut world);
+    assert_eq!((other.settle(&mut world).len(), member.settle(&mut world).len()), (2, 2));
+    world.call(other.connection, &all_acls(), 3);
+    world.grant(&[allow("u", Operation::Read, Resource::Group, &NAME)]);
+    member.full.subscribed_topic_names = None;
+    assert_eq!((member.settle(&mut world).len(), other.settle(&mut world).len()), (0, 4));
+    assert_eq!(Member { connection: member.connection, ..other }.beat(&mut world).assignment, None);
+}
+
+#[test]
+fn a_static_member_returns_from_another_address_without_a_rebalance() {
+    let mut world = world_with_hidden_topic();
+    let [mut first, mut second] = ["a", "b"].map(|id| Member::new(&mut world, id));
+    (first.full.instance_id, second.full.instance_id) = (Some("i".into()), Some("i".into()));
+    first.settle(&mut world);
+    first.clone().leave(&mut world, STATIC_LEAVE_EPOCH);
+    second.connection = world.connect_from(NODE, [10, 0, 0, 7].into());
+    assert_eq!((second.settle(&mut world).len(), second.full.member_epoch), (4, first.full.member_epoch));
+}
+
+#[test]
+fn costly_expressions_of_one_user_do_not_delay_a_quoted_list_of_another() {
+    let mut world = world_with_hidden_topic();
+    let names: Vec<String> = (0..200).map(|number| format!("{number:0249}")).collect();
+    world.create_topics(NODE, &names.iter().map(String::as_str).collect::<Vec<_>>(), 1, 1);
+    let mut costly = Member { connection: world.connect_as(NODE, "u"), ..Member::new(&mut world, "a") };
+    costly.full.subscribed_topic_names = None;
+    costly.full.subscribed_topic_regex = Some(format!("x{}", ".*".repeat(2500)).into());
+    assert_eq!(costly.report(&mut world).error_code, ErrorCode::None);
+    let mut member = Member::new(&mut world, "b");
+    let tenants: String = (0..100).map(|number| format!("prod.tenant-{number:04}.order-events|")).collect();
+    (member.full.group_id, member.full.subscribed_topic_names) = ("other".into(), None);
+    member.full.subscribed_topic_regex = Some(format!(r"^({tenants}\Q{TOPIC}\E)").into());
+    member.report(&mut world);
+    assert_eq!((member.partitions().len(), describe(&mut world).group_state.as_str()), (4, "Assigning"));
+}
+
+#[test]
+fn small_joins_cannot_take_more_than_the_memory_for_groups() {
+    const BUDGET: usize = 1 << 20;
+    let mut world = World::secured(1, |config| {
+        secure(config);
+        (config.coordinator_partitions, config.resources.group_bytes) = (8, BUDGET);
+    });
+    world.create_topics(NODE, &[TOPIC], 200, 1);
+    world.grant(&[Resource::Group, Resource::Topic].map(|resource| allow("*", Operation::Read, resource, "*")));
+    let mut member = Member::new(&mut world, "a");
+    let mut join = |world: &mut World, user, number: usize| {
+        (member.connection, member.full.group_id) = (world.connect_as(NODE, user), number.to_string().into());
+        world.send(member.connection, &member.full, 1);
+        member.connection
+    };
+    // These are admitted together, before any of them has a target.
+    let joins: Vec<_> = (0..40).map(|number| join(&mut world, "eve", number)).collect();
+    let mut has_partitions = |connection: &&ConnectionId| {
+        let assignment = world.wait::<ConsumerGroupHeartbeatRequest>(**connection).assignment;
+        assignment.is_some_and(|it| !it.topic_partitions.is_empty())
+    };
+    assert!((10..30).contains(&joins.iter().filter(&mut has_partitions).count()));
+    let [eve, bob] = [("eve", 40), ("bob", 41)].map(|(user, number)| join(&mut world, user, number));
+    assert_eq!(world.wait::<ConsumerGroupHeartbeatRequest>(eve).error_code, ErrorCode::GroupMaxSizeReached);
+    assert_eq!(world.wait::<ConsumerGroupHeartbeatRequest>(bob).assignment.unwrap().topic_partitions.len(), 1);
+}
+
 #[test]
 fn a_live_group_is_upgraded_and_downgraded_without_losing_partitions() {
     let mut world = world(1);
@@ -427,6 +527,8 @@ fn the_members_and_regular_expressions_of_a_group_are_bounded() {
         results.iter().filter(|it| **it == ErrorCode::None).count()
     };
     assert_eq!(admitted((0..5).map(|it| join(&mut world, it, large(it), None)).collect()), 3);
+    let many = |number: usize| (0..40_000).map(|it| format!("{number}-{it}").into()).collect();
+    assert_eq!(admitted((0..3).map(|it| join(&mut world, it, many(it), None)).collect()), 2);
     assert_eq!(admitted((0..130).map(|it| join(&mut world, it, Vec::new(), Some(format!("t{it}")))).collect()), 128);
     assert_eq!(admitted((0..210).map(|it| join(&mut world, it, Vec::new(), None)).collect()), 200);
     assert_eq!(join(&mut world, 0, Vec::new(), Some("(a{100}){100}".to_owned())), ErrorCode::InvalidRegularExpression);

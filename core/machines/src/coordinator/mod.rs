@@ -9,6 +9,7 @@
 mod any_coordinator;
 pub mod batch;
 pub mod group;
+mod pace;
 pub mod runtime;
 pub mod transaction;
 
@@ -18,11 +19,12 @@ pub use any_coordinator::{AnyOutput, AnyReply, AnyState, Registered};
 use kauri_base::{
     codec::Codec,
     config::NodeConfig,
-    ids::{GroupId, MachineKind, PartitionIndex, Term},
+    ids::{GroupId, MachineKind, PartitionIndex, Term, UserId},
     time::{Monotonic, Now, Wall},
 };
 use kauri_protocol::ErrorCode;
 use kauri_replication::command::StateMachine;
+pub use pace::Pace;
 
 use crate::{metadata::MetadataImage, participant::Participant};
 
@@ -72,7 +74,7 @@ pub trait Leader<C: Coordinator>: Debug + Send + 'static {
 }
 
 /// Node-local inputs that a leader may use and apply must not.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct LeaderContext<'a> {
     pub now: Now,
     /// The time that a majority of the nodes agrees on. While it is `None`, nothing may expire by age.
@@ -80,9 +82,24 @@ pub struct LeaderContext<'a> {
     pub config: &'a NodeConfig,
     pub image: &'a MetadataImage,
     pub has_full_disk: bool,
+    pub replicas: &'a dyn LocalReplicas,
+    pub pace: &'a Pace,
+}
+
+/// The coordinator partitions of a node, which share its memory.
+pub trait LocalReplicas {
+    fn groups(&self, partition: GroupId) -> Option<&group::state::GroupsState>;
+
+    /// The bytes that this node has queued or proposed for the partition, and not applied.
+    fn unapplied_bytes(&self, partition: GroupId) -> usize;
 }
 
 impl LeaderContext<'_> {
+    /// Whether the node has the memory for so many more encoded bytes in a group of this owner.
+    fn has_memory(&self, owner: Option<UserId>, bytes: usize) -> bool {
+        group::memory::GroupMemory::of(owner, self.config, self.image, self.replicas).admits(bytes)
+    }
+
     /// The time of a new leader's first expiry check. It is early, so that frequent elections cannot prevent expiry.
     fn first_expiry_check(&self) -> Monotonic {
         self.now.monotonic + self.config.offsets_retention_check.min(FIRST_EXPIRY_CHECK)

@@ -43,6 +43,8 @@ struct Leadership {
     term: Term,
     leader: Box<dyn AnyLeader>,
     batches: Batches,
+    /// When it last made others wait for the node's [`Pace`](super::Pace).
+    worked_at: Monotonic,
 }
 
 /// Names the requests that wait for the commands of one entry.
@@ -92,7 +94,10 @@ impl Runtime {
     pub fn lead(&mut self, context: &LeaderContext<'_>, partition: GroupId, term: Term, state: &dyn AnyState) {
         self.resign(partition);
         let batches = Batches { partition, entries: Vec::new() };
-        self.led.insert(partition, Leadership { term, leader: state.lead(context, term), batches });
+        self.led.insert(
+            partition,
+            Leadership { term, leader: state.lead(context, term), batches, worked_at: Monotonic(0) },
+        );
     }
 
     /// The leadership has ended. Waiting requests fail, and their clients look for the next coordinator.
@@ -151,8 +156,14 @@ impl Runtime {
         state_of: impl Fn(GroupId) -> &'a dyn AnyState,
     ) -> Vec<(Ticket, Bytes)> {
         let mut entries = Vec::new();
-        for (partition, led) in self.led.iter_mut().filter(|(_, led)| led.is_due(context.now.monotonic)) {
+        let mut due: Vec<_> = self.led.iter_mut().filter(|(_, led)| led.is_due(context.now.monotonic)).collect();
+        due.sort_by_key(|(_, led)| led.worked_at);
+        for (partition, led) in due {
+            let before = context.pace.resumes_at();
             led.leader.poll(context, state_of(*partition), &mut led.batches);
+            if context.pace.resumes_at() > before {
+                led.worked_at = context.pace.resumes_at();
+            }
             entries.extend(led.batches.take());
         }
         entries

@@ -136,12 +136,15 @@ impl ClassicGroup {
         if self.phase == Phase::PreparingRebalance { Err(Refusal::RebalanceInProgress) } else { Ok(()) }
     }
 
-    /// The subscribed topics. `None` if a member's metadata is not a consumer subscription.
+    /// The subscribed topics. `None` if a member's metadata is not a consumer subscription, or they are too many.
     pub fn topics_read(&self) -> Option<BTreeSet<&str>> {
         let mut read = BTreeSet::new();
         for protocol in self.members.values().flat_map(|member| &member.profile.protocols) {
             let topics = subscription::topics(&protocol.metadata);
             read.extend(topics.filter(|_| &*self.protocol_type == subscription::CONSUMER)?);
+            if read.len() > subscription::NAMES_MAX {
+                return None;
+            }
         }
         Some(read)
     }
@@ -342,9 +345,14 @@ impl ClassicGroup {
         Ok(())
     }
 
-    /// The encoded size.
+    /// The encoded size. Every command needs it, so it must not encode what the members have said.
     pub(super) fn bytes(&self) -> usize {
-        self.to_bytes().len()
+        let ids = self.members.keys().chain(self.epochs.keys()).chain(&self.leader).map(MemberId::as_str);
+        Self::BYTES_MIN
+            + self.protocol_type.len()
+            + ids.chain(self.protocol()).map(|text| MemberId::BYTES_MIN + text.len()).sum::<usize>()
+            + self.members.values().map(Member::bytes).sum::<usize>()
+            + self.epochs.len() * i32::BYTES_MIN
     }
 }
 

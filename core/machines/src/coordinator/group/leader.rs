@@ -37,6 +37,8 @@ pub struct GroupsLeader {
     pub timers: Timers,
     targets: Targets,
     orders: Orders,
+    /// Targets and orders wait until then.
+    paused_until: Monotonic,
     expire_offsets_at: Monotonic,
 }
 
@@ -53,6 +55,7 @@ impl Leader<GroupsState> for GroupsLeader {
             timers: Timers::new(term, context.config.group_initial_delay),
             targets: Targets::default(),
             orders: Orders::default(),
+            paused_until: Monotonic(0),
             expire_offsets_at: context.first_expiry_check(),
         }
     }
@@ -69,10 +72,13 @@ impl Leader<GroupsState> for GroupsLeader {
     }
 
     fn poll(&mut self, context: &LeaderContext<'_>, state: &GroupsState) -> Vec<GroupCommand> {
-        let LeaderContext { now, agreed_wall, config, image, .. } = *context;
+        let LeaderContext { now, agreed_wall, config, image, pace, .. } = *context;
         let mut due = Vec::new();
-        self.orders.poll(context, state, &mut due);
-        self.targets.poll(context, state, &mut due);
+        if pace.resumes_at() <= now.monotonic {
+            pace.spend(now.monotonic, self.orders.poll(context, state, &mut due));
+            pace.spend(now.monotonic, self.targets.poll(context, state, &mut due));
+        }
+        self.paused_until = pace.resumes_at();
         self.timers.poll(now.monotonic, state, &mut due);
         // Keep the remaining space of a full disk for urgent commands.
         due.retain(|command| !(context.has_full_disk && matches!(command.action, Action::RecordSilence(_))));
@@ -85,9 +91,8 @@ impl Leader<GroupsState> for GroupsLeader {
     }
 
     fn next_deadline(&self) -> Option<Monotonic> {
-        earliest(
-            earliest(self.timers.next_deadline(), self.targets.next_deadline()),
-            earliest(self.orders.next_deadline(), Some(self.expire_offsets_at)),
-        )
+        let paced = earliest(self.targets.next_deadline(), self.orders.next_deadline());
+        let timed = earliest(self.timers.next_deadline(), Some(self.expire_offsets_at));
+        earliest(paced.map(|due| due.max(self.paused_until)), timed)
     }
 }

@@ -1,9 +1,9 @@
 //! A member of a group.
 
 use bytes::Bytes;
-use kauri_base::ids::LogIndex;
+use kauri_base::{codec::Codec, ids::LogIndex};
 
-use super::{names::InstanceId, reply::Waiter};
+use super::{names::InstanceId, reply::Waiter, viewer::Viewer};
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,6 +25,8 @@ record! {
         pub instance: Option<InstanceId>,
         pub client: Box<str>,
         pub host: Box<str>,
+        /// `None` unless ACLs are enforced.
+        pub viewer: Option<Viewer>,
         /// `session.timeout.ms`, in milliseconds.
         pub session_timeout: u32,
         /// How long the member may take to join the next generation, in milliseconds.
@@ -57,6 +59,12 @@ record! {
 }
 
 impl Member {
+    /// The encoded size.
+    pub(super) fn bytes(&self) -> usize {
+        let waiter = self.waiter().map_or(0, |_| Waiter::BYTES_MIN);
+        Self::BYTES_MIN - Profile::BYTES_MIN + self.profile.bytes() + waiter + self.assignment.len()
+    }
+
     /// Whether the member has joined the generation that is forming.
     pub(super) fn has_joined(&self) -> bool {
         matches!(self.place, RebalanceStep::Joined(_))
@@ -73,6 +81,16 @@ impl Member {
 }
 
 impl Profile {
+    /// The encoded size.
+    pub(super) fn bytes(&self) -> usize {
+        Self::BYTES_MIN
+            + self.instance.as_ref().map_or(0, |it| InstanceId::BYTES_MIN + it.as_str().len())
+            + self.client.len()
+            + self.host.len()
+            + self.viewer.as_ref().map_or(0, |it| Viewer::BYTES_MIN + it.user.len())
+            + self.protocols.iter().map(|it| Protocol::BYTES_MIN + it.name.len() + it.metadata.len()).sum::<usize>()
+    }
+
     pub fn metadata(&self, protocol: &str) -> Option<&Bytes> {
         self.protocols.iter().find(|known| &*known.name == protocol).map(|known| &known.metadata)
     }

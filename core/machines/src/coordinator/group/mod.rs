@@ -17,6 +17,7 @@ pub mod commands;
 pub mod leader;
 pub mod managed;
 pub mod member;
+pub mod memory;
 pub mod names;
 pub mod offsets;
 pub mod pending_offsets;
@@ -27,6 +28,7 @@ mod subscription;
 #[cfg(test)]
 mod tests;
 pub mod timers;
+pub mod viewer;
 
 /// The internal topic of consumer groups.
 pub const GROUPS_TOPIC: &str = "__consumer_offsets";

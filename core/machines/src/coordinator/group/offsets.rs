@@ -78,6 +78,10 @@ impl Offsets {
         self.by_topic.is_empty()
     }
 
+    pub(super) fn topic_count(&self) -> usize {
+        self.by_topic.len()
+    }
+
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }

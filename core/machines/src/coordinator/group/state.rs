@@ -17,6 +17,7 @@ use kauri_replication::command::{Entry, StateMachine};
 use super::{
     any_group::Group,
     commands::{Action, ApplyContext, ExpectedState, ExpireOffsets, ExpiredOffset, GroupCommand},
+    memory,
     names::GroupName,
     offsets::Committed,
     pending_offsets::PendingOffsets,
@@ -33,6 +34,8 @@ pub struct GroupsState {
     time: Wall,
     /// The encoded size of the groups, by owner.
     bytes: Shares,
+    /// Their estimated memory, by owner.
+    memory: Shares,
     /// The members of all groups whose heartbeat interval the coordinator chooses.
     managed_members: usize,
     pub(super) pending: PendingOffsets,
@@ -43,6 +46,7 @@ pub struct GroupsState {
 pub(super) struct Size {
     owner: Option<UserId>,
     bytes: usize,
+    memory: usize,
     managed_members: usize,
 }
 
@@ -54,7 +58,7 @@ pub struct WatchGroup(pub GroupName);
 const EXPIRED_AT_ONCE: usize = 1000;
 /// Existing members and offsets may grow until their owner uses this multiple of the remaining free space. One user can
 /// thus fill at most three quarters of the capacity.
-const GROWTH_FACTOR: usize = 3;
+pub(super) const GROWTH_FACTOR: usize = 3;
 
 impl GroupsState {
     pub fn get(&self, name: &GroupName) -> Option<&Group> {
@@ -98,12 +102,16 @@ impl GroupsState {
         self.managed_members
     }
 
+    pub(super) fn memory(&self) -> &Shares {
+        &self.memory
+    }
+
     fn capacity(&self) -> usize {
         GROUPS_BYTES_HARD_MAX.saturating_sub(self.pending.bytes())
     }
 
     /// The group's owner after this user has written to it.
-    pub(super) fn owner(&self, name: &GroupName, user: Option<UserId>) -> Option<UserId> {
+    pub fn owner(&self, name: &GroupName, user: Option<UserId>) -> Option<UserId> {
         self.groups.get(name).and_then(|group| group.owner).or(user)
     }
 
@@ -116,12 +124,14 @@ impl GroupsState {
         let Some(group) = self.groups.get(name) else { return Size::default() };
         let beside = if only_offsets { 0 } else { 2 + name.as_str().len() + group.bytes_beside_offsets() };
         let managed_members = group.managed().map_or(0, |group| group.members().len());
-        Size { owner: group.owner, bytes: beside + group.offsets.bytes(), managed_members }
+        let bytes = beside + group.offsets.bytes();
+        Size { owner: group.owner, bytes, memory: memory::estimate(group, bytes), managed_members }
     }
 
     /// Updates the totals from two results of [`GroupsState::size_of`].
     pub(super) fn resized(&mut self, before: Size, now: Size) {
         self.bytes.replace((before.owner, before.bytes), (now.owner, now.bytes));
+        self.memory.replace((before.owner, before.memory), (now.owner, now.memory));
         self.managed_members = self.managed_members - before.managed_members + now.managed_members;
     }
 
@@ -214,7 +224,7 @@ impl StateMachine for GroupsState {
 
     fn decode(from: &mut Decoder<'_>, level: FeatureLevel) -> Result<Self, CodecError> {
         let (groups, time, pending) = (from.read()?, from.read()?, PendingOffsets::decode(from)?);
-        let mut state = Self { level, groups, time, bytes: Shares::default(), managed_members: 0, pending };
+        let mut state = Self { level, groups, time, pending, ..Self::default() };
         let sizes: Vec<Size> = state.groups.keys().map(|name| state.size_of(name, false)).collect();
         sizes.into_iter().for_each(|size| state.resized(Size::default(), size));
         Ok(state)

@@ -10,12 +10,15 @@ use bytes::Bytes;
 use kauri_base::{
     codec::{CodecError, Decoder, Encode},
     ids::PartitionIndex,
+    limits::CLUSTER_PARTITIONS_MAX,
 };
 
 use super::member::Profile;
 
 /// The protocol type of consumers.
 pub(super) const CONSUMER: &str = "consumer";
+/// The topic names in the different subscriptions of one group. A name costs far more than its bytes.
+pub(super) const NAMES_MAX: usize = 100_000;
 
 pub(super) type NamedPartitions<'a> = BTreeSet<(&'a str, PartitionIndex)>;
 
@@ -30,13 +33,13 @@ pub(super) struct ClassicSubscription<'a> {
 /// The topics of a subscription; `None` if the bytes are malformed.
 pub(super) fn topics(metadata: &[u8]) -> Option<Vec<&str>> {
     let mut from = Decoder::new(metadata);
-    from.i16().and_then(|_| from.list(2, Decoder::text)).ok()
+    from.i16().and_then(|_| names(&mut from)).ok()
 }
 
 /// The subscription of a member's preferred protocol; `None` if the bytes are malformed.
 pub(super) fn parse(profile: &Profile) -> Option<ClassicSubscription<'_>> {
     let mut from = Decoder::new(&profile.protocols.first()?.metadata);
-    let (version, topics) = (from.i16().ok()?, from.list(2, Decoder::text).ok()?);
+    let (version, topics) = (from.i16().ok()?, names(&mut from).ok()?);
     user_data(&mut from).ok()?;
     let owned = if version >= 1 { partitions(&mut from).ok()? } else { NamedPartitions::new() };
     // A null rack has the length -1, which reads as a text that is cut off.
@@ -70,6 +73,11 @@ pub(super) fn encode_assignment(partitions: &NamedPartitions<'_>) -> Bytes {
     out.into()
 }
 
+fn names<'a>(from: &mut Decoder<'a>) -> Result<Vec<&'a str>, CodecError> {
+    let count = Some(from.count(2)?).filter(|count| *count <= NAMES_MAX);
+    (0..count.ok_or(CodecError::Value("the number of topics"))?).map(|_| from.text()).collect()
+}
+
 fn user_data<'a>(from: &mut Decoder<'a>) -> Result<&'a [u8], CodecError> {
     let length = from.i32()?;
     from.take(usize::try_from(length).unwrap_or(0))
@@ -81,7 +89,8 @@ fn partitions<'a>(from: &mut Decoder<'a>) -> Result<NamedPartitions<'a>, CodecEr
         let topic = from.text()?;
         // No topic has a longer name. Comparing one for each partition would take long.
         let is_legal = topic.len() <= usize::from(u8::MAX);
-        for _ in 0..from.count(4)? {
+        let count = Some(from.count(4)?).filter(|count| partitions.len() + count <= CLUSTER_PARTITIONS_MAX);
+        for _ in 0..count.ok_or(CodecError::Value("the number of partitions"))? {
             partitions.extend(Some((topic, from.read()?)).filter(|_| is_legal));
         }
     }

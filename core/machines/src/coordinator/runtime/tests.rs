@@ -101,12 +101,24 @@ struct Node {
     now: Monotonic,
 }
 
+impl crate::coordinator::LocalReplicas for () {
+    fn groups(&self, _: GroupId) -> Option<&crate::coordinator::group::state::GroupsState> {
+        None
+    }
+
+    fn unapplied_bytes(&self, _: GroupId) -> usize {
+        0
+    }
+}
+
 fn with_context<T>(monotonic: Monotonic, work: impl FnOnce(&LeaderContext<'_>) -> T) -> T {
     let config = &NodeConfig::new(NodeId(1), Vec::new(), "localhost:9092".parse().unwrap(), 0);
     work(&LeaderContext {
         now: Now { monotonic, wall: Wall(0) },
         agreed_wall: None,
         has_full_disk: false,
+        replicas: &(),
+        pace: &Default::default(),
         config,
         image: &MetadataImage::empty(),
     })

@@ -77,6 +77,8 @@ pub struct Acls {
     rules: BTreeMap<(Resource, Pattern), ByName>,
     /// How many rules allow each user to write to a topic.
     writers: BTreeMap<Arc<str>, usize>,
+    /// How many rules of each user apply only to some hosts.
+    with_hosts: BTreeMap<Arc<str>, usize>,
     len: usize,
 }
 
@@ -199,6 +201,17 @@ impl Acls {
         self.writers.contains_key(user) || self.writers.contains_key(WILDCARD)
     }
 
+    /// Whether the user's rights may differ between addresses.
+    pub fn depend_on_host(&self, user: &str) -> bool {
+        self.with_hosts.contains_key(user) || self.with_hosts.contains_key(WILDCARD)
+    }
+
+    /// The counts by user that include this rule.
+    fn counts_of(&mut self, acl: &Acl) -> impl Iterator<Item = &mut BTreeMap<Arc<str>, usize>> {
+        let writers = acl.allows_writing().then_some(&mut self.writers);
+        writers.into_iter().chain(acl.host.network.is_some().then_some(&mut self.with_hosts))
+    }
+
     /// The patterns that match a name.
     fn patterns<'a>(&'a self, resource: Resource, name: &str) -> impl Iterator<Item = (Pattern, &'a str, &'a ByUser)> {
         let (literal, prefixed) =
@@ -230,8 +243,8 @@ impl Acls {
             self.rules.entry((acl.resource, acl.pattern)).or_default().entry(Arc::clone(&acl.name)).or_default();
         let is_new = Arc::make_mut(by_user).entry(Arc::clone(&acl.user)).or_default().insert(acl.entry());
         self.len += usize::from(is_new);
-        if is_new && acl.allows_writing() {
-            *self.writers.entry(Arc::clone(&acl.user)).or_default() += 1;
+        for counts in self.counts_of(acl).filter(|_| is_new) {
+            *counts.entry(Arc::clone(&acl.user)).or_default() += 1;
         }
         is_new
     }
@@ -252,10 +265,11 @@ impl Acls {
         }
         self.rules.retain(|_, by_name| !by_name.is_empty());
         self.len -= 1;
-        if let Some(count) = self.writers.get_mut(&acl.user).filter(|_| acl.allows_writing()) {
+        for counts in self.counts_of(acl) {
+            let count = counts.get_mut(&acl.user).expect("every rule is counted");
             *count -= 1;
             if *count == 0 {
-                self.writers.remove(&acl.user);
+                counts.remove(&acl.user);
             }
         }
         true

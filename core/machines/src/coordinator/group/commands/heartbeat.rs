@@ -17,13 +17,13 @@ use crate::coordinator::group::{
         assignors::Assignor,
         member::{Member, Partitions, Settings, Subscription},
         migration,
-        patterns::Viewer,
     },
     member::Profile,
     names::{GroupName, InstanceId, MemberId},
     reply::{GroupReply, Membership, Refusal, Replies},
     share::ShareGroup,
     state::GroupsState,
+    viewer::Viewer,
 };
 
 record! {
@@ -72,7 +72,10 @@ impl Heartbeat {
     /// The response, if the heartbeat changes nothing.
     pub fn unchanged(&self, group: &Group) -> Option<Membership> {
         let (group, member) = self.sender(group).filter(|(_, member)| member.epoch == self.epoch)?;
-        if group.can_reconcile(member, self.owned.as_ref()) || self.settings(Some(member)) != member.settings {
+        if group.can_reconcile(member, self.owned.as_ref())
+            || self.resubscribes(&member.settings)
+            || self.settings(Some(member)) != member.settings
+        {
             return None;
         }
         // A deposed leader may know an outdated assignment, so it must only confirm what the member owns already.
@@ -102,6 +105,22 @@ impl Heartbeat {
         }
     }
 
+    /// Whether the heartbeat changes the subscription. It takes time by the size of the heartbeat alone.
+    fn resubscribes(&self, Settings { subscription, .. }: &Settings) -> bool {
+        self.topics.as_ref().is_some_and(|names| *names != subscription.names)
+            || self.regex.as_deref().is_some_and(|regex| regex != subscription.regex.as_deref().unwrap_or_default())
+    }
+
+    /// Whether the heartbeat adds a member, or makes one larger.
+    pub(super) fn enlarges(&self, group: Option<&Group>) -> bool {
+        let id = self.instance.as_ref().and_then(|it| group?.static_member(it)).unwrap_or(&self.member);
+        match group.and_then(|group| group.managed()?.members().get(id)) {
+            _ if self.epoch < JOIN_EPOCH => false,
+            Some(known) => self.settings(Some(known)).bytes(id) > known.settings.bytes(id),
+            None => self.is_join(),
+        }
+    }
+
     /// The member's settings after this heartbeat.
     fn settings(&self, known: Option<&Member>) -> Settings {
         let mut settings = match known {
@@ -111,17 +130,17 @@ impl Heartbeat {
                     instance: self.instance.clone(),
                     client: self.client.clone(),
                     host: self.host.clone(),
+                    viewer: None,
                     session_timeout: 0,
                     rebalance_timeout: 0,
                     protocols: Vec::new(),
                 },
                 rack: None,
                 subscription: Arc::default(),
-                viewer: None,
                 assignor: None,
             },
         };
-        if self.topics.is_some() || self.regex.is_some() {
+        if self.resubscribes(&settings) {
             let Subscription { names, regex } = &*settings.subscription;
             let regex = self.regex.as_ref().or(regex.as_ref()).filter(|regex| !regex.is_empty()).cloned();
             settings.subscription =
@@ -130,7 +149,7 @@ impl Heartbeat {
         settings.profile.session_timeout = self.session_timeout;
         settings.profile.rebalance_timeout = self.rebalance_timeout.unwrap_or(settings.profile.rebalance_timeout);
         settings.rack = self.rack.clone().or(settings.rack);
-        settings.viewer = self.viewer.clone().filter(|_| settings.subscription.regex.is_some());
+        settings.profile.viewer.clone_from(&self.viewer);
         settings.assignor = self.assignor.or(settings.assignor);
         settings
     }
@@ -167,7 +186,7 @@ impl Heartbeat {
         let conversion = converted.as_ref().map_or(0, ManagedGroup::bytes);
         let growth = conversion.saturating_sub(known.map_or(0, Group::bytes_beside_offsets))
             + settings.bytes(&self.member).saturating_sub(before.map_or(0, |(id, it)| it.settings.bytes(id)));
-        if !group.admits(&settings.subscription)
+        if !group.admits(&settings.subscription, replaces.as_ref())
             || !state.members_may_grow(name, at.user, growth, GROUP_MEMBERS_BYTES_MAX)
         {
             return Err(Refusal::GroupFull);

@@ -1,7 +1,5 @@
 //! A member enters the group, or joins its next generation.
 
-use kauri_base::codec::Codec;
-
 use super::{ApplyContext, Verdict};
 use crate::coordinator::group::{
     any_group::{Group, Kind},
@@ -30,14 +28,13 @@ record! {
 impl Join {
     /// By how many bytes the member's profile is larger than the one that it replaces.
     pub(super) fn growth(&self, group: Option<&Group>) -> usize {
-        let bytes = |profile: &Profile| profile.to_bytes().len();
         let known = group.and_then(|group| {
             let before = self.profile.instance.as_ref().and_then(|instance| group.static_member(instance));
             group.profile(before.unwrap_or(&self.member))
         });
         // A consumer group stores the subscribed topics a second time.
         let copies = if group.is_some_and(|group| group.managed().is_some()) { 2 } else { 1 };
-        copies * bytes(&self.profile).saturating_sub(known.map_or(0, bytes))
+        copies * self.profile.bytes().saturating_sub(known.map_or(0, Profile::bytes))
     }
 
     pub(super) fn apply(self, group: &mut Group, at: ApplyContext, out: &mut Replies) -> Verdict {
@@ -77,10 +74,13 @@ impl Join {
         } else {
             return Err(Refusal::UnknownMember);
         };
-        if replaces.is_none() && group.members().len() >= self.members_max as usize {
+        let settings = migration::settings(&self.profile, &said);
+        if replaces.is_none() && group.members().len() >= self.members_max as usize
+            || !group.admits(&settings.subscription, replaces.as_ref())
+        {
             return Err(Refusal::GroupFull);
         }
-        group.admit(id, replaces.as_ref(), migration::settings(&self.profile, &said), at.index, out);
+        group.admit(id, replaces.as_ref(), settings, at.index, out);
         if group.has_only_classic_members() {
             // Each member was told its preferred protocol, and a stable classic group has only one.
             let agrees = |profile: &Profile| profile.protocols[0].name == self.profile.protocols[0].name;

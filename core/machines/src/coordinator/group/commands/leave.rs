@@ -1,5 +1,7 @@
 //! LeaveGroup: members leave, or an administrator removes them.
 
+use std::collections::BTreeMap;
+
 use super::Verdict;
 use crate::coordinator::group::{
     any_group::Group,
@@ -23,18 +25,18 @@ record! {
 
 impl Leave {
     pub(super) fn apply(self, group: &mut Group, out: &mut Replies) -> Verdict {
+        // A classic group searches its members for an instance id, which is too slow for each entry of a long list.
+        let sessions = if self.members.iter().any(|it| it.instance.is_some()) { group.sessions() } else { Vec::new() };
+        let instances = sessions.iter().filter_map(|it| Some((it.profile.instance.clone()?, it.id.clone())));
+        let instances: BTreeMap<InstanceId, MemberId> = instances.collect();
         let leave = |leaving: Leaving| {
-            let member = match leaving.member {
-                Some(member) => {
-                    group.check_member(&member, leaving.instance.as_ref())?;
-                    member
-                }
-                None => {
-                    let member = leaving.instance.and_then(|instance| group.static_member(&instance).cloned());
-                    member.ok_or(Refusal::UnknownMember)?
-                }
-            };
-            group.remove(&member, out);
+            let member = leaving.instance.map_or(leaving.member.as_ref(), |instance| instances.get(&instance));
+            let member = member.ok_or(Refusal::UnknownMember)?;
+            group.check_member(member, None)?;
+            if leaving.member.as_ref().is_some_and(|named| named != member) {
+                return Err(Refusal::FencedInstance);
+            }
+            group.remove(member, out);
             Ok(())
         };
         Ok(Some(GroupReply::Each(self.members.into_iter().map(leave).collect())))

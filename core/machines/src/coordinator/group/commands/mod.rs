@@ -5,6 +5,7 @@
 
 mod commit_offsets;
 mod complete_join;
+mod cost;
 mod delete_group;
 mod delete_offsets;
 mod expire_member;

@@ -12,7 +12,7 @@ use kauri_base::{
     ids::{LogIndex, PartitionIndex, TopicId},
 };
 
-use super::{assignors::Assignor, patterns::Viewer};
+use super::assignors::Assignor;
 use crate::coordinator::group::{member::Profile, names::MemberId, reply::Waiter};
 
 pub type Partition = (TopicId, PartitionIndex);
@@ -20,6 +20,7 @@ pub type Partitions = BTreeSet<Partition>;
 
 /// The encoded size of a partition with its epoch.
 pub(super) const HELD_PARTITION_BYTES: usize = <(Partition, i32)>::BYTES_MIN;
+const NAME_NANOS: usize = 300;
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,8 +52,6 @@ record! {
         pub profile: Profile,
         pub rack: Option<Box<str>>,
         pub subscription: Arc<Subscription>,
-        /// Whose ACLs limit the matches of the regular expression. `None` without one, or without security.
-        pub viewer: Option<Viewer>,
         pub assignor: Option<Assignor>,
     }
 
@@ -71,6 +70,13 @@ record! {
     }
 }
 
+impl Subscription {
+    /// The estimated processor time of a command that compares, copies and encodes it.
+    pub(in crate::coordinator::group) fn nanos(&self) -> usize {
+        self.names.iter().chain(&self.regex).map(|text| NAME_NANOS + 4 * text.len()).sum()
+    }
+}
+
 impl Settings {
     /// The encoded size of a member with these settings and no partitions.
     pub(in crate::coordinator::group) fn bytes(&self, id: &MemberId) -> usize {
@@ -79,7 +85,9 @@ impl Settings {
 
     /// Whether the assignor gets the same input from both.
     pub(in crate::coordinator::group) fn assigns_like(&self, other: &Self) -> bool {
-        self.subscription == other.subscription && self.viewer == other.viewer && self.assignor == other.assignor
+        // A static member may come back at another address without a rebalance. The leader checks its target again.
+        let [own, others] = [self, other].map(|it| it.profile.viewer.as_ref().map(|viewer| &viewer.user));
+        self.subscription == other.subscription && own == others && self.assignor == other.assignor
     }
 }
 

@@ -5,12 +5,10 @@
 //!
 //! Invariant: a conversion takes no partition from a member, and invalidates no member's generation or epoch.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use kauri_base::{
+    config::NodeConfig,
     ids::{LogIndex, TopicId},
     limits::GROUP_MEMBERS_BYTES_MAX,
 };
@@ -19,16 +17,21 @@ use super::{
     AssignedTopic, ManagedGroup,
     member::{Member, Partitions, Settings, Subscription},
 };
-use crate::coordinator::group::{
-    classic::{ClassicGroup, Phase},
-    member::{self as classic, Profile, RebalanceStep},
-    names::{InstanceId, MemberId},
-    reply::{Assigned, Joined, Refusal, Replies},
-    subscription::{self, CONSUMER, ClassicSubscription, NamedPartitions},
+use crate::{
+    coordinator::group::{
+        classic::{ClassicGroup, Phase},
+        member::{self as classic, Profile, RebalanceStep},
+        names::{InstanceId, MemberId},
+        reply::{Assigned, Joined, Refusal, Replies},
+        subscription::{self, CONSUMER, ClassicSubscription, NAMES_MAX, NamedPartitions},
+        viewer::Viewer,
+    },
+    metadata::MetadataImage,
 };
 
-/// The id and the number of partitions of each topic that classic members own; `None` for a deleted topic.
-pub type TopicIds = BTreeMap<Box<str>, Option<(TopicId, u32)>>;
+/// The id and the number of partitions of each topic that the classic members of a viewer claim to own. `None` for a
+/// topic that is deleted or hidden, so that a false claim reveals nothing.
+pub type TopicIds = BTreeMap<Option<Viewer>, BTreeMap<Box<str>, Option<(TopicId, u32)>>>;
 
 impl ManagedGroup {
     /// The sender of a classic request, if it is a classic member in this generation.
@@ -77,7 +80,6 @@ pub(in crate::coordinator::group) fn settings(profile: &Profile, said: &ClassicS
         profile: profile.clone(),
         rack: said.rack.map(Into::into),
         subscription: Arc::new(subscription),
-        viewer: None,
         assignor: None,
     }
 }
@@ -109,10 +111,26 @@ fn claims<'a>(
 }
 
 impl ClassicGroup {
-    /// The topics that an upgrade needs the ids of.
-    pub fn topics_owned(&self) -> BTreeSet<&str> {
-        let claims = self.members.values().filter_map(|member| claims(self, member).ok());
-        claims.flat_map(|(said, assigned)| said.owned.into_iter().chain(assigned)).map(|(name, _)| name).collect()
+    /// Looks up the topics that an upgrade needs the ids of.
+    pub fn topics_owned(&self, config: &NodeConfig, image: &MetadataImage) -> Result<TopicIds, Refusal> {
+        let (mut ids, mut count) = (TopicIds::new(), 0);
+        for member in self.members.values() {
+            let (Ok((said, assigned)), viewer) = (claims(self, member), &member.profile.viewer) else { continue };
+            let of_viewer = ids.entry(viewer.clone()).or_default();
+            for (name, _) in said.owned.into_iter().chain(assigned) {
+                if of_viewer.contains_key(name) {
+                    continue;
+                }
+                count += 1;
+                if count > NAMES_MAX {
+                    return Err(Refusal::GroupFull);
+                }
+                let topic =
+                    image.topic_by_name(name).filter(|_| viewer.iter().all(|it| it.may_describe(config, image, name)));
+                of_viewer.insert(name.into(), topic.map(|topic| (topic.id, topic.partitions.len() as u32)));
+            }
+        }
+        Ok(ids)
     }
 }
 
@@ -123,13 +141,13 @@ pub(in crate::coordinator::group) fn upgrade(
     index: LogIndex,
 ) -> Result<ManagedGroup, Refusal> {
     let mut group = ManagedGroup::new(true, classic.generation, index);
-    let existing = ids.iter().filter_map(|(name, found)| Some((found.as_ref()?.0, name.clone())));
+    let existing = ids.values().flatten().filter_map(|(name, found)| Some((found.as_ref()?.0, name.clone())));
     group.set_topics(existing.map(|(id, name)| (id, AssignedTopic { name, partitions: 0 })).collect());
-    let resolve = |named: &NamedPartitions<'_>| {
-        let mut partitions = Partitions::new();
+    let resolve = |named: &NamedPartitions<'_>, profile: &Profile| {
+        let (mut partitions, ids) = (Partitions::new(), ids.get(&profile.viewer));
         for (name, index) in named {
             // The leader saw an earlier assignment if it did not look this topic up.
-            let found = ids.get(*name).ok_or(Refusal::Retry)?;
+            let found = ids.and_then(|ids| ids.get(*name)).ok_or(Refusal::Retry)?;
             let exists = |(_, count): &(TopicId, u32)| u32::try_from(index.0).is_ok_and(|index| index < *count);
             partitions.extend(found.filter(exists).map(|(id, _)| (id, *index)));
         }
@@ -137,7 +155,7 @@ pub(in crate::coordinator::group) fn upgrade(
     };
     for (id, known) in &classic.members {
         let (said, assigned) = claims(classic, known)?;
-        let (owned, assigned) = (resolve(&said.owned)?, resolve(&assigned)?);
+        let (owned, assigned) = (resolve(&said.owned, &known.profile)?, resolve(&assigned, &known.profile)?);
         let epoch = classic.generation_of(id);
         let mut member = Member::new(settings(&known.profile, &said), known.active);
         (member.epoch, member.previous_epoch, member.silent_ms) = (epoch, epoch, known.silent_ms);
@@ -148,7 +166,7 @@ pub(in crate::coordinator::group) fn upgrade(
         member.assigned = member.target.iter().map(|partition| (*partition, epoch)).collect();
         member.revoking = owned.union(kept).filter(|it| !member.target.contains(it)).map(|it| (*it, epoch)).collect();
         group.insert(id.clone(), member);
-        if group.bytes() > GROUP_MEMBERS_BYTES_MAX {
+        if group.bytes() > GROUP_MEMBERS_BYTES_MAX || group.names() > NAMES_MAX {
             return Err(Refusal::GroupFull);
         }
     }

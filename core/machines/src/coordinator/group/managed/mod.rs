@@ -10,7 +10,7 @@
 pub mod assignors;
 pub mod member;
 pub(super) mod migration;
-pub mod patterns;
+mod patterns;
 pub(super) mod targets;
 
 use std::{
@@ -33,6 +33,7 @@ use super::{
     names::{InstanceId, MemberId},
     offsets::Positions,
     reply::{GroupReply, Membership, Refusal, Replies, Waiter},
+    subscription::NAMES_MAX,
 };
 
 /// The different subscriptions with a regular expression in one group. Each may stand for all topics of the cluster.
@@ -48,6 +49,8 @@ pub struct ManagedGroup {
     instances: BTreeMap<InstanceId, MemberId>,
     /// The different subscriptions, with the number of their members. Those share one allocation.
     subscriptions: BTreeMap<Arc<Subscription>, usize>,
+    /// The topic names in those.
+    names: usize,
     classic_members: usize,
     /// The bytes of members and topics.
     bytes: usize,
@@ -92,6 +95,7 @@ impl ManagedGroup {
             holders: BTreeMap::new(),
             instances: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
+            names: 0,
             classic_members: 0,
             bytes: 0,
         }
@@ -171,11 +175,18 @@ impl ManagedGroup {
         Some(read)
     }
 
-    /// Whether the limit on regular expressions admits a member with this subscription.
-    pub(super) fn admits(&self, subscription: &Subscription) -> bool {
-        subscription.regex.is_none()
-            || self.subscriptions.contains_key(subscription)
-            || self.regexes().count() < REGEX_SUBSCRIPTIONS_MAX
+    /// Whether the limits on names and regular expressions admit this subscription in place of that of a member.
+    pub(super) fn admits(&self, subscription: &Subscription, replaces: Option<&MemberId>) -> bool {
+        let old = replaces.map(|id| &self.members[id].settings.subscription);
+        let freed = old.filter(|old| self.subscriptions[*old] == 1).map_or(0, |old| old.names.len());
+        self.subscriptions.contains_key(subscription)
+            || self.names - freed + subscription.names.len() <= NAMES_MAX
+                && (subscription.regex.is_none() || self.regexes().count() < REGEX_SUBSCRIPTIONS_MAX)
+    }
+
+    /// The number of topic names in the different subscriptions.
+    pub(super) fn names(&self) -> usize {
+        self.names
     }
 
     pub(super) fn has_only_classic_members(&self) -> bool {
@@ -280,11 +291,12 @@ impl ManagedGroup {
             self.raise_epoch();
         }
         let Some(known) = replaces else { return self.insert(id.clone(), Member::new(settings, index)) };
+        let has_moved = self.members[known].settings.profile.viewer != settings.profile.viewer;
         let mut member = Member { settings, is_away: false, active: index, silent_ms: 0, ..self.delete(known) };
         if let Some(held) = member.held_join.take() {
             held.waiter.answer(Err(if known == id { Refusal::Retry } else { Refusal::FencedInstance }), out);
         }
-        if known != id {
+        if known != id || has_moved {
             self.header.base = index;
         }
         self.insert(id.clone(), member);
@@ -450,7 +462,11 @@ impl ManagedGroup {
     fn insert(&mut self, id: MemberId, mut member: Member) {
         let subscription = self.subscriptions.entry(member.settings.subscription);
         member.settings.subscription = Arc::clone(subscription.key());
-        *subscription.or_default() += 1;
+        let count = subscription.or_default();
+        *count += 1;
+        if *count == 1 {
+            self.names += member.settings.subscription.names.len();
+        }
         if let Some(instance) = &member.settings.profile.instance {
             self.instances.insert(instance.clone(), id.clone());
         }
@@ -461,7 +477,9 @@ impl ManagedGroup {
 
     fn delete(&mut self, id: &MemberId) -> Member {
         let member = self.take(id);
-        count_down(&mut self.subscriptions, Arc::clone(&member.settings.subscription));
+        if count_down(&mut self.subscriptions, Arc::clone(&member.settings.subscription)) == 0 {
+            self.names -= member.settings.subscription.names.len();
+        }
         if let Some(instance) = &member.settings.profile.instance {
             self.instances.remove(instance);
         }
@@ -473,7 +491,7 @@ impl ManagedGroup {
     /// Takes a member out for a change that leaves its settings as they are.
     fn take(&mut self, id: &MemberId) -> Member {
         let member = self.members.remove(id).expect("the command looked the member up");
-        member.held().for_each(|(partition, _)| count_down(&mut self.holders, *partition));
+        member.held().for_each(|(partition, _)| _ = count_down(&mut self.holders, *partition));
         self.bytes -= member.bytes_beside_settings();
         member
     }
@@ -525,10 +543,9 @@ fn topic_bytes(topic: &AssignedTopic) -> usize {
     TopicId::BYTES_MIN + AssignedTopic::BYTES_MIN + topic.name.len()
 }
 
-fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
-    match counts.entry(key) {
-        Entry::Occupied(last) if *last.get() == 1 => drop(last.remove()),
-        Entry::Occupied(mut count) => *count.get_mut() -= 1,
-        Entry::Vacant(_) => unreachable!("every member is counted"),
-    }
+/// Returns the new count.
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) -> usize {
+    let Entry::Occupied(mut count) = counts.entry(key) else { unreachable!("every member is counted") };
+    *count.get_mut() -= 1;
+    if *count.get() == 0 { count.remove() } else { *count.get() }
 }

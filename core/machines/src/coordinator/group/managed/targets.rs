@@ -3,8 +3,8 @@
 //! Assignors need the metadata, which apply must not read, and may differ between builds. So the leader runs them and
 //! proposes the result. It keeps no result: a target is current if computing it again changes nothing.
 //!
-//! Invariants: a group has at most one [`SetTarget`] in flight. The work of one turn is bounded by [`TURN_NANOS`] plus
-//! one run of an assignor.
+//! Invariants: a group has at most one [`SetTarget`] in flight. A target gives a member only topics that it may
+//! describe. One call works for [`TURN_NANOS`] plus one run of an assignor, with and without regular expressions each.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,7 +13,8 @@ use std::{
 };
 
 use kauri_base::{
-    ids::{LogIndex, TopicId},
+    config::NodeConfig,
+    ids::{LogIndex, TopicId, UserId},
     time::Monotonic,
 };
 
@@ -21,7 +22,7 @@ use super::{
     AssignedTopic, ManagedGroup, Topics,
     assignors::{Input, Pool},
     member::{Member, Partitions},
-    patterns::Resolver,
+    patterns::{self, Resolver},
 };
 use crate::{
     coordinator::{
@@ -34,13 +35,11 @@ use crate::{
             state::GroupsState,
             timers::REPEAT,
         },
+        pace::TURN_NANOS,
     },
     metadata::{MetadataImage, Topic},
 };
 
-/// The estimated processor time after which the work pauses for [`PAUSE`], so that the node serves other requests.
-const TURN_NANOS: usize = 2_000_000;
-const PAUSE: Duration = Duration::from_millis(2);
 /// The cost of one member, topic or partition in a check or in an assignor.
 const ELEMENT_NANOS: usize = 300;
 /// How often a leader looks whether its metadata has reached that of the current target.
@@ -55,17 +54,23 @@ pub(in crate::coordinator::group) struct Targets {
     groups: BTreeMap<GroupName, Watched>,
     /// When to look at each group. A group may be listed more than once.
     due: BTreeSet<(Monotonic, GroupName)>,
-    /// The groups with regular expressions that need a target. One is resolved at a time, which bounds the memory.
-    queue: VecDeque<GroupName>,
+    /// Owners take turns, so that the costly expressions of one delay no other.
+    queues: VecDeque<Queue>,
+}
+
+/// One owner's groups with regular expressions that need a target. One is resolved at a time, which bounds the memory.
+#[derive(Debug)]
+struct Queue {
+    owner: Option<UserId>,
+    groups: VecDeque<GroupName>,
     /// The work on the first of them.
     resolver: Option<Resolver>,
-    paused_until: Monotonic,
 }
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// The target was found to be current, or is being checked, since the last change of topics.
-    is_checked: bool,
+    /// The base at which the target was found to be current, or is being checked, since the last change of topics.
+    checked: Option<LogIndex>,
     is_queued: bool,
     /// The base of the last proposed target. The proposal is in flight while the group has that base.
     proposed: Option<(LogIndex, Monotonic)>,
@@ -82,50 +87,52 @@ impl Targets {
     }
 
     pub(in crate::coordinator::group) fn topics_changed(&mut self, now: Monotonic) {
-        for (name, watched) in self.groups.iter_mut().filter(|(_, watched)| watched.is_checked) {
-            watched.is_checked = false;
+        for (name, watched) in self.groups.iter_mut().filter(|(_, watched)| watched.checked.is_some()) {
+            watched.checked = None;
             self.due.insert((now, name.clone()));
         }
     }
 
     pub(in crate::coordinator::group) fn next_deadline(&self) -> Option<Monotonic> {
-        let due = if self.queue.is_empty() { self.due.first()?.0 } else { self.paused_until };
-        Some(due.max(self.paused_until))
+        if self.queues.is_empty() { self.due.first().map(|(due, _)| *due) } else { Some(Monotonic(0)) }
     }
 
-    /// Adds the targets that are due to `out`.
+    /// Adds the targets that are due to `out`. Returns the estimated processor time in nanoseconds.
     pub(in crate::coordinator::group) fn poll(
         &mut self,
         context: &LeaderContext<'_>,
         state: &GroupsState,
         out: &mut Vec<GroupCommand>,
-    ) {
-        let now = context.now.monotonic;
-        if now < self.paused_until {
-            return;
-        }
-        let mut nanos = TURN_NANOS;
-        while nanos > 0 && self.due.first().is_some_and(|(due, _)| *due <= now) {
+    ) -> usize {
+        let (now, mut nanos) = (context.now.monotonic, 0);
+        while nanos < TURN_NANOS && self.due.first().is_some_and(|(due, _)| *due <= now) {
             let (_, name) = self.due.pop_first().expect("it was just seen");
+            nanos += state.get(&name).and_then(Group::share).map_or(0, |it| it.members.names()) * ELEMENT_NANOS;
             if let Some(group) = self.needs_check(context, state, &name) {
                 if members(group).regexes().next().is_some() {
                     self.groups.entry(name.clone()).or_default().is_queued = true;
-                    self.queue.push_back(name);
+                    match self.queues.iter_mut().find(|queue| queue.owner == group.owner) {
+                        Some(queue) => queue.groups.push_back(name),
+                        None => {
+                            self.queues.push_back(Queue { owner: group.owner, groups: [name].into(), resolver: None })
+                        }
+                    }
                 } else {
-                    let target = compute(group, context.image, None, &mut nanos);
-                    self.groups.entry(name.clone()).or_default().is_checked = true;
+                    let target = compute(group, context.config, context.image, None, &mut nanos);
+                    self.groups.entry(name.clone()).or_default().checked = Some(members(group).header.base);
                     out.extend(target.and_then(|target| self.propose(context, state, name, target)));
                 }
             }
         }
         // Regular expressions get time of their own, so that busy groups without them cannot delay them for ever.
-        let mut regex_nanos = TURN_NANOS;
-        while regex_nanos > 0 && !self.queue.is_empty() {
-            out.extend(self.resolve(context, state, &mut regex_nanos));
+        let mut regex_nanos = 0;
+        while regex_nanos < TURN_NANOS
+            && let Some(mut queue) = self.queues.pop_front()
+        {
+            out.extend(self.resolve(&mut queue, context, state, &mut regex_nanos));
+            self.queues.extend(Some(queue).filter(|queue| !queue.groups.is_empty()));
         }
-        if nanos == 0 || regex_nanos == 0 {
-            self.paused_until = now + PAUSE;
-        }
+        nanos + regex_nanos
     }
 
     /// The group, if its target may be outdated and a new one can be proposed now. Otherwise schedules the next look.
@@ -144,7 +151,7 @@ impl Targets {
             return None;
         };
         let (watched, header) = (self.groups.entry(name.clone()).or_default(), members(group).header);
-        if watched.is_checked && !members(group).is_target_stale() {
+        if watched.checked == Some(header.base) && !members(group).is_target_stale() {
             return None;
         }
         let lags = context.image.version() < header.metadata_version;
@@ -169,27 +176,33 @@ impl Targets {
     }
 
     /// Continues with the first group in the queue.
-    fn resolve(&mut self, context: &LeaderContext<'_>, state: &GroupsState, nanos: &mut usize) -> Option<GroupCommand> {
-        let name = self.queue.front()?.clone();
+    fn resolve(
+        &mut self,
+        queue: &mut Queue,
+        context: &LeaderContext<'_>,
+        state: &GroupsState,
+        nanos: &mut usize,
+    ) -> Option<GroupCommand> {
+        let name = queue.groups.front()?.clone();
         let watched = self.groups.get_mut(&name).expect("a queued group is watched");
         let mut target = None;
         if let Some(group) = active(state, &name) {
-            let resolver = self.resolver.get_or_insert_with(|| {
-                watched.is_checked = true;
+            let resolver = queue.resolver.get_or_insert_with(|| {
+                watched.checked = Some(members(group).header.base);
                 Resolver::new(context.image, members(group))
             });
-            if !resolver.advance(members(group), context.config.security.as_ref(), nanos) {
+            if !resolver.advance(members(group), context.config, nanos) {
                 return None;
             }
             // A member that brought a new expression meanwhile has made the target stale, so the work is repeated.
             let is_resolved =
-                |it: &Member| it.settings.subscription.regex.is_none() || resolver.topics(&it.settings).is_some();
+                |it: &Member| it.settings.subscription.regex.is_none() || resolver.matches(&it.settings).is_some();
             if members(group).members.values().all(is_resolved) {
-                target = compute(group, &resolver.image, Some(resolver), nanos);
+                target = compute(group, context.config, &resolver.image, Some(resolver), nanos);
             }
         }
-        (watched.is_queued, self.resolver) = (false, None);
-        self.queue.pop_front();
+        (watched.is_queued, queue.resolver) = (false, None);
+        queue.groups.pop_front();
         self.due.insert((context.now.monotonic, name.clone()));
         self.propose(context, state, name, target?)
     }
@@ -205,14 +218,11 @@ impl Targets {
         let (now, group) = (context.now.monotonic, state.get(&name)?);
         let watched = self.groups.entry(name.clone()).or_default();
         // Check again afterwards, because apply may ignore the command.
-        (watched.is_checked, watched.proposed) = (false, Some((target.base, now)));
+        (watched.checked, watched.proposed) = (None, Some((target.base, now)));
         watched.not_before = now + assignment_interval(context.image, &name, group);
         self.due.insert((now + REPEAT, name.clone()));
-        target.has_room(state, &name).then(|| GroupCommand {
-            group: name,
-            user: None,
-            action: Action::SetTarget(target),
-        })
+        let has_room = target.has_room(state, &name) && context.has_memory(group.owner, members(group).growth(&target));
+        has_room.then(|| GroupCommand { group: name, user: None, action: Action::SetTarget(target) })
     }
 }
 
@@ -250,15 +260,23 @@ fn assign(group: &Group, input: &Input<'_>) -> Vec<Partitions> {
 }
 
 /// The group's next target; `None` if the present one is current.
-fn compute(group: &Group, image: &MetadataImage, resolver: Option<&Resolver>, nanos: &mut usize) -> Option<SetTarget> {
+fn compute(
+    group: &Group,
+    config: &NodeConfig,
+    image: &MetadataImage,
+    resolver: Option<&Resolver>,
+    nanos: &mut usize,
+) -> Option<SetTarget> {
     let managed = members(group);
-    let (input, topics) = input(group, image, resolver, nanos);
+    let (input, topics) = input(group, config, image, resolver, nanos);
     let has_same_topics = topics.iter().eq(managed.topics.iter().filter(|(_, topic)| topic.partitions > 0));
-    // With regular expressions, an ACL can change one member's topics and not those of the group.
-    if has_same_topics && !managed.is_target_stale() && resolver.is_none() {
+    // An ACL can change one member's topics and not those of the group.
+    let has_acls = input.members.iter().any(|member| member.settings.profile.viewer.is_some());
+    if has_same_topics && !managed.is_target_stale() && !has_acls {
         return None;
     }
-    *nanos = nanos.saturating_sub(topics.values().map(|it| it.partitions as usize).sum::<usize>() * ELEMENT_NANOS);
+    *nanos += topics.values().map(|it| it.partitions as usize).sum::<usize>() * ELEMENT_NANOS;
+    *nanos += input.pools.iter().map(|pool| pool.members.len()).sum::<usize>() * ELEMENT_NANOS;
     let targets = managed.members.iter().zip(assign(group, &input));
     let changed = targets.filter(|((_, member), target)| member.target != *target);
     let changes: Vec<_> = changed.map(|((id, _), target)| (id.clone(), target)).collect();
@@ -274,31 +292,36 @@ fn compute(group: &Group, image: &MetadataImage, resolver: Option<&Resolver>, na
 /// The assignor's input, and the topics in it.
 fn input<'a>(
     group: &'a Group,
+    config: &NodeConfig,
     image: &MetadataImage,
     resolver: Option<&Resolver>,
     nanos: &mut usize,
 ) -> (Input<'a>, Topics) {
     let members: Vec<&Member> = members(group).members.values().collect();
-    // Members with the same subscription form a class, which is looked up once. Equal values share their address.
+    let all: Vec<TopicId> = resolver.iter().flat_map(|_| image.topics_after(None)).map(|topic| topic.id).collect();
+    // Members with equal subscriptions and rights form a class, which is looked up once. Equal values share an address.
     let (mut known, mut classes) = (BTreeMap::new(), Vec::<Vec<usize>>::new());
     let mut subscribers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
     let mut elements = members.len();
     for (index, Member { settings, .. }) in members.iter().enumerate() {
-        let matched = resolver.and_then(|resolver| resolver.topics(settings));
-        let key = (Arc::as_ptr(&settings.subscription), matched.map(|list| list.as_ptr()));
+        let matched = resolver.and_then(|resolver| resolver.matches(settings));
+        let viewer = settings.profile.viewer.as_ref().filter(|_| !settings.subscription.names.is_empty());
+        let key = (Arc::as_ptr(&settings.subscription), matched.map(|it| it.as_ptr()), viewer.map(|it| it.key(image)));
         let class = *known.entry(key).or_insert(classes.len());
         if class == classes.len() {
             classes.push(Vec::new());
-            let named = settings.subscription.names.iter().filter_map(|name| Some(image.topic_by_name(name)?.id));
-            for topic in named.chain(matched.into_iter().flat_map(|list| list.iter().copied())) {
+            let named = settings.subscription.names.iter().filter_map(|name| image.topic_by_name(name));
+            let named =
+                named.filter(|topic| viewer.is_none_or(|it| it.may_describe(config, image, topic.name.as_str())));
+            for topic in named.map(|it| it.id).chain(matched.into_iter().flat_map(|it| patterns::select(&all, it))) {
                 let classes = subscribers.entry(topic).or_default();
                 classes.extend((classes.last() != Some(&class)).then_some(class));
             }
-            elements += settings.subscription.names.len() + matched.map_or(0, |list| list.len());
+            elements += settings.subscription.names.len() + matched.map_or(0, |_| all.len());
         }
         classes[class].push(index);
     }
-    *nanos = nanos.saturating_sub(elements * ELEMENT_NANOS);
+    *nanos += elements * ELEMENT_NANOS;
     let (mut pools, mut topics) = (BTreeMap::<Vec<usize>, Vec<(TopicId, u32)>>::new(), Topics::new());
     for (id, classes) in subscribers {
         let topic = image.topic(id).expect("it is from this image");

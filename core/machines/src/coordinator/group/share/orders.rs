@@ -9,7 +9,7 @@ use std::{
 };
 
 use kauri_base::{
-    ids::TopicId,
+    ids::{TopicId, UserId},
     time::{Monotonic, Wall},
 };
 
@@ -22,6 +22,7 @@ use crate::{
             names::GroupName,
             state::GroupsState,
         },
+        pace::TURN_NANOS,
     },
     metadata::group_config::OffsetReset,
     partition::share::{Start, StateEpoch},
@@ -32,6 +33,9 @@ const REPEAT: Duration = Duration::from_secs(5);
 /// How often the partitions of a group with members are asked whether they still have its state. One that
 /// `kauri recover` has rebuilt from an old copy may not.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(20);
+/// The cost of looking at a subscribed name, and that of an order or a new state for one partition.
+const NAME_NANOS: usize = 200;
+const PARTITION_NANOS: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(in crate::coordinator::group) struct Orders {
@@ -67,15 +71,15 @@ impl Orders {
         std::mem::take(&mut self.unsent)
     }
 
-    /// Adds the commands that are due to `out`.
+    /// Adds the commands that are due to `out`. Returns the estimated processor time in nanoseconds.
     pub(in crate::coordinator::group) fn poll(
         &mut self,
         context: &LeaderContext<'_>,
         state: &GroupsState,
         out: &mut Vec<GroupCommand>,
-    ) {
-        let now = context.now.monotonic;
-        while self.next_deadline().is_some_and(|due| due <= now) {
+    ) -> usize {
+        let (now, mut nanos) = (context.now.monotonic, 0);
+        while nanos < TURN_NANOS && self.next_deadline().is_some_and(|due| due <= now) {
             let (_, name) = self.due.pop_first().expect("it was just seen");
             let Some((owner, group)) = state.get(&name).and_then(|group| Some((group.owner, group.share()?))) else {
                 self.groups.remove(&name);
@@ -96,18 +100,20 @@ impl Orders {
                     let pending = group.pending.get(&log).filter(|pending| pending.epoch > ordered);
                     let verified = confirmed.filter(|_| verifies).map(|epoch| (epoch, RESTORE));
                     if let Some((epoch, change)) = pending.map(|it| (it.epoch, it.change)).or(verified) {
+                        nanos += PARTITION_NANOS;
                         self.unsent.push(Order { group: name.clone(), owner, partition, log, epoch, change });
                     }
                 }
             }
             watched.ordered = group.epoch;
-            let changes = watched.changes(context, &name, group);
+            let changes = watched.changes(context, (&name, owner), group, &mut nanos);
             out.extend(changes.map(|it| GroupCommand { group: name.clone(), user: None, action: Action::Share(it) }));
             let next = watched.proposed.values().copied().fold(watched.verify_at, Monotonic::min);
             if !watched.proposed.is_empty() || !group.members.members().is_empty() {
                 self.due.insert((next, name));
             }
         }
+        nanos
     }
 }
 
@@ -116,8 +122,9 @@ impl Watched {
     fn changes(
         &mut self,
         context: &LeaderContext<'_>,
-        name: &GroupName,
+        (name, owner): (&GroupName, Option<UserId>),
         group: &ShareGroup,
+        nanos: &mut usize,
     ) -> impl Iterator<Item = ShareChange> + use<> {
         let (now, image) = (context.now, context.image);
         // A proposal counts only while its reason lasts, so that a later need for the same command is not delayed.
@@ -144,6 +151,11 @@ impl Watched {
             if may_propose && lacks_state && !context.has_full_disk {
                 topics.push(SeenTopic::of(topic));
             }
+        }
+        *nanos += group.members.names() * NAME_NANOS;
+        *nanos += topics.iter().map(|topic| topic.partitions.len()).sum::<usize>() * PARTITION_NANOS;
+        if !topics.is_empty() && !context.has_memory(owner, ShareGroup::growth(Some(group), topics.iter())) {
+            topics.clear();
         }
         let start = match image.group_config(name.as_str()).offset_reset() {
             OffsetReset::Latest => Start::LATEST,

@@ -146,6 +146,7 @@ fn join_as(member: &str, is_new: bool, instance: Option<&str>, protocols: &[(&st
         members_max: 3,
         protocol_type: "consumer".into(),
         profile: Profile {
+            viewer: None,
             instance: instance.map(InstanceId::new),
             client: "client".into(),
             host: "/127.0.0.1".into(),
