@@ -39,6 +39,9 @@ pub enum SendError {
     Unsupported(ApiKey),
     #[error("the broker's version of the request cannot express it: {0}")]
     Inexpressible(String),
+    /// Unlike the other errors, this one follows the request. Produce never gets it.
+    #[error("the response to {api} is longer than this client's limit of {bytes_max} bytes")]
+    ResponseTooLong { api: ApiKey, bytes_max: usize },
     #[error(transparent)]
     Access(#[from] AccessError),
 }
@@ -134,6 +137,11 @@ impl Connection {
     /// The oldest call in flight.
     pub fn oldest(&self) -> Option<CallId> {
         self.waiting.front().and_then(|waiting| waiting.call)
+    }
+
+    /// The API of the next response.
+    pub(crate) fn awaited_api(&self) -> Option<ApiKey> {
+        self.waiting.front().map(|waiting| waiting.api)
     }
 
     /// The highest version of an API that both sides speak.

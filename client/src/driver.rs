@@ -62,6 +62,7 @@ impl Driver {
             }
             Input::Closed(id) => self.lose(*id, &"the connection was closed"),
             Input::Unreachable(id, reason) => self.lose(*id, reason),
+            Input::Oversized(id) => self.lose(*id, &"a response is too long"),
             Input::Rejected(id, error) => self.lose(*id, error),
             Input::Frame(..) | Input::Random(_) => {}
         }

@@ -46,6 +46,8 @@ pub enum Input {
     Closed(ConnectionId),
     /// The connection could not be established, with the reason for error messages. This is its last input.
     Unreachable(ConnectionId, String),
+    /// A frame exceeds [`Dial::frame_bytes_max`], and was not read. This is the connection's last input.
+    Oversized(ConnectionId),
     /// TLS failed. This is the connection's last input.
     Rejected(ConnectionId, AccessError),
     /// 32 unpredictable bytes, from which SCRAM nonces and member ids are derived. Given once, before the first `poll`.
@@ -66,6 +68,8 @@ pub struct Dial {
     pub connection: ConnectionId,
     pub host: String,
     pub port: u16,
+    /// The longest frame that the host should read.
+    pub frame_bytes_max: usize,
 }
 
 /// A whole frame, length prefix included, as slices to be written in order.

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     ErrorKind, Result,
-    group::{commit_topics, decode_assignment, decode_topics, fetch_request, fetched_offsets},
+    group::{commit_topics, decode_assignment_up_to, decode_topics, fetch_request, fetched_offsets},
 };
 
 /// The protocol by which a group's coordinator manages it.
@@ -148,50 +148,60 @@ impl Admin {
 
     /// The state and members of a classic, consumer or share group.
     pub async fn describe_group(&self, group: &str) -> Result<GroupDescription> {
+        self.describe_any_group(group, Detail { has_subscriptions: true, partitions_left: usize::MAX }).await
+    }
+
+    /// As [`Admin::describe_group`], for monitors that must bound their memory whatever members claim. Members have no
+    /// `topics`, `regex` or `target_assignment`, and their assignments end after `partitions_max` partitions in all.
+    pub async fn describe_group_briefly(&self, group: &str, partitions_max: usize) -> Result<GroupDescription> {
+        self.describe_any_group(group, Detail { has_subscriptions: false, partitions_left: partitions_max }).await
+    }
+
+    async fn describe_any_group(&self, group: &str, detail: Detail) -> Result<GroupDescription> {
         // Each type has its own API, to which groups of other types do not exist.
         let is_other = |result: &Result<_>| {
             result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::Unsupported))
         };
-        let mut result = self.describe_classic_group(group).await;
+        let mut result = self.describe_classic_group(group, detail).await;
         if is_other(&result) {
-            result = self.describe_consumer_group(group).await;
+            result = self.describe_consumer_group(group, detail).await;
         }
         if is_other(&result) {
-            result = self.describe_share_group(group).await;
+            result = self.describe_share_group(group, detail).await;
         }
         if is_other(&result) {
             // The group may have become classic meanwhile.
-            result = self.describe_classic_group(group).await;
+            result = self.describe_classic_group(group, detail).await;
         }
         result
     }
 
-    async fn describe_consumer_group(&self, group: &str) -> Result<GroupDescription> {
+    async fn describe_consumer_group(&self, group: &str, detail: Detail) -> Result<GroupDescription> {
         let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
         self.call(Route::group(group), request, |response| {
             let group = only(response.groups)?;
-            check(group.error_code, group.error_message.as_ref()).map(|()| consumer_description(&group))
+            check(group.error_code, group.error_message.as_ref()).map(|()| consumer_description(&group, detail))
         })
         .await
     }
 
-    async fn describe_share_group(&self, group: &str) -> Result<GroupDescription> {
+    async fn describe_share_group(&self, group: &str, detail: Detail) -> Result<GroupDescription> {
         let request = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
         self.call(Route::group(group), request, |response| {
             let group = only(response.groups)?;
-            check(group.error_code, group.error_message.as_ref()).map(|()| share_description(&group))
+            check(group.error_code, group.error_message.as_ref()).map(|()| share_description(&group, detail))
         })
         .await
     }
 
-    async fn describe_classic_group(&self, group: &str) -> Result<GroupDescription> {
+    async fn describe_classic_group(&self, group: &str, detail: Detail) -> Result<GroupDescription> {
         let request = DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() };
         self.call(Route::group(group), request, |response| {
             let group = only(response.groups)?;
             // Older versions of DescribeGroups report a missing group as "Dead", without an error.
             let is_missing = group.error_code.is_ok() && group.group_state == "Dead";
             let error = if is_missing { ErrorCode::GroupIdNotFound } else { group.error_code };
-            check(error, group.error_message.as_ref()).map(|()| classic_description(group))
+            check(error, group.error_message.as_ref()).map(|()| classic_description(group, detail))
         })
         .await
     }
@@ -250,7 +260,7 @@ impl Admin {
     }
 }
 
-fn classic_description(group: DescribedGroup) -> GroupDescription {
+fn classic_description(group: DescribedGroup, mut detail: Detail) -> GroupDescription {
     let is_consumer = group.protocol_type == "consumer";
     let member = |member: DescribedGroupMember| GroupMember {
         id: member.member_id.detached(),
@@ -260,9 +270,13 @@ fn classic_description(group: DescribedGroup) -> GroupDescription {
         // Other protocol types have their own formats.
         assignment: is_consumer
             .then_some(member.member_assignment)
-            .and_then(|it| decode_assignment(it).ok())
+            .and_then(|it| decode_assignment_up_to(it, detail.partitions_left).ok())
+            .inspect(|assigned| detail.partitions_left -= assigned.len())
             .unwrap_or_default(),
-        topics: is_consumer.then_some(member.member_metadata).and_then(|it| decode_topics(it).ok()).unwrap_or_default(),
+        topics: (is_consumer && detail.has_subscriptions)
+            .then_some(member.member_metadata)
+            .and_then(|it| decode_topics(it).ok())
+            .unwrap_or_default(),
         is_classic: true,
         ..GroupMember::default()
     };
@@ -278,16 +292,20 @@ fn classic_description(group: DescribedGroup) -> GroupDescription {
     }
 }
 
-fn consumer_description(group: &DescribedConsumerGroup) -> GroupDescription {
+fn consumer_description(group: &DescribedConsumerGroup, mut detail: Detail) -> GroupDescription {
     let member = |member: &ConsumerGroupMember| GroupMember {
         id: member.member_id.detached(),
         instance_id: member.instance_id.as_ref().map(Str::detached),
         client_id: member.client_id.detached(),
         host: member.client_host.detached(),
-        assignment: partitions(&member.assignment),
-        target_assignment: Some(partitions(&member.target_assignment)),
-        topics: member.subscribed_topic_names.iter().map(Str::detached).collect(),
-        regex: member.subscribed_topic_regex.as_ref().filter(|regex| !regex.is_empty()).map(Str::detached),
+        assignment: detail.partitions(&member.assignment),
+        target_assignment: detail.has_subscriptions.then(|| detail.partitions(&member.target_assignment)),
+        topics: detail.topics(&member.subscribed_topic_names),
+        regex: member
+            .subscribed_topic_regex
+            .as_ref()
+            .filter(|regex| detail.has_subscriptions && !regex.is_empty())
+            .map(Str::detached),
         epoch: Some(member.member_epoch),
         is_classic: member.member_type == MEMBER_TYPE_CLASSIC,
     };
@@ -303,13 +321,13 @@ fn consumer_description(group: &DescribedConsumerGroup) -> GroupDescription {
     }
 }
 
-fn share_description(group: &DescribedShareGroup) -> GroupDescription {
+fn share_description(group: &DescribedShareGroup, mut detail: Detail) -> GroupDescription {
     let member = |member: &ShareGroupMember| GroupMember {
         id: member.member_id.detached(),
         client_id: member.client_id.detached(),
         host: member.client_host.detached(),
-        assignment: partitions(&member.assignment),
-        topics: member.subscribed_topic_names.iter().map(Str::detached).collect(),
+        assignment: detail.partitions(&member.assignment),
+        topics: detail.topics(&member.subscribed_topic_names),
         epoch: Some(member.member_epoch),
         ..GroupMember::default()
     };
@@ -325,11 +343,25 @@ fn share_description(group: &DescribedShareGroup) -> GroupDescription {
     }
 }
 
-fn partitions(assignment: &DescribedAssignment) -> BTreeSet<(Str, i32)> {
-    let mut partitions = BTreeSet::new();
-    for topic in &assignment.topic_partitions {
-        let name = topic.topic_name.detached();
-        partitions.extend(topic.partitions.iter().map(|partition| (name.clone(), *partition)));
+/// How much a description says about its members.
+#[derive(Clone, Copy)]
+struct Detail {
+    has_subscriptions: bool,
+    partitions_left: usize,
+}
+
+impl Detail {
+    fn topics(self, names: &[Str]) -> BTreeSet<Str> {
+        if self.has_subscriptions { names.iter().map(Str::detached).collect() } else { BTreeSet::new() }
     }
-    partitions
+
+    fn partitions(&mut self, assignment: &DescribedAssignment) -> BTreeSet<(Str, i32)> {
+        let partitions = assignment.topic_partitions.iter().flat_map(|topic| {
+            let name = topic.topic_name.detached();
+            topic.partitions.iter().map(move |partition| (name.clone(), *partition))
+        });
+        let partitions: BTreeSet<_> = partitions.take(self.partitions_left).collect();
+        self.partitions_left -= partitions.len();
+        partitions
+    }
 }

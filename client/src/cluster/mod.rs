@@ -15,6 +15,7 @@ use std::{
 };
 
 use kauri_protocol::{
+    api::ApiKey,
     messages::{
         MetadataRequest, Request, Response,
         leader::{LeaderIdAndEpoch, NodeEndpoint},
@@ -63,7 +64,7 @@ pub enum CallError {
     /// Nothing was sent.
     #[error("no broker could be reached: {0}")]
     Unreachable(String),
-    /// Nothing was sent.
+    /// Nothing was sent, unless it is [`SendError::ResponseTooLong`].
     #[error(transparent)]
     Send(#[from] SendError),
 }
@@ -84,6 +85,8 @@ pub struct ClusterConfig {
     pub metadata_age_max: Duration,
     /// The minimum interval between metadata refreshes for the same topics.
     pub metadata_pause: Duration,
+    /// A longer response is not read, and fails its call. The first batch of a fetch may exceed the requested size.
+    pub response_bytes_max: usize,
     /// The driver must apply these TLS settings: the client relies on that when it sends passwords and tokens.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
@@ -106,6 +109,7 @@ impl ClusterConfig {
             reconnect_pause_max: Duration::from_secs(1),
             metadata_age_max: Duration::from_secs(300),
             metadata_pause: Duration::from_millis(50),
+            response_bytes_max: 256 << 20,
             tls: None,
             login: None,
             allows_plain_without_tls: false,
@@ -383,7 +387,7 @@ impl Cluster {
     }
 
     /// The API version negotiated with a connected broker.
-    pub(crate) fn version_at(&self, target: Target, api: kauri_protocol::api::ApiKey) -> Option<i16> {
+    pub(crate) fn version_at(&self, target: Target, api: ApiKey) -> Option<i16> {
         let Route::To(endpoint) = target.into() else { return None };
         self.links[self.by_endpoint.get(&endpoint)?].connection.version(api)
     }
@@ -473,6 +477,7 @@ impl Cluster {
             }
             Input::Frame(id, frame) => self.receive(now, id, frame),
             Input::Closed(id) => self.hang_up(now, id),
+            Input::Oversized(id) => self.refuse_response(now, id),
             Input::Rejected(id, error) => self.reject(now, id, error),
             Input::Random(seed) => {
                 if let Some(authenticator) = &mut self.authenticator {
@@ -557,6 +562,17 @@ impl Cluster {
                 self.lose(now, id, &reason);
             }
         }
+    }
+
+    /// Fails the call whose response is too long, because a retry would get the same response.
+    fn refuse_response(&mut self, now: Now, id: ConnectionId) {
+        let awaited = self.links.get(&id).and_then(|link| link.connection.oldest().zip(link.connection.awaited_api()));
+        // A producer would conclude that its batch was not written.
+        if let Some((call, api)) = awaited.filter(|(_, api)| *api != ApiKey::Produce) {
+            let error = SendError::ResponseTooLong { api, bytes_max: self.config.response_bytes_max };
+            self.answer(now, call, Err(error.into()));
+        }
+        self.hang_up(now, id);
     }
 
     fn answer(&mut self, now: Now, id: CallId, outcome: Result<Response, CallError>) {
@@ -842,7 +858,7 @@ impl Cluster {
             },
         );
         self.by_endpoint.insert(endpoint, connection);
-        effects.dials.push(Dial { connection, host, port });
+        effects.dials.push(Dial { connection, host, port, frame_bytes_max: self.config.response_bytes_max });
         None
     }
 }

@@ -32,7 +32,7 @@ pub(crate) use self::{
     commits::commit_topics,
     coordinator::Coordinator,
     heartbeats::Heartbeats,
-    protocol::{decode_assignment, decode_topics},
+    protocol::{decode_assignment_up_to, decode_topics},
     starts::{fetch_request, fetched_offsets},
 };
 use self::{

@@ -14,6 +14,8 @@ pub(crate) type TopicPartition = (Str, i32);
 pub(super) const PROTOCOL_TYPE: Str = Str::from_static("consumer");
 
 const VERSION: i16 = 3;
+/// No topic has a longer name. A member may claim one, which would be compared and copied for each partition.
+const TOPIC_BYTES_MAX: usize = 249;
 
 /// A member's subscribed topics and owned partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,7 +51,7 @@ impl Subscription {
         reader.pay_for(count, 2, size_of::<Str>())?;
         let topics = (0..count).map(|_| string(&mut reader)).collect::<Result<_, _>>()?;
         let user_data = byte_string(&mut reader)?;
-        let owned = if version >= 1 { places(&mut reader)? } else { BTreeSet::new() };
+        let owned = if version >= 1 { places(&mut reader, usize::MAX)? } else { BTreeSet::new() };
         let generation = if version >= 2 { reader.i32()? } else { -1 };
         Ok(Self { topics, user_data, owned, generation })
     }
@@ -70,13 +72,18 @@ pub(crate) fn decode_topics(bytes: Bytes) -> Result<BTreeSet<Str>, DecodeError> 
 }
 
 /// Decodes a member's assignment. Empty bytes mean that the group's leader assigned it nothing.
-pub(crate) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
+pub(super) fn decode_assignment(bytes: Bytes) -> Result<BTreeSet<TopicPartition>, DecodeError> {
+    decode_assignment_up_to(bytes, usize::MAX)
+}
+
+/// As [`decode_assignment`], but ends after `count_max` partitions.
+pub(crate) fn decode_assignment_up_to(bytes: Bytes, count_max: usize) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     if bytes.is_empty() {
         return Ok(BTreeSet::new());
     }
     let mut reader = Reader::new(bytes);
     reader.i16()?;
-    places(&mut reader)
+    places(&mut reader, count_max)
 }
 
 /// Encodes the previous assignment and its generation (Kafka's StickyAssignorUserData, version 1). Eager members need
@@ -90,7 +97,7 @@ pub(super) fn encode_sticky(owned: &BTreeSet<TopicPartition>, generation: i32) -
 
 pub(super) fn decode_sticky(bytes: Bytes) -> Result<(BTreeSet<TopicPartition>, i32), DecodeError> {
     let mut reader = Reader::new(bytes);
-    let owned = places(&mut reader)?;
+    let owned = places(&mut reader, usize::MAX)?;
     // Version 0 ends here.
     let generation = if reader.remaining() == 0 { -1 } else { reader.i32()? };
     Ok((owned, generation))
@@ -132,7 +139,7 @@ fn byte_string(reader: &mut Reader) -> Result<Option<Bytes>, DecodeError> {
     length.map(|length| reader.bytes(length)).transpose()
 }
 
-fn places(reader: &mut Reader) -> Result<BTreeSet<TopicPartition>, DecodeError> {
+fn places(reader: &mut Reader, count_max: usize) -> Result<BTreeSet<TopicPartition>, DecodeError> {
     let mut places = BTreeSet::new();
     // Each iteration consumes bytes, so a wrong count cannot loop for long.
     for _ in 0..reader.length(false)?.unwrap_or_default() {
@@ -140,7 +147,13 @@ fn places(reader: &mut Reader) -> Result<BTreeSet<TopicPartition>, DecodeError> 
         let count = reader.length(false)?.unwrap_or_default();
         reader.pay_for(count, 4, size_of::<TopicPartition>())?;
         for _ in 0..count {
-            places.insert((topic.clone(), reader.i32()?));
+            let partition = reader.i32()?;
+            if places.len() == count_max {
+                return Ok(places);
+            }
+            if topic.len() <= TOPIC_BYTES_MAX {
+                places.insert((topic.clone(), partition));
+            }
         }
     }
     Ok(places)

@@ -310,6 +310,7 @@ fn kind_of_failure(failure: &ProduceFailure) -> ErrorKind {
 
 fn kind_of_call(error: &CallError) -> ErrorKind {
     match error {
+        CallError::ResponseTooLong { .. } => ErrorKind::Config,
         CallError::Unsupported(_) | CallError::Inexpressible(_) => ErrorKind::Unsupported,
         CallError::Access(error) => kind_of_access(error),
     }

@@ -103,8 +103,10 @@ async fn drive(mut driver: Driver, clock: Clock) {
     loop {
         let arrived = first.take().into_iter().chain(std::iter::from_fn(|| inputs.try_recv().ok()));
         for input in arrived.take(INPUTS_PER_TURN) {
-            if let Input::Closed(connection) | Input::Unreachable(connection, _) | Input::Rejected(connection, _) =
-                input
+            if let Input::Closed(connection)
+            | Input::Oversized(connection)
+            | Input::Unreachable(connection, _)
+            | Input::Rejected(connection, _) = input
             {
                 sockets.forget(connection);
             }

@@ -1,7 +1,7 @@
 //! Connections: one task each, which connects, reads frames and writes frames.
 //!
 //! Invariant: frames are written whole and in order, unless the connection ends. Unless this side closes it, a
-//! connection ends with one [`Input::Closed`], [`Input::Unreachable`] or [`Input::Rejected`].
+//! connection ends with one [`Input::Closed`], [`Input::Oversized`], [`Input::Unreachable`] or [`Input::Rejected`].
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use ::tokio::{
     time::timeout,
 };
 use bytes::{Buf, Bytes};
-use kauri_protocol::frame::{FrameLimits, FrameSplitter};
+use kauri_protocol::frame::{FrameError, FrameLimits, FrameSplitter};
 
 use super::tls::{Connector, rejection};
 use crate::{
@@ -29,8 +29,6 @@ use crate::{
     security::{AccessError, Tls},
 };
 
-/// The size limit of a response. Fetches request less, but their first batch may exceed the requested size.
-const FRAME_BYTES_MAX: usize = 256 << 20;
 /// How many frames may wait for the state machine.
 pub(super) const INPUTS_MAX: usize = 64;
 /// A driver that needs backpressure is not polled while this many bytes are unwritten.
@@ -184,46 +182,47 @@ async fn run(
             Ok(stream) => stream,
             Err(error) => return Ok(Input::Unreachable(connection, error.to_string())),
         };
-        if stream.set_nodelay(true).is_ok() {
-            match tls {
-                None => serve(connection, stream.into_split(), &inputs, &account, frames).await?,
-                Some(tls) => {
-                    let halves = ::tokio::io::split(tls.connect(&dial.host, stream).await?);
-                    serve(connection, halves, &inputs, &account, frames).await?;
-                }
+        if stream.set_nodelay(true).is_err() {
+            return Ok(Input::Closed(connection));
+        }
+        match tls {
+            None => serve(&dial, stream.into_split(), &inputs, &account, frames).await,
+            Some(tls) => {
+                let halves = ::tokio::io::split(tls.connect(&dial.host, stream).await?);
+                serve(&dial, halves, &inputs, &account, frames).await
             }
         }
-        Ok(Input::Closed(connection))
     };
     let end = served.await.unwrap_or_else(|error| Input::Rejected(connection, error));
     // The client may be gone.
     let _ = inputs.send(end).await;
 }
 
-/// Reads and writes until either direction ends. Only a TLS rejection is reported as an error.
+/// Reads and writes until either direction ends, and returns the last input. Only a TLS rejection is an error.
 async fn serve(
-    connection: ConnectionId,
+    dial: &Dial,
     (reader, writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     inputs: &mpsc::Sender<Input>,
     account: &Account,
     frames: mpsc::UnboundedReceiver<Vec<Bytes>>,
-) -> Result<(), AccessError> {
-    if inputs.send(Input::Connected(connection)).await.is_err() {
-        return Ok(());
+) -> Result<Input, AccessError> {
+    let closed = Input::Closed(dial.connection);
+    if inputs.send(Input::Connected(dial.connection)).await.is_err() {
+        return Ok(closed);
     }
     let ended = ::tokio::select! {
-        ended = read(connection, reader, inputs) => ended,
+        ended = read(dial, reader, inputs) => ended,
         ended = write(writer, frames, account) => ended,
     };
-    ended.err().as_ref().and_then(rejection).map_or(Ok(()), Err)
+    let Err(error) = ended else { return Ok(closed) };
+    match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(FrameError::TooLong { .. }) => Ok(Input::Oversized(dial.connection)),
+        _ => rejection(&error).map_or(Ok(closed), Err),
+    }
 }
 
-async fn read(
-    connection: ConnectionId,
-    mut reader: impl AsyncRead + Unpin,
-    inputs: &mpsc::Sender<Input>,
-) -> io::Result<()> {
-    let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: FRAME_BYTES_MAX });
+async fn read(dial: &Dial, mut reader: impl AsyncRead + Unpin, inputs: &mpsc::Sender<Input>) -> io::Result<()> {
+    let mut splitter = FrameSplitter::new(FrameLimits::Fixed { bytes_max: dial.frame_bytes_max });
     loop {
         let count = reader.read(splitter.spare()).await?;
         if count == 0 {
@@ -231,7 +230,7 @@ async fn read(
         }
         splitter.commit(count);
         while let Some(frame) = splitter.next_frame().map_err(io::Error::other)? {
-            if inputs.send(Input::Frame(connection, frame)).await.is_err() {
+            if inputs.send(Input::Frame(dial.connection, frame)).await.is_err() {
                 return Ok(());
             }
         }
