@@ -33,6 +33,13 @@ external:
   port: 9094
   # The NodePort of node 0. The other nodes have the following ports.
   firstNodePort: 30092
+  # Local keeps the client's address, which ACLs for hosts, quotas and the audit log use. A NodePort then works only on
+  # the machine of its pod. With Cluster, Kauri sees the addresses of Kubernetes nodes.
+  trafficPolicy: Local
+  # The networks that may connect, such as [203.0.113.0/24]. Empty for all.
+  sourceRanges: []
+  # Allow this listener although clients need no login. Whoever reaches it may then do everything.
+  insecure: false
   # Annotations of the Services. {id} stands for the node's id.
   annotations: {}
 
@@ -55,5 +62,9 @@ nodeSelector: {}
 tolerations: []
 podAnnotations: {}
 
-# Admit only the cluster's own pods to the port for peers.
+# Admit only the cluster's own pods to the ports for peers, the console and metrics.
 networkPolicy: true
+# Who else may reach the console and the metrics, as the `from` of a NetworkPolicy. `kubectl port-forward` always may.
+# For example: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
+consoleFrom: []
+metricsFrom: []

@@ -28,6 +28,10 @@ metadata:
   annotations: {{ toJson $external.annotations | replace "{id}" (toString $id) }}
 spec:
   type: {{ $external.type }}
+  externalTrafficPolicy: {{ $external.trafficPolicy }}
+  {{- if and $external.sourceRanges (eq $external.type "LoadBalancer") }}
+  loadBalancerSourceRanges: {{ toJson $external.sourceRanges }}
+  {{- end }}
   # A node serves clients before all its replicas are in sync.
   publishNotReadyAddresses: true
   selector:

@@ -10,6 +10,18 @@
 {{- if and (eq $external.type "LoadBalancer") (gt (int .Values.replicas) 1) (not (contains "{id}" $external.host)) }}
 {{- fail "external.host needs {id}: each node has a load balancer of its own" }}
 {{- end }}
+{{- if and $external.type (not $external.insecure) (or .Values.insecure (eq (toString (.Values.settings).security) "migrate")) }}
+{{- fail "external.type would let clients outside of Kubernetes in without a login: turn security on, or set external.insecure=true" }}
+{{- end }}
+{{- if eq $external.type "NodePort" }}
+{{- $isLocal := eq $external.trafficPolicy "Local" }}
+{{- if and $isLocal .Values.spreadBy (gt (int .Values.replicas) 1) (not (contains "{id}" $external.host)) }}
+{{- fail "external.host needs {id}: a NodePort works only on the machine of its pod. Or set external.trafficPolicy=Cluster, which hides the addresses of clients from ACLs" }}
+{{- end }}
+{{- if and $external.sourceRanges (not (and $isLocal .Values.networkPolicy)) }}
+{{- fail "external.sourceRanges of a NodePort need networkPolicy=true and external.trafficPolicy=Local" }}
+{{- end }}
+{{- end }}
 
 {{- $nodes := list }}
 {{- $join := list }}
