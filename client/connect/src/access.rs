@@ -4,12 +4,16 @@
 //! allowed directories.
 
 use std::{
+    fs::File,
+    io::{Read, read_to_string},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 const VARIABLE_PREFIX: &str = "CONNECT_";
 const OPENINGS: [&str; 2] = ["${env:", "${file:"];
+/// The limit for a file of secrets, and for a setting with its references replaced.
+const BYTES_MAX: usize = 1 << 20;
 
 /// The allowed directories, without symbolic links.
 #[derive(Clone, Debug, Default)]
@@ -39,6 +43,9 @@ impl Access {
                 (_, file) => self.file(file)?,
             };
             resolved.extend([&text[..start], &value]);
+            if resolved.len() > BYTES_MAX {
+                return Err(format!("its references have more than {BYTES_MAX} bytes"));
+            }
             secrets.push(value);
             text = rest;
         }
@@ -51,7 +58,11 @@ impl Access {
         // One message for both causes, so that it does not tell which files exist elsewhere.
         let canonical = Path::new(path).canonicalize().ok().filter(|canonical| self.allows(canonical));
         let canonical = canonical.ok_or(format!("there is no file {path} below a directory of --allow-path"))?;
-        let text = std::fs::read_to_string(canonical).map_err(|error| format!("cannot read {path}: {error}"))?;
+        let text = File::open(canonical).and_then(|file| read_to_string(file.take(BYTES_MAX as u64 + 1)));
+        let text = text.map_err(|error| format!("cannot read {path}: {error}"))?;
+        if text.len() > BYTES_MAX {
+            return Err(format!("{path} has more than {BYTES_MAX} bytes; put the secret into a file of its own"));
+        }
         let Some(key) = key else { return Ok(text.trim_end_matches(['\r', '\n']).to_owned()) };
         let found = text.lines().filter_map(|line| line.split_once('=')).find(|(name, _)| name.trim() == key);
         found.map(|(_, value)| value.trim().to_owned()).ok_or(format!("{path} has no line `{key}=...`"))

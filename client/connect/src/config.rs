@@ -212,6 +212,11 @@ mod tests {
             (json!({"table": "${file:@/whole}"}), "only secrets and URLs"),
             (json!({"password": "${file:@/whole}"}), "panicked: [hidden] was refused"),
             (json!({"url": "db://bob:${file:@/lines:password}@host/"}), "db://bob:[hidden]@host/ was refused"),
+            (json!({"transforms": "r,r"}), "each once"),
+            (
+                json!({"transforms": "r", route: "RegexRouter", "transforms.r.regex": "(a)".repeat(99), "transforms.r.replacement": "a"}),
+                "over 32 groups",
+            ),
             (json!({route: "RegexRouter"}), "does not list this transform"),
             (json!({"transforms": "r", route: "Router"}), "`transforms.r.type`: it must be one of"),
             (json!({"transforms": "r", route: "ExtractField", "transforms.r.feld": "a"}), "`transforms.r.feld`"),

@@ -151,8 +151,9 @@ impl Settings {
                 Err(reason) => errors.push(Error::setting(&name, reason)),
             }
         }
-        // A secret that contains another must be replaced first.
-        settings.secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
+        // A secret that contains another must be replaced first. A repeated one could match its own replacement.
+        settings.secrets.sort_by(|a, b| (b.len(), b).cmp(&(a.len(), a)));
+        settings.secrets.dedup();
         if errors.is_empty() { Ok(settings) } else { Err(errors) }
     }
 

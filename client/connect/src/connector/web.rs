@@ -12,6 +12,7 @@ use reqwest::{
     header::{HeaderMap, HeaderValue, RETRY_AFTER},
     redirect,
 };
+use serde_json::value::RawValue;
 
 use crate::{Error, Result, Setting, Settings, Value};
 
@@ -45,7 +46,14 @@ pub(super) fn secret_header(setting: &str, value: &str) -> Result<HeaderValue> {
 pub(super) fn write_json(value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
     match value {
         Value::Bytes(bytes) => {
-            Value::from_json(bytes).map_err(|error| format!("it is not JSON: {error}"))?.write_json(out);
+            let json: &RawValue = serde_json::from_slice(bytes).map_err(|error| format!("it is not JSON: {error}"))?;
+            // Drops the white space between tokens, without a tree of many times the size.
+            let (mut is_in_string, mut is_escaped) = (false, false);
+            out.extend(json.get().bytes().filter(|&byte| {
+                is_in_string ^= byte == b'"' && !is_escaped;
+                is_escaped = byte == b'\\' && !is_escaped;
+                is_in_string || !byte.is_ascii_whitespace()
+            }));
         }
         value => value.write_json(out),
     }
@@ -110,4 +118,17 @@ fn causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     std::iter::successors(error.source(), |cause| (*cause).source())
         .fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_of_json_become_one_line() {
+        let mut out = Vec::new();
+        write_json(&Value::Bytes("{ \"a \\\" b\\\\\" :\r\n [1.0, \" \"] }\n".into()), &mut out).unwrap();
+        assert_eq!(out, br#"{"a \" b\\":[1.0," "]}"#);
+        assert!(write_json(&Value::Bytes("1 2".into()), &mut out).is_err());
+    }
 }

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use super::{Data, Value, envelope::Envelopes};
+use super::{Budget, Data, Value, envelope::Envelopes};
 
 #[derive(Debug)]
 pub(crate) enum Converter {
@@ -42,13 +42,20 @@ impl Converter {
         Ok(Some(json.into()))
     }
 
-    pub(crate) fn decode(&mut self, bytes: Option<&Bytes>) -> Result<Data, String> {
+    pub(crate) fn decode(&mut self, bytes: Option<&Bytes>, budget: &mut Budget) -> Result<Data, String> {
         let Some(bytes) = bytes else { return Ok(Data::NULL) };
-        match self {
+        let decoded = match self {
             Self::Bytes => Ok(Value::Bytes(bytes.clone()).into()),
-            Self::String => str::from_utf8(bytes).map(Data::from).map_err(|error| format!("it is not UTF-8: {error}")),
-            Self::Json => Value::from_json(bytes).map(Data::from).map_err(|error| format!("it is not JSON: {error}")),
-            Self::JsonWithSchemas(envelopes) => envelopes.read(bytes),
-        }
+            Self::String => {
+                let text = str::from_utf8(bytes).map_err(|error| format!("it is not UTF-8: {error}"))?;
+                budget.charge_text(text).map(|()| text.into())
+            }
+            Self::Json => {
+                Value::parse(bytes, budget).map(Data::from).map_err(|error| format!("it is not JSON: {error}"))
+            }
+            Self::JsonWithSchemas(envelopes) => envelopes.read(bytes, budget),
+        };
+        // The budget's own error comes first, because a record that is too large is not malformed.
+        budget.charge(0).and(decoded)
     }
 }

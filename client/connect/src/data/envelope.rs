@@ -9,11 +9,13 @@ use num_bigint::BigInt;
 use serde::Deserialize;
 use serde_json::{json, value::RawValue};
 
-use super::{Data, Field, PerSchema, Schema, Type, Value};
+use super::{Budget, Data, Field, PerSchema, Schema, Type, Value};
 
 const DECIMAL: &str = "org.apache.kafka.connect.data.Decimal";
 /// PostgreSQL's limit. It bounds the zeros that a schema can make the worker write.
 const SCALE_MAX: u32 = 16_383;
+/// Enough for PostgreSQL's largest number. The time to find the digits grows faster than their count.
+const DECIMAL_BYTES_MAX: usize = 64 << 10;
 /// The bytes of schemas that are remembered as read.
 const KNOWN_BYTES_MAX: usize = 4 << 20;
 const PRIMITIVES: [(&str, Type); 9] = [
@@ -56,7 +58,7 @@ impl Envelopes {
         Ok(())
     }
 
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<Data, String> {
+    pub(super) fn read(&mut self, bytes: &[u8], budget: &mut Budget) -> Result<Data, String> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Envelope<'a> {
@@ -67,25 +69,37 @@ impl Envelopes {
         let Envelope { schema, payload } = serde_json::from_slice(bytes).map_err(|error| {
             format!("it is not JSON with `schema` and `payload` ({error}); for plain JSON set schemas.enable=false")
         })?;
-        let value = Value::from_raw(payload, 0).map_err(|error| format!("its payload is malformed: {error}"))?;
+        let value =
+            Value::from_raw(payload, 0, budget).map_err(|error| format!("its payload is malformed: {error}"))?;
         if schema.get() == "null" {
             return Ok(value.into());
         }
-        let schema = self.schema(schema.get()).map_err(|reason| format!("its schema is malformed: {reason}"))?;
-        Ok(Data { value: conform(value, &schema)?, schema: Some(schema) })
+        let schema =
+            self.schema(schema.get(), budget).map_err(|reason| format!("its schema is malformed: {reason}"))?;
+        Ok(Data { value: conform(value, &schema, budget)?, schema: Some(schema) })
     }
 
-    fn schema(&mut self, text: &str) -> Result<Arc<Schema>, String> {
+    fn schema(&mut self, text: &str, budget: &mut Budget) -> Result<Arc<Schema>, String> {
         if let Some(schema) = self.known.get(text) {
             return Ok(Arc::clone(schema));
         }
-        let schema = schema_from_json(&serde_json::from_str(text).map_err(|error| error.to_string())?)?;
+        let schema = schema_from_json(&Value::parse(text.as_bytes(), budget).map_err(|error| error.to_string())?)?;
         self.known_bytes += text.len();
         if self.known_bytes > KNOWN_BYTES_MAX {
             (self.known, self.known_bytes) = (BTreeMap::new(), text.len());
         }
         self.known.insert(text.to_owned(), Arc::clone(&schema));
         Ok(schema)
+    }
+}
+
+fn type_name(kind: &Type) -> &'static str {
+    match kind {
+        Type::Decimal { .. } => "bytes",
+        Type::Array(_) => "array",
+        Type::Map { .. } => "map",
+        Type::Struct(_) => "struct",
+        primitive => PRIMITIVES.iter().find(|(_, kind)| kind == primitive).expect("all are listed").0,
     }
 }
 
@@ -97,15 +111,16 @@ fn schema_to_json(schema: &Schema) -> serde_json::Value {
     };
     let mut json = match &schema.kind {
         Type::Decimal { scale } => {
-            json!({"type": "bytes", "name": DECIMAL, "version": 1, "parameters": {"scale": scale.to_string()}})
+            json!({"name": DECIMAL, "version": 1, "parameters": {"scale": scale.to_string()}})
         }
-        Type::Array(items) => json!({"type": "array", "items": schema_to_json(items)}),
+        Type::Array(items) => json!({"items": schema_to_json(items)}),
         Type::Map { keys, values } => {
-            json!({"type": "map", "keys": schema_to_json(keys), "values": schema_to_json(values)})
+            json!({"keys": schema_to_json(keys), "values": schema_to_json(values)})
         }
-        Type::Struct(fields) => json!({"type": "struct", "fields": fields.iter().map(field).collect::<Vec<_>>()}),
-        primitive => json!({"type": PRIMITIVES.iter().find(|(_, kind)| kind == primitive).expect("all are listed").0}),
+        Type::Struct(fields) => json!({"fields": fields.iter().map(field).collect::<Vec<_>>()}),
+        _ => json!({}),
     };
+    json["type"] = json!(type_name(&schema.kind));
     json["optional"] = json!(schema.optional);
     if let (Some(name), None) = (&schema.name, json.get("name")) {
         json["name"] = json!(name);
@@ -116,32 +131,36 @@ fn schema_to_json(schema: &Schema) -> serde_json::Value {
     json
 }
 
-fn schema_from_json(json: &serde_json::Value) -> Result<Arc<Schema>, String> {
-    let parameters = json["parameters"].as_object().into_iter().flatten();
+fn schema_from_json(json: &Value) -> Result<Arc<Schema>, String> {
+    let part = |name| json.field(name).unwrap_or(&Value::Null);
+    let parameters = if let Value::Struct(all) = part("parameters") { &all[..] } else { &[] };
     let mut parameters: BTreeMap<_, _> =
-        parameters.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect();
-    let mut name = json["name"].as_str().map(str::to_owned);
-    let field = |json: &serde_json::Value| {
-        Ok(Field::new(json["field"].as_str().ok_or("a field has no name")?, schema_from_json(json)?))
+        parameters.iter().filter_map(|(name, value)| Some((name.to_string(), value.as_str()?.to_owned()))).collect();
+    let mut name = part("name").as_str().map(str::to_owned);
+    let field = |json: &Value| {
+        Ok(Field::new(
+            json.field("field").and_then(Value::as_str).ok_or("a field has no name")?,
+            schema_from_json(json)?,
+        ))
     };
-    let kind = match json["type"].as_str().ok_or("a type is missing")? {
+    let kind = match part("type").as_str().ok_or("a type is missing")? {
         "bytes" if name.take_if(|name| name == DECIMAL).is_some() => {
             let scale = parameters.remove("scale").and_then(|scale| scale.parse::<i32>().ok());
             Type::Decimal { scale: scale.filter(|it| it.unsigned_abs() <= SCALE_MAX).ok_or("a decimal needs a scale")? }
         }
-        "array" => Type::Array(schema_from_json(&json["items"])?),
-        "map" => Type::Map { keys: schema_from_json(&json["keys"])?, values: schema_from_json(&json["values"])? },
+        "array" => Type::Array(schema_from_json(part("items"))?),
+        "map" => Type::Map { keys: schema_from_json(part("keys"))?, values: schema_from_json(part("values"))? },
         "struct" => {
-            let fields = json["fields"].as_array().ok_or("a struct has no fields")?;
+            let Value::Array(fields) = part("fields") else { return Err("a struct has no fields".to_owned()) };
             Type::Struct(fields.iter().map(field).collect::<Result<_, String>>()?)
         }
         other => PRIMITIVES.into_iter().find(|(name, _)| *name == other).ok_or(format!("`{other}` is no type"))?.1,
     };
-    Ok(Arc::new(Schema { kind, optional: json["optional"] == true, name, parameters }))
+    Ok(Arc::new(Schema { kind, optional: *part("optional") == Value::Boolean(true), name, parameters }))
 }
 
-/// Turns a value that was parsed as plain JSON into one of this schema.
-fn conform(value: Value, schema: &Schema) -> Result<Value, String> {
+/// Turns a value that was parsed as plain JSON into one of this schema, and charges what that adds.
+fn conform(value: Value, schema: &Schema, budget: &mut Budget) -> Result<Value, String> {
     let base64 = |text: String| BASE64_STANDARD.decode(text).map_err(|_| "bytes must be in Base64".to_owned());
     let no_number = |_| "it is no number".to_owned();
     Ok(match (&schema.kind, value) {
@@ -159,35 +178,49 @@ fn conform(value: Value, schema: &Schema) -> Result<Value, String> {
         (Type::Float32, Value::Decimal(text) | Value::String(text)) => Value::Float32(text.parse().map_err(no_number)?),
         (Type::Float64, Value::Decimal(text) | Value::String(text)) => Value::Float64(text.parse().map_err(no_number)?),
         (Type::Decimal { .. }, Value::Integer(number)) => Value::Decimal(number.to_string()),
-        (Type::Decimal { scale }, Value::String(text)) => Value::Decimal(unpack_decimal(&base64(text)?, *scale)),
+        (Type::Decimal { scale }, Value::String(text)) => {
+            let bytes = base64(text)?;
+            if bytes.len() > DECIMAL_BYTES_MAX {
+                return Err(format!("a decimal has more than {DECIMAL_BYTES_MAX} bytes"));
+            }
+            budget.charge(3 * bytes.len() + scale.unsigned_abs() as usize)?;
+            Value::Decimal(unpack_decimal(&bytes, *scale))
+        }
         (Type::Bytes, Value::String(text)) => Value::Bytes(base64(text)?.into()),
         (Type::Array(items), Value::Array(values)) => {
-            Value::Array(values.into_iter().map(|value| conform(value, items)).collect::<Result<_, _>>()?)
+            Value::Array(values.into_iter().map(|value| conform(value, items, budget)).collect::<Result<_, _>>()?)
         }
         (Type::Map { keys, values }, Value::Struct(entries)) if keys.kind == Type::String => {
-            let entries = entries.into_iter().map(|(key, value)| Ok((key, conform(value, values)?)));
+            let entries = entries.into_iter().map(|(key, value)| Ok((key, conform(value, values, budget)?)));
             Value::Struct(entries.collect::<Result<_, String>>()?)
         }
         (Type::Map { keys, values }, Value::Array(pairs)) if keys.kind != Type::String => {
             let pair = |pair| {
                 let parts = if let Value::Array(parts) = pair { parts } else { Vec::new() };
                 let [key, value] = parts.try_into().map_err(|_| "an entry of a map is no pair")?;
-                Ok(Value::Array(vec![conform(key, keys)?, conform(value, values)?]))
+                Ok(Value::Array(vec![conform(key, keys, budget)?, conform(value, values, budget)?]))
             };
             Value::Array(pairs.into_iter().map(pair).collect::<Result<_, String>>()?)
         }
-        (Type::Struct(fields), Value::Struct(mut found)) => {
-            // Fields mostly come in the schema's order, and are then taken from the end.
-            found.reverse();
-            let field = |Field { name, schema }: &Field| {
-                let value = found.iter().rposition(|(it, _)| it == name).map(|index| found.remove(index).1);
-                let value =
-                    conform(value.unwrap_or_default(), schema).map_err(|why| format!("field `{name}`: {why}"))?;
-                Ok((Arc::clone(name), value))
-            };
-            Value::Struct(fields.iter().map(field).collect::<Result<_, String>>()?)
+        (Type::Struct(fields), Value::Struct(found)) => {
+            budget.charge(fields.len().saturating_sub(found.len()) * size_of::<(Arc<str>, Value)>())?;
+            // Fields mostly come in the schema's order. The map takes the others.
+            let (mut in_order, mut others) = (found.into_iter().peekable(), BTreeMap::new());
+            let mut conformed = Vec::with_capacity(fields.len());
+            for Field { name, schema } in fields {
+                let value = in_order.next_if(|(it, _)| it == name).map(|(_, value)| value).or_else(|| {
+                    others.extend(in_order.by_ref().rev());
+                    others.remove(name)
+                });
+                if value.is_none() {
+                    budget.charge_text(name)?;
+                }
+                let value = conform(value.unwrap_or_default(), schema, budget);
+                conformed.push((Arc::clone(name), value.map_err(|why| format!("field `{name}`: {why}"))?));
+            }
+            Value::Struct(conformed)
         }
-        _ => return Err(format!("it does not fit its type {}", schema_to_json(schema)["type"])),
+        (kind, _) => return Err(format!("it does not fit its type \"{}\"", type_name(kind))),
     })
 }
 
@@ -229,7 +262,8 @@ fn unscale(text: &str, scale: i32) -> Option<BigInt> {
 fn unpack_decimal(bytes: &[u8], scale: i32) -> String {
     let unscaled = BigInt::from_signed_bytes_be(bytes);
     if scale <= 0 {
-        return (unscaled * BigInt::from(10).pow(scale.unsigned_abs())).to_string();
+        let zeros = if unscaled == BigInt::ZERO { 0 } else { scale.unsigned_abs() as usize };
+        return format!("{unscaled}{}", "0".repeat(zeros));
     }
     let scale = scale.unsigned_abs() as usize;
     let digits = format!("{:0>1$}", unscaled.magnitude().to_string(), scale + 1);

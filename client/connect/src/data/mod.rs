@@ -3,6 +3,7 @@
 //! It is Kafka Connect's model, so that JSON with a schema means the same to both. Invariant: a decimal number never
 //! passes through a float.
 
+mod budget;
 mod converter;
 mod envelope;
 mod schema;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub(crate) use self::{converter::Converter, schema::PerSchema};
+pub(crate) use self::{budget::Budget, converter::Converter, schema::PerSchema};
 pub use self::{
     schema::{Field, Schema, Type},
     value::Value,

@@ -1,6 +1,9 @@
 //! The schemas of values.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 /// The type of a value, and what it means.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,12 +87,12 @@ impl Schema {
 /// Results of work on schemas, remembered by the address of each schema.
 #[derive(Debug)]
 pub(crate) struct PerSchema<T> {
-    /// Each entry keeps its schema alive, so that no other schema gets the address.
-    results: BTreeMap<usize, (Arc<Schema>, T)>,
+    /// Each entry reserves its address, but does not keep the contents of its schema alive.
+    results: BTreeMap<usize, (Weak<Schema>, T)>,
 }
 
 impl<T> PerSchema<T> {
-    /// Bounds the memory if a connector makes a schema for each record.
+    /// Bounds the search for dropped schemas.
     const ENTRIES_MAX: usize = 1024;
 
     pub(crate) fn new() -> Self {
@@ -100,6 +103,10 @@ impl<T> PerSchema<T> {
         if self.results.len() > Self::ENTRIES_MAX {
             self.results.clear();
         }
-        &self.results.entry(Arc::as_ptr(schema).addr()).or_insert_with(|| (Arc::clone(schema), work())).1
+        let address = Arc::as_ptr(schema).addr();
+        if !self.results.contains_key(&address) {
+            self.results.retain(|_, (schema, _)| schema.strong_count() > 0);
+        }
+        &self.results.entry(address).or_insert_with(|| (Arc::downgrade(schema), work())).1
     }
 }

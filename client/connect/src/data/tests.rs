@@ -4,7 +4,7 @@ use serde_json::json;
 use super::*;
 
 fn decode(converter: &mut Converter, text: &str) -> Result<Data, String> {
-    converter.decode(Some(&Bytes::copy_from_slice(text.as_bytes())))
+    converter.decode(Some(&Bytes::copy_from_slice(text.as_bytes())), &mut Budget::new(1 << 20))
 }
 
 fn encode(converter: &mut Converter, data: Data) -> String {
@@ -27,7 +27,7 @@ fn plain_json_keeps_every_digit_and_the_order_of_fields() {
 fn a_tombstone_stays_one_in_every_format() {
     for (format, has_schemas) in [("bytes", false), ("string", false), ("json", false), ("json", true)] {
         let mut converter = Converter::new(format, has_schemas);
-        assert_eq!(converter.decode(None), Ok(Data::NULL));
+        assert_eq!(converter.decode(None, &mut Budget::default()), Ok(Data::NULL));
         assert_eq!(converter.encode(Data::new(Value::Null, &Schema::optional(Type::String).into())), Ok(None));
     }
 }
@@ -73,6 +73,33 @@ fn malformed_input_is_an_error_that_says_why() {
     }
     let inexact = Data::new(Value::Decimal("0.125".to_owned()), &Schema::required(Type::Decimal { scale: 2 }).into());
     assert!(with_schemas().encode(inexact).is_err());
+}
+
+#[test]
+fn a_small_record_that_expands_is_refused() {
+    let array = |items, item, count| json!({"schema": {"type": "array", "items": items}, "payload": vec![item; count]});
+    let row = |name: &str, count| json!({"type": "struct", "fields": vec![json!({"field": name, "type": "int8", "optional": true}); count]});
+    let decimal = |scale| json!({"type": "bytes", "name": "org.apache.kafka.connect.data.Decimal", "parameters": {"scale": scale}});
+    for (items, item, count) in [
+        (row("", 200), json!({}), 200),
+        (row(&"\0".repeat(1000), 1), json!({}), 200),
+        (decimal("16383"), json!("AQ=="), 100),
+        (decimal("-16383"), json!("AQ=="), 100),
+        (json!({"type": "int8"}), json!(0), 40_000),
+    ] {
+        decode(&mut with_schemas(), &array(items.clone(), item.clone(), count / 10).to_string()).unwrap();
+        let error = decode(&mut with_schemas(), &array(items, item, count).to_string()).unwrap_err();
+        assert!(error.starts_with("the record takes more than"), "{error}");
+    }
+}
+
+#[test]
+fn work_on_a_dropped_schema_is_forgotten() {
+    let (mut results, result) = (PerSchema::new(), Arc::new(()));
+    for _ in 0..10 {
+        results.get(&Schema::required(Type::Int8).into(), || Arc::clone(&result));
+    }
+    assert_eq!(Arc::strong_count(&result), 2);
 }
 
 proptest! {

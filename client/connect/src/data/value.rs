@@ -4,8 +4,10 @@ use std::{fmt, sync::Arc};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+use serde::{Deserializer, Serialize, Serializer, de, ser};
 use serde_json::value::RawValue;
+
+use super::Budget;
 
 /// JSON that is nested deeper is refused, so that it cannot exhaust the stack.
 const DEPTH_MAX: usize = 64;
@@ -31,9 +33,13 @@ pub enum Value {
 }
 
 impl Value {
-    /// Parses JSON that has no schema.
+    /// Parses JSON that has no schema. Fails if it is malformed, or would take more than 32 MiB.
     pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
-        Self::from_raw(serde_json::from_slice(json)?, 0)
+        Self::parse(json, &mut Budget::default())
+    }
+
+    pub(super) fn parse(json: &[u8], budget: &mut Budget) -> serde_json::Result<Self> {
+        Self::from_raw(serde_json::from_slice(json)?, 0, budget)
     }
 
     /// Appends the value as JSON on one line.
@@ -58,26 +64,27 @@ impl Value {
     }
 
     /// serde_json hands a number to a visitor as a float, so each value is taken as raw text first.
-    pub(super) fn from_raw(raw: &RawValue, depth: usize) -> serde_json::Result<Self> {
+    pub(super) fn from_raw(raw: &RawValue, depth: usize, budget: &mut Budget) -> serde_json::Result<Self> {
         if depth > DEPTH_MAX {
             return Err(de::Error::custom(format!("it is nested more than {DEPTH_MAX} levels deep")));
         }
         let text = raw.get();
+        let mut charge = || budget.charge_allocation(text.len()).map_err(<serde_json::Error as de::Error>::custom);
         Ok(match text.as_bytes()[0] {
             b'n' => Self::Null,
             b't' => Self::Boolean(true),
             b'f' => Self::Boolean(false),
-            b'"' => Self::String(serde_json::from_str(text)?),
-            b'[' => {
-                let items = serde_json::from_str::<Vec<&RawValue>>(text)?.into_iter();
-                Self::Array(items.map(|item| Self::from_raw(item, depth + 1)).collect::<Result<_, _>>()?)
+            b'[' | b'{' => {
+                serde_json::Deserializer::from_str(text).deserialize_any(Children { depth: depth + 1, budget })?
             }
-            b'{' => {
-                let RawFields(fields) = serde_json::from_str(text)?;
-                let fields = fields.into_iter().map(|(name, raw)| Ok((name.into(), Self::from_raw(raw, depth + 1)?)));
-                Self::Struct(fields.collect::<serde_json::Result<_>>()?)
+            b'"' => {
+                charge()?;
+                Self::String(serde_json::from_str(text)?)
             }
-            _ => text.parse().map_or_else(|_| Self::Decimal(text.to_owned()), Self::Integer),
+            _ => match text.parse() {
+                Ok(number) => Self::Integer(number),
+                Err(_) => charge().map(|()| Self::Decimal(text.to_owned()))?,
+            },
         })
     }
 }
@@ -136,26 +143,35 @@ impl<T: Into<Self>> From<Option<T>> for Value {
     }
 }
 
-/// The fields of a JSON object, in their order.
-struct RawFields<'a>(Vec<(String, &'a RawValue)>);
-
-impl<'a> Deserialize<'a> for RawFields<'a> {
-    fn deserialize<D: Deserializer<'a>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_map(Self(Vec::new()))
-    }
+/// Parses the items of an array, or the fields of an object in their order.
+struct Children<'b> {
+    depth: usize,
+    budget: &'b mut Budget,
 }
 
-impl<'a> de::Visitor<'a> for RawFields<'a> {
-    type Value = Self;
+impl<'a> de::Visitor<'a> for Children<'_> {
+    type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+        f.write_str("an array or an object")
     }
 
-    fn visit_map<A: de::MapAccess<'a>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some(field) = map.next_entry()? {
-            self.0.push(field);
+    fn visit_seq<A: de::SeqAccess<'a>>(self, mut array: A) -> Result<Value, A::Error> {
+        let mut items = Vec::new();
+        while let Some(raw) = array.next_element()? {
+            let item = Value::from_raw(raw, self.depth, self.budget).map_err(de::Error::custom)?;
+            self.budget.push(&mut items, item).map_err(de::Error::custom)?;
         }
-        Ok(self)
+        Ok(Value::Array(items))
+    }
+
+    fn visit_map<A: de::MapAccess<'a>>(self, mut object: A) -> Result<Value, A::Error> {
+        let mut fields = Vec::new();
+        while let Some((name, raw)) = object.next_entry::<String, _>()? {
+            self.budget.charge_text(&name).map_err(de::Error::custom)?;
+            let value = Value::from_raw(raw, self.depth, self.budget).map_err(de::Error::custom)?;
+            self.budget.push(&mut fields, (name.into(), value)).map_err(de::Error::custom)?;
+        }
+        Ok(Value::Struct(fields))
     }
 }

@@ -1,8 +1,11 @@
 //! Changes of a struct's fields. Each is written once, for the fields of values and of schemas alike.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use crate::{Data, Error, Field, Record, Result, Schema, Settings, Type, Value, connector::Direction};
+use crate::{Data, Error, Field, Record, Result, Schema, Settings, Type, Value, connector::Direction, data::Budget};
 
 type Name = Arc<str>;
 
@@ -82,9 +85,25 @@ impl Change {
         Self::Select(names(settings, "fields"))
     }
 
-    pub(super) fn apply(&self, fields: &mut Vec<(Name, Value)>, origin: &Origin) -> Result<(), String> {
-        if let Self::Mask { names, replacement } = self {
-            fields.iter_mut().filter(|(name, _)| names.contains(name)).for_each(|(_, value)| mask(value, replacement));
+    pub(super) fn apply(
+        &self,
+        fields: &mut Vec<(Name, Value)>,
+        origin: &Origin,
+        budget: &mut Budget,
+    ) -> Result<(), String> {
+        match self {
+            Self::Mask { names, replacement } => {
+                let mut masked = fields.iter_mut().filter(|(name, _)| names.contains(name));
+                masked.try_for_each(|(_, value)| mask(value, replacement, budget))?;
+            }
+            Self::Replace { renames, .. } => renames.values().try_for_each(|name| budget.charge_text(name))?,
+            Self::Insert(all) => {
+                for (name, inserted) in all {
+                    budget.charge_text(name)?;
+                    budget.charge_text(if let Inserted::Constant(text) = inserted { text } else { &origin.topic })?;
+                }
+            }
+            Self::Select(_) => {}
         }
         self.reshape(fields, |inserted| match inserted {
             Inserted::Topic => (*origin.topic).into(),
@@ -160,11 +179,13 @@ fn missing(name: &str) -> String {
     format!("there is no field `{name}`")
 }
 
+/// Without repetitions, each of which would copy its field.
 fn names(settings: &Settings, list: &str) -> Vec<Name> {
-    settings.list(list).into_iter().map(Name::from).collect()
+    let mut seen = BTreeSet::new();
+    settings.list(list).into_iter().filter(|name| seen.insert(*name)).map(Name::from).collect()
 }
 
-fn mask(value: &mut Value, replacement: &str) {
+fn mask(value: &mut Value, replacement: &str, budget: &mut Budget) -> Result<(), String> {
     match value {
         Value::Null => {}
         Value::Boolean(value) => *value = false,
@@ -172,10 +193,14 @@ fn mask(value: &mut Value, replacement: &str) {
         Value::Float32(number) => *number = 0.0,
         Value::Float64(number) => *number = 0.0,
         Value::Decimal(text) => "0".clone_into(text),
-        Value::String(text) => replacement.clone_into(text),
+        Value::String(text) => {
+            budget.charge_text(replacement)?;
+            replacement.clone_into(text);
+        }
         Value::Bytes(bytes) => bytes.clear(),
         Value::Array(items) => items.clear(),
         // A schema may require the fields.
-        Value::Struct(fields) => fields.iter_mut().for_each(|(_, value)| mask(value, replacement)),
+        Value::Struct(fields) => fields.iter_mut().try_for_each(|(_, value)| mask(value, replacement, budget))?,
     }
+    Ok(())
 }

@@ -6,15 +6,25 @@ mod fields;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use regex_lite::Regex;
+use regex_lite::{Regex, RegexBuilder};
 
 use self::fields::Change;
 use crate::{
-    Config, Data, Error, Record, Result, Schema, Setting, Settings, access::Access, connector::Direction,
-    data::PerSchema, settings::split,
+    Config, Data, Error, Record, Result, Schema, Setting, Settings,
+    access::Access,
+    connector::Direction,
+    data::{Budget, PerSchema},
+    settings::split,
 };
+
+const TRANSFORMS_MAX: usize = 100;
+/// The memory for matching is the compiled size of a regular expression times its groups.
+const REGEX_BYTES_MAX: usize = 256 << 10;
+const REGEX_GROUPS_MAX: usize = 32;
+/// The longest replacement and result of a route. A chain of routes could otherwise double a name with each step.
+const ROUTE_BYTES_MAX: usize = 1024;
 
 /// A value of `transforms.<name>.type`.
 pub(crate) struct Kind {
@@ -84,13 +94,7 @@ pub(crate) const KINDS: &[Kind] = &[
             Setting::text("replacement", "The new name. `$1` is the first group.").required(),
         ],
         has_part: false,
-        build: |settings, _, _| {
-            let regex = Regex::new(&format!("^(?:{})$", settings.text("regex")));
-            // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
-            let numbers = Regex::new(r"\$(\d+)").expect("it is a regular expression");
-            let replacement = numbers.replace_all(settings.text("replacement"), "$${$1}").into_owned();
-            Ok(Transform::Route(regex.map_err(|error| Error::setting("regex", error))?, replacement))
-        },
+        build: |settings, _, _| Transform::route(settings),
     },
     Kind {
         name: "ExtractNewRecordState",
@@ -123,6 +127,9 @@ impl Transforms {
         let (mut all, mut errors) = (Vec::new(), Vec::new());
         let prefix = |name| format!("transforms.{name}.");
         let names: Vec<_> = split(config.get("transforms").map_or("", String::as_str)).collect();
+        if names.len() > TRANSFORMS_MAX || names.iter().collect::<BTreeSet<_>>().len() < names.len() {
+            return Err(vec![Error::setting("transforms", format!("list at most {TRANSFORMS_MAX}, and each once"))]);
+        }
         for name in &names {
             match Transform::new(config, &prefix(name), direction) {
                 Ok(transform) => all.push(((*name).to_owned(), transform)),
@@ -138,10 +145,15 @@ impl Transforms {
     }
 
     /// Returns `None` if a transform is set to drop such records. A source has no `partition`.
-    pub(crate) fn apply(&mut self, mut record: Record, partition: Option<i32>) -> Result<Option<Record>, String> {
+    pub(crate) fn apply(
+        &mut self,
+        mut record: Record,
+        partition: Option<i32>,
+        budget: &mut Budget,
+    ) -> Result<Option<Record>, String> {
         for (name, transform) in &mut self.0 {
             if !transform
-                .apply(&mut record, partition)
+                .apply(&mut record, partition, budget)
                 .map_err(|why| format!("the transform `{name}` failed: {why}"))?
             {
                 return Ok(None);
@@ -211,22 +223,45 @@ impl Transform {
         })
     }
 
+    fn route(settings: &Settings) -> Result<Self> {
+        let regex = RegexBuilder::new(&format!("^(?:{})$", settings.text("regex"))).size_limit(REGEX_BYTES_MAX).build();
+        let regex = regex.map_err(|error| Error::setting("regex", error))?;
+        if regex.captures_len() - 1 > REGEX_GROUPS_MAX {
+            return Err(Error::setting(
+                "regex",
+                format!("it has over {REGEX_GROUPS_MAX} groups; write some as (?:...)"),
+            ));
+        }
+        if settings.text("replacement").len() > ROUTE_BYTES_MAX {
+            return Err(Error::setting("replacement", format!("it is longer than {ROUTE_BYTES_MAX} bytes")));
+        }
+        // In Java a group's number ends at the first other character; here `$1_old` would name the group `1_old`.
+        let numbers = Regex::new(r"\$(\d+)").expect("it is a regular expression");
+        Ok(Self::Route(regex, numbers.replace_all(settings.text("replacement"), "$${$1}").into_owned()))
+    }
+
     fn change(part: Part, change: Change) -> Self {
         Self::Change(part, Fields::new(change))
     }
 
     /// Returns whether the record is kept.
-    fn apply(&mut self, record: &mut Record, partition: Option<i32>) -> Result<bool, String> {
+    fn apply(&mut self, record: &mut Record, partition: Option<i32>, budget: &mut Budget) -> Result<bool, String> {
         let origin = fields::Origin::of(record, partition);
         match self {
             Self::Extract(part, name) => fields::extract(part.of(record), name)?,
-            Self::Change(part, fields) => fields.apply(part.of(record), &origin)?,
+            Self::Change(part, fields) => fields.apply(part.of(record), &origin, budget)?,
             Self::ValueToKey(_) if record.value.value.is_null() => {}
             Self::ValueToKey(fields) => {
                 record.key = record.value.clone();
-                fields.apply(&mut record.key, &origin)?;
+                fields.apply(&mut record.key, &origin, budget)?;
             }
-            Self::Route(regex, replacement) => record.topic = regex.replace(&record.topic, &*replacement).into(),
+            Self::Route(regex, replacement) => {
+                record.topic = regex.replace(&record.topic, &*replacement).into();
+                if record.topic.len() > ROUTE_BYTES_MAX {
+                    return Err(format!("the new name is longer than {ROUTE_BYTES_MAX} bytes"));
+                }
+                budget.charge_text(&record.topic)?;
+            }
             Self::NewState(deletes) if record.value.value.is_null() => {
                 return Ok(matches!(deletes, Deletes::Tombstone));
             }
@@ -242,7 +277,7 @@ impl Transform {
                     Deletes::Tombstone | Deletes::Drop => fields::extract(&mut record.value, "after")?,
                     Deletes::Rewrite(marks) => {
                         fields::extract(&mut record.value, if is_delete { "before" } else { "after" })?;
-                        marks[usize::from(is_delete)].apply(&mut record.value, &origin)?;
+                        marks[usize::from(is_delete)].apply(&mut record.value, &origin, budget)?;
                     }
                 }
             }
@@ -263,11 +298,11 @@ impl Fields {
         Self { change, schemas: PerSchema::new() }
     }
 
-    fn apply(&mut self, data: &mut Data, origin: &fields::Origin) -> Result<(), String> {
+    fn apply(&mut self, data: &mut Data, origin: &fields::Origin, budget: &mut Budget) -> Result<(), String> {
         if data.value.is_null() {
             return Ok(());
         }
-        self.change.apply(fields::of(&mut data.value)?, origin)?;
+        self.change.apply(fields::of(&mut data.value)?, origin, budget)?;
         if let Some(schema) = data.schema.take() {
             data.schema = self.schemas.get(&schema, || self.change.schema(&schema).map(Arc::new)).clone();
         }

@@ -30,13 +30,13 @@ fn apply(kind: &str, settings: &[(&str, &str)], value: &str) -> String {
     let [plain, typed] = [data, with_schema].map(|read| {
         let record =
             Record { offset: 9, timestamp: Some(1000), ..Record::new("shop.orders", read(r#"{"id":1}"#), read(value)) };
-        match transforms.apply(record, Some(3)) {
+        match transforms.apply(record, Some(3), &mut Budget::new(10_000)) {
             Ok(Some(Record { topic, key, value, .. })) => {
                 for part in [&key, &value].into_iter().filter(|part| !part.value.is_null()) {
                     assert_eq!(part.schema.is_some(), read("1").schema.is_some());
                     let mut converter = Converter::new("json", true);
                     let written = converter.encode(part.clone()).unwrap();
-                    assert_eq!(converter.decode(written.as_ref()).as_ref(), Ok(part));
+                    assert_eq!(converter.decode(written.as_ref(), &mut Budget::default()).as_ref(), Ok(part));
                 }
                 let text = |part: Data| serde_json::to_string(&part.value).unwrap();
                 format!("{topic} {} {}", text(key), text(value))
@@ -98,4 +98,13 @@ fn a_change_event_becomes_its_row() {
     assert_eq!(rows("drop"), [r#"{"a":2}"#, "dropped", "dropped"]);
     assert_eq!(rows("rewrite"), [r#"{"a":2,"__deleted":"false"}"#, r#"{"a":2,"__deleted":"true"}"#, "dropped"]);
     assert!(apply("ExtractNewRecordState", &[], ROW).contains("no change of a row"));
+}
+
+#[test]
+fn settings_cannot_multiply_a_record() {
+    let (long, value) = ("x".repeat(6000), r#"{"a":{"b":"","c":""}}"#);
+    assert!(apply("MaskField", &[("fields", "a"), ("replacement", &long)], value).contains("in memory"));
+    assert!(apply("InsertField", &[("static.field", &long), ("static.value", &long)], value).contains("in memory"));
+    assert!(apply("RegexRouter", &[("regex", ".*"), ("replacement", &"$0".repeat(500))], value).contains("longer"));
+    assert_eq!(apply("ValueToKey", &[("fields", "a,a,a")], value), apply("ValueToKey", &[("fields", "a")], value));
 }

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     Error, Partition, Record, Result, Sink, Written,
     config::{Checked, DEAD_LETTER_TOPIC},
+    data::Budget,
 };
 
 /// How far a task fetches ahead of its batches.
@@ -145,21 +146,32 @@ impl<S: Sink> Running<'_, S> {
     /// Writes a partition's batch and commits it. It gives up if the partition moves or the task stops.
     async fn write(&mut self, key: &Key) -> Result<()> {
         let raws = self.batches.take(key);
-        let Some(end) = raws.last().map(|last| last.offset + 1) else { return Ok(()) };
+        let mut rest = &raws[..];
+        while !rest.is_empty()
+            && let Some(count) = self.write_part(key, rest).await?
+        {
+            rest = &rest[count..];
+        }
+        Ok(())
+    }
+
+    /// Writes and commits as many records as fit into memory. Returns how many, or `None` to drop the others.
+    async fn write_part(&mut self, key: &Key, raws: &[Raw]) -> Result<Option<usize>> {
         self.check_topics()?;
         let topic_id = self.topic_ids.get(&key.0).cloned();
         let partition = Partition { topic: key.0.to_string(), topic_id, index: key.1 };
         self.task.uses_topic(&partition.topic);
-        let (records, mut unreadable) = self.decode(&partition, &raws);
+        let (raws, records, mut unreadable) = self.decode(&partition, raws);
+        let end = raws[raws.len() - 1].offset + 1;
         if self.dead_letters.is_some() {
             // Before any write, because a sink that stores a position behind them never gets them again.
-            self.reject(&partition, &raws, std::mem::take(&mut unreadable)).await?;
+            self.reject(&partition, raws, std::mem::take(&mut unreadable)).await?;
         }
 
         let (mut rest, mut committed) = (&records[..], raws[0].offset);
         while let Some(first) = rest.first() {
             let Some(Written { next_offset, rejected }) = self.store(key, &partition, rest).await? else {
-                return Ok(());
+                return Ok(None);
             };
             assert!(next_offset > first.offset, "Sink::write must store or reject the first record");
             let rejected =
@@ -167,47 +179,58 @@ impl<S: Sink> Running<'_, S> {
             let rejected: Vec<_> = rejected.collect();
             let done = rest.partition_point(|record| record.offset < next_offset);
             let count = done - rejected.len();
-            self.reject(&partition, &raws, rejected).await?;
+            self.reject(&partition, raws, rejected).await?;
             if next_offset > end {
-                return self.skip_to(&partition, next_offset).await;
+                return self.skip_to(&partition, next_offset).await.map(|()| None);
             }
             self.commit(&partition, next_offset, count).await?;
             (rest, committed) = (&rest[done..], next_offset);
         }
-        self.reject(&partition, &raws, unreadable).await?;
+        self.reject(&partition, raws, unreadable).await?;
         if committed < end {
             self.commit(&partition, end, 0).await?;
         }
-        Ok(())
+        Ok(Some(raws.len()))
     }
 
-    /// Converts and transforms records. Without dead letters it ends at the first that fails.
-    fn decode(&mut self, partition: &Partition, raws: &[Raw]) -> (Vec<Record>, Vec<Rejection>) {
+    /// Converts and transforms the first records, and returns which. Without dead letters it ends at one that fails.
+    fn decode<'r>(&mut self, partition: &Partition, raws: &'r [Raw]) -> (&'r [Raw], Vec<Record>, Vec<Rejection>) {
         let Checked { keys, values, transforms, .. } = &mut *self.config;
         let topic: Arc<str> = partition.topic.as_str().into();
-        let mut decode = |raw: &Raw| {
+        let mut decode = |raw: &Raw, budget: &mut Budget| {
             let failed = |stage, reason| Rejection { offset: raw.offset, stage, reason };
-            let key = keys.decode(raw.key.as_ref());
+            if let Some(why) = &raw.refusal {
+                return Err(failed(
+                    "KAFKA_CONSUME",
+                    format!("its key, value and headers are only in its topic: {why}"),
+                ));
+            }
+            let key = keys.decode(raw.key.as_ref(), budget);
             let key =
                 key.map_err(|why| failed("KEY_CONVERTER", format!("key.converter cannot read the key: {why}")))?;
             let value = values
-                .decode(raw.value.as_ref())
+                .decode(raw.value.as_ref(), budget)
                 .map_err(|why| failed("VALUE_CONVERTER", format!("value.converter cannot read the value: {why}")))?;
             let (timestamp, headers) = (Some(raw.timestamp), raw.headers.clone());
             let record = Record { topic: Arc::clone(&topic), key, value, timestamp, headers, offset: raw.offset };
-            transforms.apply(record, Some(partition.index)).map_err(|why| failed("TRANSFORMATION", why))
+            transforms.apply(record, Some(partition.index), budget).map_err(|why| failed("TRANSFORMATION", why))
         };
-        let (mut records, mut unreadable) = (Vec::with_capacity(raws.len()), Vec::new());
-        for raw in raws {
-            match decode(raw) {
+        let (mut records, mut unreadable, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for (index, raw) in raws.iter().enumerate() {
+            let mut budget = Budget::new(self.batches.budget_bytes());
+            match decode(raw, &mut budget) {
                 Ok(record) => records.extend(record),
-                Err(rejection) => unreadable.push(rejection),
+                Err(rejection) => {
+                    bytes += rejection.reason.len();
+                    unreadable.push(rejection);
+                }
             }
-            if !unreadable.is_empty() && self.dead_letters.is_none() {
-                break;
+            bytes += budget.used();
+            if bytes >= self.batches.decoded_bytes_max() || !unreadable.is_empty() && self.dead_letters.is_none() {
+                return (&raws[..=index], records, unreadable);
             }
         }
-        (records, unreadable)
+        (raws, records, unreadable)
     }
 
     /// Calls the sink until it succeeds. Returns `None` if the partition has moved or the task stops.

@@ -9,7 +9,7 @@ use kauri_client::{NewRecord, NewTopic, Transaction};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Task, cluster_error, ensure_topic};
-use crate::{Error, Record, Result, Source, config::Checked};
+use crate::{Error, Record, Result, Source, config::Checked, data::Budget};
 
 pub(crate) async fn run<S: Source>(task: &Task, config: &mut Checked) -> Result<()> {
     let (worker, name) = (&task.worker, task.id.connector.as_str());
@@ -85,7 +85,9 @@ impl Output<'_> {
         let Checked { settings, keys, values, transforms, .. } = &mut *self.config;
         let mut count = 0;
         for record in records {
-            let Some(record) = transforms.apply(record, None).map_err(Error::fatal)? else { continue };
+            let Some(record) = transforms.apply(record, None, &mut Budget::default()).map_err(Error::fatal)? else {
+                continue;
+            };
             let Record { topic, key, value, timestamp, headers, .. } = record;
             if !self.topics.contains(&topic) {
                 let mut new = NewTopic::new(&topic);

@@ -18,6 +18,11 @@ use crate::{Data, Record, Schema, Type, Value};
 
 /// What fits into 16 bytes, and what query engines read.
 const DECIMAL_DIGITS: i32 = 38;
+/// The nulls of one file. A null struct adds one to each of its columns, with four bytes of levels.
+const NULLS_MAX: usize = 8 << 20;
+/// The memory for the metadata of all columns, and about that of one without its path.
+const SCHEMA_BYTES_MAX: usize = 32 << 20;
+const COLUMN_BYTES: usize = 2048;
 
 /// Encodes the first records that share their schemas, and returns how many. The error rejects the first record.
 pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usize), String> {
@@ -35,10 +40,19 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
         ("value", value.flatten().unwrap_or(&text)),
     ];
     let unfit = |error| format!("its schema has no form in Parquet: {error}");
+    if schemas.iter().map(|(_, schema)| schema_bytes(schema, 0)).sum::<usize>() > SCHEMA_BYTES_MAX {
+        let first = &records[0];
+        // The schema of a null comes from a later record.
+        if records.len() > 1 && (first.key.value.is_null() || first.value.value.is_null()) {
+            return encode(partition, &records[..1]);
+        }
+        return Err("its schema has too many columns for Parquet, or too long names".to_owned());
+    }
 
     // A record that does not fit has left some of its values in the columns, so they are filled again without it.
     'attempt: loop {
         let mut columns = schemas.map(|(_, schema)| Column::new(schema, 0));
+        let nulls_left = &mut { NULLS_MAX };
         for (index, record) in records.iter().enumerate() {
             let key_text = match &record.key {
                 Data { value: Value::Null | Value::String(_), .. } | Data { schema: Some(_), .. } => None,
@@ -51,10 +65,11 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
             let row = place.iter().chain([key_text.as_ref().unwrap_or(&record.key.value), &record.value.value]);
             let reason = if record.value.schema.is_none() && !record.value.value.is_null() {
                 "Parquet needs a value with a schema: set value.converter.schemas.enable=true here and at the source"
-            } else if columns.iter_mut().zip(row).all(|(column, value)| column.push(value, 0, 0).is_some()) {
+            } else if columns.iter_mut().zip(row).all(|(column, value)| column.push(value, 0, 0, nulls_left).is_some())
+            {
                 continue;
             } else {
-                "a value does not fit its schema, or a decimal has more than 38 digits"
+                "a value does not fit its schema or has millions of nulls, or a decimal has more than 38 digits"
             };
             if index == 0 {
                 return Err(reason.to_owned());
@@ -64,6 +79,17 @@ pub(super) fn encode(partition: i32, records: &[Record]) -> Result<(Vec<u8>, usi
         }
         let fields = schemas.iter().map(|(name, schema)| node(name, schema, Repetition::OPTIONAL));
         return Ok((write(fields.collect::<Result<_>>().map_err(unfit)?, columns).map_err(unfit)?, records.len()));
+    }
+}
+
+/// Parquet keeps several copies of the whole path for each column.
+fn schema_bytes(schema: &Schema, path_bytes: usize) -> usize {
+    let below = |name: &str, schema| schema_bytes(schema, path_bytes + size_of::<String>() + name.len());
+    match &schema.kind {
+        Type::Struct(fields) => fields.iter().map(|field| below(&field.name, &field.schema)).sum(),
+        Type::Array(items) => below("list.element", items),
+        Type::Map { keys, values } => below("key_value.key", keys) + below("key_value.value", values),
+        _ => COLUMN_BYTES + 4 * path_bytes,
     }
 }
 
@@ -204,26 +230,23 @@ impl<'a> Column<'a> {
     }
 
     /// Adds a value whose parents are defined down to the level `defined`. `None` if it does not fit the schema.
-    fn push(&mut self, value: &Value, defined: i16, repeated: i16) -> Option<()> {
+    fn push(&mut self, value: &Value, defined: i16, repeated: i16, nulls_left: &mut usize) -> Option<()> {
         let count = match (&mut *self, value) {
-            (_, Value::Null) => {
-                self.push_null(defined, repeated);
-                return Some(());
-            }
+            (_, Value::Null) => return self.push_null(defined, repeated, nulls_left),
             (Self::Leaf(kind, leaf), _) => return leaf.push(kind, value, defined + 1, repeated),
             (Self::Struct(columns), Value::Struct(fields)) if columns.len() == fields.len() => {
                 let mut pairs = columns.iter_mut().zip(fields);
                 return pairs.try_for_each(|((expected, column), (name, value))| {
-                    column.push(value, defined + 1, repeated).filter(|()| **expected == **name)
+                    column.push(value, defined + 1, repeated, nulls_left).filter(|()| **expected == **name)
                 });
             }
             (Self::Repeated { level, parts }, Value::Array(items)) => {
                 for (index, item) in items.iter().enumerate() {
                     let repeated = if index == 0 { repeated } else { *level };
                     match (&mut parts[..], item) {
-                        ([element], _) => element.push(item, defined + 2, repeated)?,
+                        ([element], _) => element.push(item, defined + 2, repeated, nulls_left)?,
                         (_, Value::Array(pair)) if pair.len() == 2 => {
-                            Self::push_pair(parts, &pair[0], &pair[1], defined, repeated)?;
+                            Self::push_pair(parts, &pair[0], &pair[1], defined, repeated, nulls_left)?;
                         }
                         _ => return None,
                     }
@@ -238,6 +261,7 @@ impl<'a> Column<'a> {
                         value,
                         defined,
                         if index == 0 { repeated } else { *level },
+                        nulls_left,
                     )?;
                 }
                 pairs.len()
@@ -245,22 +269,31 @@ impl<'a> Column<'a> {
             _ => return None,
         };
         if count == 0 {
-            self.push_null(defined + 1, repeated);
+            self.push_null(defined + 1, repeated, nulls_left)?;
         }
         Some(())
     }
 
     /// The key is required, so it adds no level.
-    fn push_pair(parts: &mut [Self], key: &Value, value: &Value, defined: i16, repeated: i16) -> Option<()> {
-        parts[0].push(key, defined + 1, repeated).filter(|()| !key.is_null())?;
-        parts[1].push(value, defined + 2, repeated)
+    fn push_pair(
+        parts: &mut [Self],
+        key: &Value,
+        value: &Value,
+        defined: i16,
+        repeated: i16,
+        nulls_left: &mut usize,
+    ) -> Option<()> {
+        parts[0].push(key, defined + 1, repeated, nulls_left).filter(|()| !key.is_null())?;
+        parts[1].push(value, defined + 2, repeated, nulls_left)
     }
 
-    fn push_null(&mut self, defined: i16, repeated: i16) {
+    fn push_null(&mut self, defined: i16, repeated: i16, nulls_left: &mut usize) -> Option<()> {
         self.for_leaves(&mut |leaf| {
             leaf.definitions.push(defined);
             leaf.repetitions.push(repeated);
+            *nulls_left = nulls_left.saturating_sub(1);
         });
+        (*nulls_left > 0).then_some(())
     }
 
     fn for_leaves(&mut self, visit: &mut dyn FnMut(&mut Leaf)) {
@@ -308,4 +341,24 @@ fn unscaled(text: &str, scale: i32) -> Option<i128> {
     let number =
         format!("{whole}{fraction}").parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(shift.try_into().ok()?)?)?;
     (number.unsigned_abs() < 10_u128.pow(DECIMAL_DIGITS as u32)).then_some(number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Field;
+
+    #[test]
+    fn nulls_and_names_times_columns_are_bounded() {
+        let fields = (0..2000).map(|index| Field::new(format!("f{index}"), Schema::optional(Type::Int8)));
+        let rows = Arc::new(Schema::optional(Type::Array(Schema::optional(Type::Struct(fields.collect())).into())));
+        let record = |name: &str, nulls| {
+            let schema = Schema::optional(Type::Struct(vec![Field::new(name, Arc::clone(&rows))]));
+            let value = Value::Struct(vec![(name.into(), Value::Array(vec![Value::Null; nulls]))]);
+            [Record::new("t", Data::NULL, Data::new(value, &schema.into()))]
+        };
+        assert!(encode(0, &record("a", 10)).is_ok());
+        assert!(encode(0, &record("a", 5000)).unwrap_err().contains("nulls"));
+        assert!(encode(0, &record(&"a".repeat(10_000), 1)).unwrap_err().contains("long names"));
+    }
 }
