@@ -61,7 +61,9 @@ impl Sink for ElasticsearchSink {
 
     async fn check(settings: &Settings) -> Result<()> {
         let sink = Self::open(settings).await?;
-        let response = Response::of(sink.client.get(sink.url), 0).await?;
+        let mut response = Response::of(sink.client.get(sink.url), 0).await?;
+        // A quote would let whoever validates read any address that the worker reaches.
+        response.body.clear();
         let credential = if settings.optional("api.key").is_some() { "api.key" } else { "password" };
         match response.status {
             StatusCode::UNAUTHORIZED => Err(Error::setting(credential, response.describe())),

@@ -10,7 +10,7 @@ use std::{io::Write, time::Duration};
 use flate2::{Compression, write::GzEncoder};
 use object_store::{
     Attribute, ClientOptions, GetOptions, ObjectStore, PutMode, PutOptions, PutPayload, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder},
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
     path::Path,
 };
 use serde::Serialize;
@@ -139,7 +139,7 @@ impl S3Sink {
         let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
         let mut builder = match (settings.optional("access.key.id"), settings.optional("secret.access.key")) {
             (Some(id), Some(secret)) => AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret),
-            (None, None) => AmazonS3Builder::from_env(),
+            (None, None) => with_workers_credentials(settings, bucket)?,
             _ => return Err(Error::setting("secret.access.key", "set both it and `access.key.id`, or neither")),
         };
         if let Some(region) =
@@ -152,7 +152,7 @@ impl S3Sink {
         }
         crate::tls_provider();
         let client = ClientOptions::new()
-            .with_allow_http(settings.optional("endpoint").is_some_and(|endpoint| endpoint.starts_with("http://")))
+            .with_allow_http(endpoint_of(&builder).is_some_and(|endpoint| endpoint.starts_with("http://")))
             .with_timeout(Duration::from_secs(120));
         // The worker retries for longer, and shows the error meanwhile.
         let retry = RetryConfig { max_retries: 2, ..RetryConfig::default() };
@@ -167,6 +167,32 @@ impl S3Sink {
     fn path(&self, parts: &[&str]) -> Path {
         self.prefix.parts().chain(parts.iter().map(|&part| part.into())).collect()
     }
+}
+
+/// The worker's variables or role. They go only to Amazon or to the worker's own endpoint, so a connector that could
+/// send them to another host is refused.
+fn with_workers_credentials(settings: &Settings, bucket: &str) -> Result<AmazonS3Builder> {
+    let builder = AmazonS3Builder::from_env();
+    let is_own =
+        |named: &str| endpoint_of(&builder).is_some_and(|own| own.trim_end_matches('/') == named.trim_end_matches('/'));
+    if !settings.optional("endpoint").is_none_or(is_own) {
+        let advice = "set `access.key.id` and `secret.access.key`, or give the worker this address as AWS_ENDPOINT_URL";
+        return Err(Error::setting("endpoint", format!("the worker's own credentials are not sent there; {advice}")));
+    }
+    // Region and bucket become parts of host names. With the region `s3`, a host would be somebody's bucket.
+    let is_label =
+        |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+    if !settings.optional("region").is_none_or(|it| is_label(it) && !it.to_ascii_lowercase().starts_with("s3")) {
+        return Err(Error::setting("region", "it must be the name of a region, such as eu-west-1"));
+    }
+    if !bucket.split('.').all(is_label) {
+        return Err(Error::setting("url", "the bucket's name must have only letters, digits, `.`, `_` and `-`"));
+    }
+    Ok(builder)
+}
+
+fn endpoint_of(builder: &AmazonS3Builder) -> Option<String> {
+    [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint].iter().find_map(|key| builder.get_config_value(key))
 }
 
 async fn json_lines(partition: i32, records: &[Record]) -> Vec<u8> {
@@ -192,7 +218,14 @@ fn failure(error: object_store::Error) -> Error {
     if text.contains("NoSuchBucket") {
         return Error::setting("url", "the bucket does not exist: create it");
     }
-    // A response to a wrong signature quotes the request, with its session token.
-    let end = text.find("</Message>").unwrap_or(text.len());
-    Error::retriable(format!("S3: {}", &text[..end]))
+    // Only the status and S3's error code are quoted. The endpoint may be any server that the worker reaches, and a
+    // response to a wrong signature repeats the session token. object_store has no public type for these errors.
+    let Some((request, response)) = text.split_once("Server returned ") else {
+        return Error::retriable(format!("S3: {text}"));
+    };
+    let status = response.strip_prefix("non-2xx status code: ").and_then(|rest| rest.split(':').next());
+    let code = response.split_once("<Code>").and_then(|(_, rest)| Some(rest.split_once("</Code>")?.0));
+    let code = code.filter(|code| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphabetic()));
+    let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
+    Error::retriable(format!("S3: {request}the store responded with {}{code}", status.unwrap_or("an error")))
 }
