@@ -11,6 +11,7 @@ import os
 import pathlib
 import random
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -109,12 +110,12 @@ def the_api_takes_tls_and_a_password(cluster, directory):
     request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate]
     subprocess.run(request + subject, check=True, capture_output=True)
     password.write_text(PASSWORD + "\n")
-    options = ["--tls-certificate", certificate, "--tls-key", key, "--password-file", password]
+    options = ["--tls-certificate", certificate, "--tls-key", key, "--password-file", password, "--allow-host", "connect"]
     worker = standalone(cluster, directory, *options, idle=documented("logs", paths=directory / "*.log"))
 
-    def status(path, password):
+    def status(path, password, more={}):
         headers = {"Authorization": "Basic " + base64.b64encode(f"me:{password}".encode()).decode()}
-        request = urllib.request.Request(f"https://127.0.0.1:{worker.port}{path}", headers=headers)
+        request = urllib.request.Request(f"https://127.0.0.1:{worker.port}{path}", headers=headers | more)
         try:
             return urllib.request.urlopen(request, context=ssl.create_default_context(cafile=certificate), timeout=60).status
         except OSError as error:
@@ -124,6 +125,33 @@ def the_api_takes_tls_and_a_password(cluster, directory):
     with worker:
         assert [status("/connectors", it) for it in (PASSWORD, PASSWORD[:-1], "")] == [200, 401, 401]
         assert status("/metrics", "") == 401
+        for foreign in {"Host": "evil.example"}, {"Origin": "https://evil.example"}, {"Sec-Fetch-Site": "cross-site"}:
+            assert status("/connectors", PASSWORD, foreign) == 403, foreign
+        silent = [socket.create_connection(("127.0.0.1", worker.port), timeout=5) for _ in range(130)]
+        assert status("/connectors", PASSWORD, {"Host": "connect:8083"}) == 200
+        assert silent[0].recv(1) == b"", "the oldest connection was not closed"
+
+
+def records_that_expand_need_bounded_memory(cluster, directory):
+    def rows(count):
+        """Each row of two bytes gets a field with a name of 10 kB."""
+        row = {"type": "struct", "fields": [{"field": "f" * 10_000, "type": "int8", "optional": True}]}
+        return json.dumps({"schema": {"type": "array", "items": row}, "payload": [{}] * count})
+
+    produce(cluster, "wide", [rows(100_000)] + [rows(50)] * 8)
+    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap})
+    producer.produce("wide", rows(1), partition=0, headers=[("", None)] * 400_000)
+    assert producer.flush(60) == 0
+    receiver = Receiver()
+    sink = documented("hook", topics="wide", url=receiver.url, value_converter="json", value_converter_schemas_enable="true", batch_bytes=100_000)
+    sink |= {"errors.tolerance": "all", "errors.deadletterqueue.topic.name": "wide-dead"}
+    with standalone(cluster, directory, wide=sink) as worker:
+        letters = [dict(letter.headers()) for letter in messages(cluster, "wide-dead", 2)]
+        assert [it["__connect.errors.offset"] for it in letters] == [b"0", b"9"], letters
+        assert all(b"batch.bytes" in it["__connect.errors.exception.message"] for it in letters), letters
+        until("the others are written", lambda: metric(worker, "records_total", "wide") == 8)
+        lines = [body.count(b"\n") for _, body in receiver.requests]
+        assert sum(lines) == 8 and max(lines) <= 2 and worker.peak_mebibytes() < 128, lines
 
 
 def responses_reject_retry_or_fail(cluster, directory):
@@ -252,7 +280,8 @@ def a_sink_that_is_down_needs_bounded_memory(cluster, directory):
 
 if __name__ == "__main__":
     parts = [mistakes_are_named_before_anything_starts, the_api_takes_tls_and_a_password, responses_reject_retry_or_fail]
-    parts += [rotating_files_arrive_under_kills] + [a_sink_that_is_down_needs_bounded_memory] * FULL
+    parts += [records_that_expand_need_bounded_memory, rotating_files_arrive_under_kills]
+    parts += [a_sink_that_is_down_needs_bounded_memory] * FULL
     with kauri(3 if FULL else 1) as cluster:
         for part in parts:
             with tempfile.TemporaryDirectory() as directory:

@@ -80,6 +80,9 @@ struct Options {
     /// The address of the REST API. Beyond loopback it needs TLS and a password.
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8083")]
     listen: SocketAddr,
+    /// A host name of the REST API, besides IP addresses, localhost and this machine's name. It can be repeated.
+    #[arg(long, value_name = "NAME")]
+    allow_host: Vec<String>,
     /// The REST API's certificate chain, as PEM.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_certificate: Option<PathBuf>,
@@ -164,9 +167,8 @@ async fn serve(
     start_log(options.log_level);
     let setup = options.paths.setup(connectors)?;
     let listener = Listener::bind(options.listen, tls, options.password_file.as_deref()).await?;
-    let name = options
-        .name
-        .unwrap_or_else(|| format!("{}:{}", gethostname::gethostname().to_string_lossy(), listener.address().port()));
+    let host = gethostname::gethostname().to_string_lossy().into_owned();
+    let name = options.name.unwrap_or_else(|| format!("{host}:{}", listener.address().port()));
 
     let (mut configs, mut mistakes) = (Vec::new(), String::new());
     for (file, config, mut errors) in check(&setup, files.unwrap_or_default()).await {
@@ -188,7 +190,7 @@ async fn serve(
 
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     tracing::info!(name, group, address = %listener.address(), "the worker has started");
-    tokio::spawn(listener.serve(worker.clone()));
+    tokio::spawn(listener.serve(worker.clone(), [options.allow_host, vec![host]].concat()));
     let shutdown = async {
         tokio::select! {
             _ = interrupt.recv() => {}

@@ -1,23 +1,25 @@
 //! The socket of the REST API, its TLS and its password.
 //!
-//! Invariant: with a password, every request but `/health` needs it. Without one, web pages cannot use the API through
-//! the browser of somebody on the worker's machine.
+//! Invariant: with a password, every request but `/health` needs it. Web pages cannot use the API through
+//! anybody's browser, not even with a password that the browser has kept.
 
 use std::{io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use axum::{
-    extract::{Request, State},
+    Router,
+    body::to_bytes,
+    extract::Request,
     http::{
-        StatusCode,
-        header::{AUTHORIZATION, ORIGIN, WWW_AUTHENTICATE},
+        HeaderMap, HeaderValue, StatusCode,
+        header::{AUTHORIZATION, WWW_AUTHENTICATE},
     },
-    middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
+use kauri_http::{Site, Stream, allowed_host, is_allowed_origin};
 use tokio::{
     net::{TcpListener, TcpStream},
-    task::JoinSet,
+    sync::Semaphore,
     time::timeout,
 };
 use tokio_rustls::{
@@ -26,14 +28,16 @@ use tokio_rustls::{
         ServerConfig,
         pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     },
-    server::TlsStream,
 };
+use tower_service::Service;
 
-use super::Refusal;
+use super::{Refusal, Reply};
 use crate::Worker;
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-const HANDSHAKES_MAX: usize = 256;
+const BODY_TIMEOUT: Duration = Duration::from_secs(15);
+const BODY_BYTES_MAX: usize = 256 << 10;
+/// How many requests with a body are served at once. Parsed JSON takes many times its size.
+const TURNS_MAX: usize = 4;
 
 pub(crate) struct Listener {
     socket: TcpListener,
@@ -66,14 +70,11 @@ impl Listener {
         self.socket.local_addr().expect("a bound socket has an address")
     }
 
-    pub(crate) async fn serve(self, worker: Worker) -> io::Result<()> {
-        let router = super::router(worker).layer(from_fn_with_state(self.password, authorize));
-        match self.tls {
-            Some(acceptor) => {
-                axum::serve(Tls { socket: self.socket, acceptor, handshakes: JoinSet::new() }, router).await
-            }
-            None => axum::serve(self.socket, router).await,
-        }
+    /// Serves until the future is dropped. `hosts` are the allowed names, besides IP addresses and `localhost`.
+    pub(crate) async fn serve(self, worker: Worker, hosts: Vec<String>) {
+        let Self { socket, tls, password } = self;
+        let api = Api { tls, password, hosts, turns: Semaphore::new(TURNS_MAX), router: super::router(worker) };
+        kauri_http::serve(socket, Arc::new(api)).await;
     }
 }
 
@@ -83,22 +84,64 @@ fn acceptor(chain: &Path, key: &Path) -> Result<TlsAcceptor, Box<dyn std::error:
     Ok(Arc::new(config.with_no_client_auth().with_single_cert(chain, PrivateKeyDer::from_pem_file(key)?)?).into())
 }
 
-/// HTTP's basic authentication, with any user name.
-async fn authorize(State(password): State<Option<Arc<str>>>, request: Request, next: Next) -> Response {
-    let offered = request.headers().get(AUTHORIZATION).and_then(|header| {
-        let encoded = header.to_str().ok()?.strip_prefix("Basic ")?;
-        Some(String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?.split_once(':')?.1.to_owned())
-    });
-    match password {
-        // Browsers send this header with every request that changes something, also to 127.0.0.1.
-        None if request.headers().contains_key(ORIGIN) => {
-            Refusal(StatusCode::FORBIDDEN, "requests of web pages need --password-file".to_owned()).into_response()
+struct Api {
+    tls: Option<TlsAcceptor>,
+    password: Option<Arc<str>>,
+    hosts: Vec<String>,
+    turns: Semaphore,
+    router: Router,
+}
+
+impl Site for Api {
+    async fn handshake(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
+        let Some(tls) = &self.tls else { return Ok(Box::new(stream)) };
+        Ok(Box::new(tls.accept(stream).await?))
+    }
+
+    async fn respond(self: Arc<Self>, request: Request) -> Response {
+        let mut response = self.route(request).await.into_response();
+        if response.status() == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="kauri-connect""#));
         }
-        Some(password) if request.uri().path() != "/health" && !offered.is_some_and(|it| is_same(&it, &password)) => {
-            let refusal = Refusal(StatusCode::UNAUTHORIZED, "the password is missing or wrong".to_owned());
-            ([(WWW_AUTHENTICATE, r#"Basic realm="kauri-connect""#)], refusal).into_response()
+        response.headers_mut().extend(kauri_http::protective_headers());
+        response
+    }
+}
+
+impl Api {
+    async fn route(&self, request: Request) -> Reply<Response> {
+        let refuse = |status, message: &str| Err(Refusal(status, message.to_owned()));
+        let (head, body) = request.into_parts();
+        let Some(host) = allowed_host(&head.headers, &self.hosts) else {
+            let message = "this host name is not allowed; use an IP address, or start the worker with --allow-host";
+            return refuse(StatusCode::FORBIDDEN, message);
+        };
+        if !is_allowed_origin(&head.headers, host, false) {
+            return refuse(StatusCode::FORBIDDEN, "requests from other sites are refused");
         }
-        _ => next.run(request).await,
+        if head.uri.path() != "/health" && !self.has_password(&head.headers) {
+            return refuse(StatusCode::UNAUTHORIZED, "the password is missing or wrong");
+        }
+        // The body arrives first, so that a slow sender holds no turn.
+        let Ok(body) = timeout(BODY_TIMEOUT, to_bytes(body, BODY_BYTES_MAX)).await else {
+            return refuse(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time");
+        };
+        let Ok(body) = body else {
+            let message = format!("the body is incomplete, or longer than {BODY_BYTES_MAX} bytes");
+            return refuse(StatusCode::PAYLOAD_TOO_LARGE, &message);
+        };
+        let _turn = if body.is_empty() { None } else { Some(self.turns.acquire().await) };
+        let request: Request = Request::from_parts(head, body.into());
+        Ok(self.router.clone().call(request).await.into_response())
+    }
+
+    /// HTTP's basic authentication, with any user name.
+    fn has_password(&self, headers: &HeaderMap) -> bool {
+        let offered = headers.get(AUTHORIZATION).and_then(|header| {
+            let encoded = header.to_str().ok()?.strip_prefix("Basic ")?;
+            Some(String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()?.split_once(':')?.1.to_owned())
+        });
+        self.password.as_ref().is_none_or(|password| offered.is_some_and(|it| is_same(&it, password)))
     }
 }
 
@@ -106,37 +149,4 @@ async fn authorize(State(password): State<Option<Arc<str>>>, request: Request, n
 fn is_same(one: &str, other: &str) -> bool {
     let difference = one.bytes().zip(other.bytes()).fold(0, |all, (a, b)| std::hint::black_box(all | (a ^ b)));
     difference == 0 && one.len() == other.len()
-}
-
-/// Handshakes run side by side, so that a silent client does not hold up others.
-struct Tls {
-    socket: TcpListener,
-    acceptor: TlsAcceptor,
-    handshakes: JoinSet<Option<(TlsStream<TcpStream>, SocketAddr)>>,
-}
-
-impl axum::serve::Listener for Tls {
-    type Io = TlsStream<TcpStream>;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
-        loop {
-            let has_room = self.handshakes.len() < HANDSHAKES_MAX;
-            tokio::select! {
-                (stream, peer) = axum::serve::Listener::accept(&mut self.socket), if has_room => {
-                    let handshake = timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
-                    self.handshakes.spawn(async move { Some((handshake.await.ok()?.ok()?, peer)) });
-                }
-                Some(ended) = self.handshakes.join_next() => {
-                    if let Ok(Some(accepted)) = ended {
-                        return accepted;
-                    }
-                }
-            }
-        }
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
-    }
 }
