@@ -93,6 +93,17 @@ describe("the console", () => {
       assert.deepEqual((await cluster.api("GET", "/topics")).topics.items.map((it) => [it.name, it.partitions]), [["orders", 4]]);
     });
 
+    it("reads a topic that was created again from its start, and says so", async () => {
+      const fill = async () => (await createTopic(cluster, "again", 1), cluster.api("POST", "/topics/again/records", [{}, {}]));
+      await fill();
+      const { after } = await cluster.api("GET", "/topics/again/records");
+      await cluster.api("DELETE", "/topics/again", { confirm: "again" });
+      await fill();
+      const page = await cluster.api("GET", `/topics/again/records?after=${after}`);
+      assert.deepEqual(page.records.map((it) => it.offset), [0, 1]);
+      assert.match(page.missing[0], /deleted topic/);
+    });
+
     it("measures the lag of many partitions as that of a few", async () => {
       await createTopic(cluster, "wide", 201);
       await cluster.api("POST", "/topics/wide/records", [7, 200, 200].map((partition) => ({ partition })));
@@ -148,17 +159,17 @@ describe("the console", () => {
     });
 
     it("keeps only a few responses in memory for slow readers", async () => {
-      // Each response is 24 MB, more than the sockets' buffers take.
-      for (let n = 0; n < 4; n++) await cluster.api("POST", "/topics/orders/records", { value: '"'.repeat(1e6), partition: 2 });
-      const ask = () => http.get(`${cluster.url}/topics/orders/records?partition=2&limit=4&max_bytes=1000000`, { agent: false });
-      const readers = await Promise.all(Array.from({ length: 8 }, async () => (await once(ask(), "response"))[0]));
+      // Each response is 6 MB, more than the sockets' buffers take.
+      await cluster.api("POST", "/topics/orders/records", { value: '"'.repeat(1e6), partition: 2 });
+      const ask = () => http.get(`${cluster.url}/topics/orders/records?partition=2&limit=1&max_bytes=1000000`, { agent: false });
+      const readers = await Promise.all(Array.from({ length: 2 }, async () => (await once(ask(), "response"))[0]));
       let isReleased = false;
-      const next = status("GET", "/api/topics").then(() => isReleased);
-      // Assets need no turn. Meanwhile the other request would have been served.
-      for (let n = 0; n < 50; n++) assert.equal(await status("GET", "/assets/icon.svg"), 200);
+      const next = status("GET", "/api/access").then(() => isReleased);
+      // Small views go on. Meanwhile the other request would have been served.
+      for (let n = 0; n < 20; n++) assert.equal(await status("GET", "/api/topics/orders/settings"), 200);
       isReleased = true;
       readers.forEach((reader) => reader.destroy());
-      assert(await next);
+      assert(await next, "a third large request was served");
     });
 
     it("closes the oldest of too many idle connections", async () => {
@@ -244,6 +255,20 @@ describe("the console", () => {
       }
       await run("user remove bob");
       await until(async () => (await bob.send("GET", "/api/topics")).status === 401);
+    });
+
+    it("ends sessions when their password changes", async () => {
+      await addUser("dave");
+      await run("acl allow dave --produce orders");
+      const logIn = (password, headers) => as().send("POST", "/api/session", { user: "dave", password }, headers);
+      const cookie = { cookie: (await logIn("dave's password")).headers["set-cookie"][0].split(";")[0] };
+      const write = async () => (await as().send("POST", "/api/topics/orders/records", {}, cookie)).status;
+      const read = async () => (await as("dave:dave's password").send("GET", "/api/topics")).status;
+      assert.deepEqual([await write(), await read()], [200, 200]);
+      await run(`user password dave --new-password-file ${file("new", "another password")}`);
+      assert.equal((await logIn("another password", cookie)).status, 200);
+      assert.equal(await write(), 401);
+      await until(async () => (await read()) === 401, 15_000);
     });
 
     it("logs in and out in a browser, and shows users and ACLs", async () => {

@@ -3,59 +3,48 @@
 //! Invariant: a handler runs only for an allowed host name, and never for a request that a page of another origin
 //! made. The one exception is a link that a person follows, because GET changes nothing.
 
-use std::{
-    net::{Ipv4Addr, Ipv6Addr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use axum::{
-    body::{Bytes, to_bytes},
+    body::{Bytes, HttpBody, to_bytes},
     extract::Request,
-    http::{
-        HeaderMap, HeaderValue, Method, StatusCode,
-        header::{HOST, ORIGIN, WWW_AUTHENTICATE},
-        uri::Authority,
-    },
+    http::{HeaderValue, Method, StatusCode, header::WWW_AUTHENTICATE},
     response::{IntoResponse, Response},
 };
-use tokio::{sync::OwnedSemaphorePermit, time::timeout};
+use kauri_http::{allowed_host, is_allowed_origin};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
 use tower_service::Service;
 
 use crate::{
     problem::Problem,
     server::Console,
+    views,
     visit::{Visit, is_api},
 };
 
 /// The limit for a request, including the time to receive its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-const HEADERS: [(&str, &str); 6] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-         form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
-    ),
-    ("x-content-type-options", "nosniff"),
-    ("cross-origin-resource-policy", "same-origin"),
-    ("cross-origin-opener-policy", "same-origin"),
-    ("referrer-policy", "same-origin"),
-    ("cache-control", "no-store"),
-];
+/// A longer body of a request needs a large turn. Parsed JSON takes several times its size.
+const SMALL_REQUEST_BYTES_MAX: u64 = 256 << 10;
+/// A longer response keeps its large turn until it is sent.
+const SMALL_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) async fn respond(console: Arc<Console>, request: Request) -> Response {
     let (method, headers) = (request.method(), request.headers());
     let is_link = method == Method::GET && !is_api(request.uri().path());
-    let mut response =
-        match check_host(headers, &console.setup.hosts).and_then(|host| check_origin(headers, host, is_link)) {
-            // Plain text, because a page would say something about the cluster.
-            Err(refusal) => (StatusCode::FORBIDDEN, refusal).into_response(),
-            Ok(()) => admitted(console, request).await,
-        };
-    for (name, value) in HEADERS {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
+    // Plain text, because a page would say something about the cluster.
+    let refuse = |text: &'static str| (StatusCode::FORBIDDEN, text).into_response();
+    let mut response = match allowed_host(headers, &console.setup.hosts) {
+        None => {
+            refuse("This host name is not allowed. Use an IP address, or add the name to the setting console_hosts.\n")
+        }
+        Some(host) if !is_allowed_origin(headers, host, is_link) => refuse("Requests from other sites are refused.\n"),
+        Some(_) => admitted(console, request).await,
+    };
+    response.headers_mut().extend(kauri_http::protective_headers());
     if response.status() == StatusCode::UNAUTHORIZED {
         // Not Basic: a browser would ask for the password, and then send it by itself.
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -82,12 +71,16 @@ async fn admitted(console: Arc<Console>, request: Request) -> Response {
 async fn route(visit: &mut Visit, mut request: Request) -> Result<Response, Problem> {
     visit.session = visit.console.sessions.find(request.headers()).await?;
     // Anybody may fetch the assets and log in. Other requests wait before their body is read.
-    let turn = if visit.path.starts_with("/assets/") || visit.path == "/api/session" {
-        None
-    } else {
-        visit.session()?;
-        Some(Arc::clone(&visit.console.turns).acquire_owned().await.expect("the semaphore is never closed"))
-    };
+    let (mut turn, mut large_turn) = (None, None);
+    if !visit.path.starts_with("/assets/") && visit.path != "/api/session" {
+        let (session, is_change) = (visit.session()?, !request.method().is_safe());
+        let has_large_body = request.body().size_hint().upper().is_none_or(|bytes| bytes > SMALL_REQUEST_BYTES_MAX);
+        if has_large_body || views::is_large(&visit.path, is_change) {
+            large_turn = Some(wait_for(&visit.console.large_turns).await);
+        }
+        turn = Some(wait_for(&visit.console.turns).await);
+        visit.console.sessions.confirm(session, is_change).await?;
+    }
     request.extensions_mut().insert(visit.clone());
     let mut response = visit.console.router.clone().call(request).await.unwrap_or_else(|never| match never {});
     if let Some(problem) = response.extensions_mut().remove::<Problem>() {
@@ -96,82 +89,26 @@ async fn route(visit: &mut Visit, mut request: Request) -> Result<Response, Prob
     let (head, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.expect("a handler's response is in memory");
     if !head.status.is_client_error() {
-        return Ok(Response::from_parts(head, Bytes::from_owner(Unsent { bytes, _turn: turn }).into()));
+        let _turns = [turn, large_turn.filter(|_| bytes.len() > SMALL_RESPONSE_BYTES_MAX)];
+        return Ok(Response::from_parts(head, Bytes::from_owner(Unsent { bytes, _turns }).into()));
     }
     // The router has refused the method, the path or the body.
     let reason = head.status.canonical_reason().unwrap_or_default().into();
     Err(Problem::new(head.status, if bytes.is_empty() { reason } else { String::from_utf8_lossy(&bytes) }))
 }
 
-/// A response's body, which keeps its request's turn until it is sent.
+async fn wait_for(turns: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    Arc::clone(turns).acquire_owned().await.expect("the semaphore is never closed")
+}
+
+/// A response's body, which keeps its request's turns until it is sent.
 struct Unsent {
     bytes: Bytes,
-    _turn: Option<OwnedSemaphorePermit>,
+    _turns: [Option<OwnedSemaphorePermit>; 2],
 }
 
 impl AsRef<[u8]> for Unsent {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-/// Returns the Host header if it is allowed. DNS rebinding needs a name whose address the attacker controls.
-fn check_host<'a>(headers: &'a HeaderMap, allowed: &[String]) -> Result<&'a str, &'static str> {
-    let is_allowed = |host: &&str| {
-        let Ok(authority) = host.parse::<Authority>() else { return false };
-        let name = authority.host();
-        let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
-        name.parse::<Ipv4Addr>().is_ok()
-            || bracketed.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
-            || name.eq_ignore_ascii_case("localhost")
-            || allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(name))
-    };
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).filter(is_allowed);
-    host.ok_or("This host name is not allowed. Use an IP address, or add the name to the setting console_hosts.\n")
-}
-
-/// Browsers send at least one of these headers with every cross-origin request that can change or read something.
-fn check_origin(headers: &HeaderMap, host: &str, is_link: bool) -> Result<(), &'static str> {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    // The scheme is not compared, because a proxy may terminate TLS.
-    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(host));
-    let is_followed = is_link && text("sec-fetch-dest") == Some("document");
-    let is_same = text("sec-fetch-site").is_none_or(|site| matches!(site, "same-origin" | "none"));
-    match text(ORIGIN.as_str()).is_none_or(is_own) && (is_same || is_followed) {
-        true => Ok(()),
-        false => Err("Requests from other sites are refused.\n"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn headers(pairs: &[(&'static str, &'static str)]) -> HeaderMap {
-        pairs.iter().map(|(name, value)| (name.parse().unwrap(), HeaderValue::from_static(value))).collect()
-    }
-
-    #[test]
-    fn only_addresses_and_listed_names_are_hosts() {
-        let passes = |host| check_host(&headers(&[("host", host)]), &["kauri.example".to_owned()]).is_ok();
-        for host in ["127.0.0.1:9080", "10.0.0.1", "[::1]:9080", "LOCALHOST:1", "Kauri.Example:443"] {
-            assert!(passes(host), "{host}");
-        }
-        for host in ["", "evil.example", "127.0.0.1.evil.example", "localhost@evil.example", "a.kauri.example", "[x]"] {
-            assert!(!passes(host), "{host}");
-        }
-        assert!(check_host(&HeaderMap::new(), &[]).is_err());
-    }
-
-    #[test]
-    fn other_origins_may_only_link_to_pages() {
-        let passes = |pairs: &[_], is_link| check_origin(&headers(pairs), "localhost:9080", is_link).is_ok();
-        assert!(passes(&[], false));
-        assert!(passes(&[("origin", "http://localhost:9080"), ("sec-fetch-site", "same-origin")], false));
-        assert!(!passes(&[("origin", "http://localhost:8080")], false));
-        assert!(!passes(&[("origin", "null")], true));
-        assert!(!passes(&[("sec-fetch-site", "same-site"), ("sec-fetch-dest", "iframe")], true));
-        let link = [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document")];
-        assert!(passes(&link, true) && !passes(&link, false));
     }
 }

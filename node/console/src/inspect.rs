@@ -4,14 +4,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     time::{Duration, UNIX_EPOCH},
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream};
 use kauri_client::{
     Admin, Error,
     admin::{AdminError, ClusterDescription, TransactionDescription},
 };
+use tokio::time::sleep;
 
 /// How long a view waits for each node.
 pub const NODE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -19,6 +21,10 @@ pub const NODE_TIMEOUT: Duration = Duration::from_millis(1500);
 pub const RUNNING: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
 pub(crate) const GROUPS_TOPIC: &str = "__consumer_offsets";
 const TRANSACTIONS_TOPIC: &str = "__transaction_state";
+/// How many transactions are described at once.
+const DESCRIBING_MAX: usize = 64;
+/// The memory for the descriptions of transactions. The oldest one may exceed it.
+const TRANSACTIONS_BYTES_MAX: usize = 8 << 20;
 
 /// Runs a listing on every node, each within `timeout`, and merges the sorted results. Also returns the unresponsive
 /// nodes that may hold missing entries: the leaders of the coordinator topic `topic`, and the replicas of its
@@ -46,20 +52,50 @@ pub async fn list_from_coordinators<T: Ord, F: Future<Output = Result<Vec<T>, Er
     Ok((all, silent))
 }
 
-/// The running transactions, oldest first, and the coordinators that did not respond within `timeout`.
+/// The result of [`running_transactions`].
+pub struct RunningTransactions {
+    /// Oldest first.
+    pub oldest: Vec<TransactionDescription>,
+    /// How many more did not fit into memory, or were not described in time.
+    pub omitted: usize,
+    /// The coordinators that did not respond.
+    pub silent: BTreeSet<i32>,
+}
+
+/// The running transactions that have a wanted id and, if `topic` is given, write to it. Listing and describing them
+/// each take `timeout` at most.
 pub async fn running_transactions(
     admin: &Admin,
     timeout: Duration,
-) -> Result<(Vec<TransactionDescription>, BTreeSet<i32>), Error> {
+    topic: Option<&str>,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<RunningTransactions, Error> {
     let list = |admin: Admin, node| async move { admin.list_transactions_on(node, &RUNNING).await };
     let (mut listed, silent) = list_from_coordinators(admin, timeout, TRANSACTIONS_TOPIC, list).await?;
     listed.dedup_by(|a, b| a.id == b.id);
-    let quick = admin.clone().timeout(timeout);
-    let asked: Vec<_> = listed.iter().map(|it| quick.describe_transaction(&it.id)).collect();
-    let mut running: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-    running.retain(|found| age(found).is_some());
-    running.sort_by_key(|found| found.started);
-    Ok((running, silent))
+    listed.retain(|it| is_wanted(&it.id));
+    let (mut oldest, mut bytes, mut omitted) = (BTreeMap::new(), 0, listed.len());
+    let described = stream::iter(listed).map(|it| async move { admin.describe_transaction(&it.id).await });
+    let mut described = pin!(described.buffer_unordered(DESCRIBING_MAX).take_until(sleep(timeout)));
+    while let Some(result) = described.next().await {
+        let Ok(found) = result else { continue };
+        omitted -= 1;
+        let has = |topic| found.partitions.iter().any(|(it, _)| it.as_str() == topic);
+        if age(&found).is_some() && topic.is_none_or(has) {
+            bytes += shown_bytes(&found);
+            oldest.insert((found.started, found.id.clone()), found);
+        }
+        while bytes > TRANSACTIONS_BYTES_MAX && oldest.len() > 1 {
+            bytes -= shown_bytes(&oldest.pop_last().expect("there are several").1);
+            omitted += 1;
+        }
+    }
+    Ok(RunningTransactions { oldest: oldest.into_values().collect(), omitted, silent })
+}
+
+/// About the memory of a transaction in a view, which repeats the topic's name for each partition.
+fn shown_bytes(found: &TransactionDescription) -> usize {
+    1024 + found.id.len() + found.partitions.iter().map(|(topic, _)| 80 + topic.len()).sum::<usize>()
 }
 
 /// The age of a transaction, or `None` if it is complete.

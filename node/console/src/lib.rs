@@ -24,7 +24,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_rustls::rustls::ServerConfig;
 
-pub use self::server::serve;
+pub use self::{server::serve, views::view_paths};
 
 /// What [`serve`] needs from its node.
 pub struct Setup {

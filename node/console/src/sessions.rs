@@ -1,7 +1,8 @@
 //! Who is logged in. Each session has its own client, which connects to the cluster as its user.
 //!
-//! Invariant: with security on, a session exists only after the cluster has accepted its login. Sessions are bounded
-//! in number and in time, and are found by a keyed hash of their cookie or of their Authorization header.
+//! Invariant: with security on, a session exists only after the cluster has accepted its login, and ends when the
+//! cluster no longer does. Sessions are bounded in number and in time, and are found by a keyed hash of their cookie or
+//! of their Authorization header.
 
 use std::{
     collections::BTreeMap,
@@ -21,11 +22,18 @@ use kauri_client::{
     Builder, Client, Error, Login, Secret,
     security::{AccessError, TokenSource},
 };
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
 
-use crate::{Setup, problem::Problem, views::LagHistory};
+use crate::{Setup, inspect::NODE_TIMEOUT, problem::Problem, views::LagHistory};
 
 const SESSIONS_MAX: usize = 128;
+/// How many sessions keep their clients, each with the metadata of the topics that it has seen.
+const CONNECTED_MAX: usize = 16;
+/// How long a session may read before its login is checked again.
+const CONFIRMED_MAX: Duration = Duration::from_secs(5);
 const CONNECTED_IDLE_MAX: Duration = Duration::from_secs(60);
 const IDLE_MAX: Duration = Duration::from_secs(30 * 60);
 const LIFETIME_MAX: Duration = Duration::from_secs(12 * 60 * 60);
@@ -35,6 +43,8 @@ const LOGINS_MAX: usize = 4;
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// A node that has come back counts as down for at most this long.
 const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Enough for the largest batch that a page shows, and for the offsets of the largest group.
+const RESPONSE_BYTES_MAX: usize = 33 << 20;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Session {
@@ -45,6 +55,8 @@ pub(crate) struct Session {
     builder: Builder,
     /// Dropped when nobody looks, or it would go on reconnecting, even with a password that has changed.
     client: Mutex<Option<Client>>,
+    /// When the cluster last accepted the login.
+    confirmed: Mutex<Instant>,
 }
 
 impl Session {
@@ -52,6 +64,10 @@ impl Session {
         let mut kept = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         let client = kept.take().map_or_else(|| self.builder.clone().connect_lazy(), Ok)?;
         Ok(kept.insert(client).clone())
+    }
+
+    fn disconnect(&self) {
+        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }
 
@@ -75,7 +91,9 @@ struct Entry {
 impl Sessions {
     pub(crate) fn new(setup: &Setup, port: u16) -> Self {
         let mut builder = Client::builder(&setup.bootstrap).client_id("kauri-console").create_topics(false);
-        builder = builder.cluster_config(|config| config.reconnect_pause_max = RECONNECT_PAUSE_MAX);
+        builder = builder.cluster_config(|config| {
+            (config.reconnect_pause_max, config.response_bytes_max) = (RECONNECT_PAUSE_MAX, RESPONSE_BYTES_MAX);
+        });
         if let Some(security) = &setup.security {
             assert!(security.nodes.certificate.is_none(), "the console has no identity of its own");
             builder = builder.tls(security.nodes.clone());
@@ -118,6 +136,22 @@ impl Sessions {
         Ok(format!("{}={id}; Path=/; HttpOnly; Secure; SameSite=Lax", self.cookie_name))
     }
 
+    /// Logs in again, before a change or after [`CONFIRMED_MAX`], and fails with 401 if the cluster refuses. The
+    /// session's own connections would not notice: as in Kafka, they outlive a change of the password.
+    pub(crate) async fn confirm(&self, session: &Session, is_change: bool) -> Result<(), Problem> {
+        let (confirmed, began) = (|| session.confirmed.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if self.secret.is_none() || !is_change && confirmed().elapsed() < CONFIRMED_MAX {
+            return Ok(());
+        }
+        match timeout(NODE_TIMEOUT, self.check_login(&session.builder)).await {
+            Ok(Ok(())) => *confirmed() = began,
+            Ok(Err(problem)) if problem.status == StatusCode::UNAUTHORIZED => return Err(problem),
+            // An outage logs nobody out. The request goes on with new connections, which need the login too.
+            Ok(Err(_)) | Err(_) => session.disconnect(),
+        }
+        Ok(())
+    }
+
     pub(crate) fn end(&self, session: &Arc<Session>) {
         self.lock().retain(|_, entry| !Arc::ptr_eq(&entry.session, session));
     }
@@ -126,17 +160,26 @@ impl Sessions {
     pub(crate) fn sweep(&self) {
         let mut entries = self.lock();
         entries.retain(|_, entry| entry.used.elapsed() < IDLE_MAX && entry.created.elapsed() < LIFETIME_MAX);
-        for entry in entries.values().filter(|entry| entry.used.elapsed() >= CONNECTED_IDLE_MAX) {
-            *entry.session.client.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        let mut latest: Vec<&Entry> = entries.values().collect();
+        latest.sort_by_key(|entry| std::cmp::Reverse(entry.used));
+        for (rank, entry) in latest.into_iter().enumerate() {
+            if rank >= CONNECTED_MAX || entry.used.elapsed() >= CONNECTED_IDLE_MAX {
+                entry.session.disconnect();
+            }
         }
     }
 
     async fn open(&self, key: Secret, login: Login) -> Result<Arc<Session>, Problem> {
-        let _turn = self.logins.acquire().await.expect("the semaphore is never closed");
         let user = if let Login::Plain { user, .. } = &login { Some(user.clone()) } else { None };
         let builder = self.builder.clone().login(login);
+        self.check_login(&builder).await?;
+        Ok(self.insert(key.expose().to_vec(), user, builder))
+    }
+
+    async fn check_login(&self, builder: &Builder) -> Result<(), Problem> {
+        let _turn = self.logins.acquire().await.expect("the semaphore is never closed");
         match builder.clone().connect().await {
-            Ok(_) => Ok(self.insert(key.expose().to_vec(), user, builder)),
+            Ok(_) => Ok(()),
             Err(Error::Access(AccessError::LoginRefused(_))) => {
                 Err(Problem::unauthorized("the user name, password or token is wrong"))
             }
@@ -165,10 +208,8 @@ impl Sessions {
             let evicted = evicted.map(|(key, _)| key.clone()).expect("there are sessions");
             entries.remove(&evicted);
         }
-        let (session, now) = (
-            Arc::new(Session { user, lags: LagHistory::default(), builder, client: Mutex::default() }),
-            Instant::now(),
-        );
+        let (lags, now) = (LagHistory::default(), Instant::now());
+        let session = Arc::new(Session { user, lags, builder, client: Mutex::default(), confirmed: now.into() });
         entries.insert(key, Entry { session: Arc::clone(&session), created: now, used: now });
         session
     }

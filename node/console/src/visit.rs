@@ -134,6 +134,12 @@ impl ListQuery {
 }
 
 impl<T> Paged<T> {
+    /// Converts the items. Page first, so that only those of one page are copied.
+    pub(crate) fn map<U>(self, convert: impl FnMut(T) -> U) -> Paged<U> {
+        let Self { total, page, per_page, items } = self;
+        Paged { total, page, per_page, items: items.into_iter().map(convert).collect() }
+    }
+
     /// Links to the neighbouring pages, if there are any.
     pub(crate) fn pager(&self, visit: &Visit) -> Markup {
         let (page, pages) = (self.page, self.total.div_ceil(self.per_page).max(1));

@@ -148,13 +148,13 @@ impl Examiner {
         let (looked, balance, transactions) = tokio::join!(
             self.look_until_settled(&nodes),
             nodes.describe_balance(&[]),
-            inspect::running_transactions(&nodes, self.node_timeout),
+            inspect::running_transactions(&nodes, self.node_timeout, self.topic.as_deref(), |_| true),
         );
         // Ignore errors of the controller and the coordinators: other findings already report those.
         let ((seen, mut findings), balance) = (looked?, balance.ok());
         findings.extend(balance.iter().flat_map(|balance| seen.findings_of(balance)));
         findings
-            .extend(transactions.into_iter().flat_map(|(running, _)| running).filter_map(|it| seen.finding_of(&it)));
+            .extend(transactions.into_iter().flat_map(|running| running.oldest).filter_map(|it| seen.finding_of(&it)));
         Ok(Examined { seen, findings, balance })
     }
 

@@ -40,11 +40,13 @@ pub(super) async fn show(visit: Visit) -> Reply {
         true => tokio::try_join!(admin.describe_users(), admin.describe_acls(AclFilter::default()))?,
         false => Default::default(),
     };
-    let users = users.into_iter().filter(|(name, _)| query.matches(name)).map(|(name, hashes)| User {
+    let users = query.page_of(users.into_iter().filter(|(name, _)| query.matches(name)).collect());
+    let users = users.map(|(name, hashes)| User {
         name: name.into(),
         mechanisms: hashes.into_keys().map(|hash| Mechanism::Scram(hash).name()).collect(),
     });
-    let acls = acls.into_iter().filter(|it| query.matches(&it.principal) || query.matches(&it.name)).map(|it| Acl {
+    let acls = acls.into_iter().filter(|it| query.matches(&it.principal) || query.matches(&it.name));
+    let acls = query.page_of(acls.collect()).map(|it| Acl {
         principal: it.principal.into(),
         permission: it.permission.name(),
         operation: it.operation.name(),
@@ -53,7 +55,7 @@ pub(super) async fn show(visit: Visit) -> Reply {
         name: it.name.into(),
         host: it.host.into(),
     });
-    let view = Access { secure, users: query.page_of(users.collect()), acls: query.page_of(acls.collect()) };
+    let view = Access { secure, users, acls };
     visit.show(&view, |view, visit| page(view, visit, &query.filter))
 }
 

@@ -1,22 +1,27 @@
 //! Consumer groups and share groups: who reads what, and how far behind. Lists begin with the largest lag.
 //!
-//! Invariant: the history of a group's lag belongs to one session, and grows only while that session looks.
+//! Invariant: a view holds the descriptions of a few groups at a time, and copies only what it shows. The history of a
+//! group's lag belongs to one session, and grows only while that session looks.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher, RandomState},
+    pin::pin,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
 use axum::extract::Path;
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use kauri_client::{
-    Admin, Error, Str,
-    admin::{GroupDescription, GroupOffsets, GroupType},
+    Admin, Error, ErrorKind, Str,
+    admin::{GroupDescription, GroupListing, GroupMember, GroupOffsets, GroupType},
     offsets::OffsetAt,
 };
 use maud::{Markup, html};
 use serde::Serialize;
+use tokio::time::sleep;
 
 use super::{offsets, reports, reset};
 use crate::{
@@ -38,6 +43,23 @@ const CONFIRMED_ENDS_MAX: usize = 200;
 /// The trend compares the lag with that of this long ago.
 const TREND_MS: i64 = 30_000;
 const TOPICS_NAMED_MAX: usize = 5;
+/// The names of the groups that the list measures.
+const NAMES_BYTES_MAX: usize = 512 << 10;
+/// How many groups the list describes at once, and for how long in all.
+const DESCRIBING_MAX: usize = 4;
+const DESCRIBING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The list measures and drops the descriptions that it has gathered when they take this much memory.
+const GATHERED_BYTES_MAX: usize = 4 << 20;
+/// How many assigned partitions of a group are read. A classic group's leader can claim millions.
+const ASSIGNED_MAX: usize = 100_000;
+/// How many topics a summary names in the list.
+const LISTED_TOPICS_MAX: usize = 20;
+/// How many members and topics the view of one group names.
+const SHOWN_MAX: usize = 1000;
+/// A longer member id or client id is cut.
+const ID_CHARACTERS_MAX: usize = 256;
+/// The samples of one session, over all groups.
+const SAMPLES_MAX: usize = 32 * GROUPS_MAX;
 
 #[derive(Serialize)]
 struct Groups {
@@ -52,6 +74,8 @@ struct Summary {
     kind: &'static str,
     state: String,
     member_count: usize,
+    topic_count: usize,
+    /// The first of `topic_count` topics.
     topics: BTreeSet<String>,
     /// The sum over the partitions whose lag is known.
     lag: i64,
@@ -76,9 +100,10 @@ struct Group {
     lag_history: Vec<Sample>,
     members: Vec<Member>,
     partitions: Paged<Progress>,
+    missing: Missing,
 }
 
-#[derive(Clone, Serialize)]
+#[derive(Serialize)]
 struct Progress {
     topic: String,
     partition: i32,
@@ -91,11 +116,21 @@ struct Progress {
     member_count: usize,
 }
 
-#[derive(Clone, Serialize)]
+#[derive(Serialize)]
 struct Identity {
     id: String,
     client_id: String,
     host: String,
+}
+
+impl Identity {
+    fn of(member: &GroupMember) -> Self {
+        let cut = |text: &str| match text.char_indices().nth(ID_CHARACTERS_MAX) {
+            Some((end, _)) => format!("{}…", &text[..end]),
+            None => text.to_owned(),
+        };
+        Self { id: cut(&member.id), client_id: cut(&member.client_id), host: member.host.to_string() }
+    }
 }
 
 #[derive(Serialize)]
@@ -115,6 +150,93 @@ pub(super) struct Found {
     unfinished: Option<GroupOffsets>,
 }
 
+impl Found {
+    fn assigned(&self) -> usize {
+        self.description.members.iter().map(|member| member.assignment.len()).sum()
+    }
+
+    /// An estimate of its memory.
+    fn bytes(&self) -> usize {
+        let members = self.description.members.iter();
+        let places = members.clone().flat_map(|member| &member.assignment).chain(self.committed.keys());
+        let texts = members.clone().flat_map(|it| [&it.id, &it.client_id].into_iter().chain(&it.instance_id));
+        let texts = texts.chain([&self.description.protocol_type, &self.description.assignor]);
+        members.len() * 1024 + places.map(|(topic, _)| topic).chain(texts).map(|text| 80 + text.len()).sum::<usize>()
+    }
+
+    fn lag(&self, place: &(Str, i32), ends: &Ends) -> Option<i64> {
+        match &self.unfinished {
+            Some(lags) => lags.get(place).copied(),
+            None => Some(ends.get(place)?.saturating_sub(*self.committed.get(place)?).max(0)),
+        }
+    }
+
+    /// The partitions that have an offset or a member, largest lag first.
+    fn places(&self, ends: &Ends) -> Vec<&(Str, i32)> {
+        let assigned = self.description.members.iter().flat_map(|member| &member.assignment);
+        let mut places: Vec<_> = self.committed.keys().chain(assigned).collect();
+        places.sort();
+        places.dedup();
+        places.sort_by_cached_key(|place| Reverse(self.lag(place, ends)));
+        places
+    }
+
+    fn progress(&self, place: &(Str, i32), ends: &Ends) -> Progress {
+        let readers: Vec<_> = self.description.members.iter().filter(|it| it.assignment.contains(place)).collect();
+        Progress {
+            topic: place.0.to_string(),
+            partition: place.1,
+            committed_offset: self.committed.get(place).copied(),
+            end_offset: ends.get(place),
+            lag: self.lag(place, ends),
+            member_count: readers.len(),
+            member: readers.last().copied().map(Identity::of),
+        }
+    }
+
+    /// `record` adds a sample to the group's history, and returns that.
+    fn summary(
+        &self,
+        ends: &Ends,
+        topics_max: usize,
+        record: impl FnOnce(Sample) -> Vec<Sample>,
+    ) -> (Summary, Vec<Sample>) {
+        let (description, places) = (&self.description, self.places(ends));
+        let lag = places.iter().filter_map(|place| self.lag(place, ends)).fold(0, i64::saturating_add);
+        let now = Sample { time: now_ms(), lag };
+        let unmeasured = self.committed.keys().filter(|place| self.lag(place, ends).is_none()).count();
+        // A partial sum would look as if the lag had dropped.
+        let history = if unmeasured == 0 { record(now) } else { Vec::new() };
+        let earlier = history.split_last().map_or(&[][..], |(_, earlier)| earlier);
+        let earlier = earlier.iter().rfind(|it| now.time - it.time >= TREND_MS).or(earlier.first());
+        let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
+        let summary = Summary {
+            group: description.group.to_string(),
+            kind: description.group_type.name(),
+            state: description.state.to_string(),
+            member_count: description.members.len(),
+            topic_count: topics.len(),
+            topics: topics.into_iter().take(topics_max).map(ToString::to_string).collect(),
+            lag,
+            lag_change: earlier.map(|earlier| lag - earlier.lag),
+            unmeasured,
+            furthest_behind: places.first().map(|place| self.progress(place, ends)).filter(|it| it.lag > Some(0)),
+        };
+        (summary, history)
+    }
+
+    /// The members with the largest lags.
+    fn members(&self, ends: &Ends) -> Vec<Member> {
+        let lag = |member: &GroupMember| {
+            member.assignment.iter().filter_map(|place| self.lag(place, ends)).fold(0, i64::saturating_add)
+        };
+        let mut members: Vec<_> = self.description.members.iter().map(|member| (member, lag(member))).collect();
+        members.sort_by_key(|(_, lag)| Reverse(*lag));
+        let shown = members.into_iter().take(SHOWN_MAX);
+        shown.map(|(it, lag)| Member { identity: Identity::of(it), partitions: it.assignment.len(), lag }).collect()
+    }
+}
+
 #[derive(Clone, Copy, Serialize)]
 struct Sample {
     time: i64,
@@ -123,22 +245,28 @@ struct Sample {
 
 /// The lags that a session has seen in the last minutes, by group.
 #[derive(Default)]
-pub(crate) struct LagHistory(Mutex<BTreeMap<String, Vec<Sample>>>);
+pub(crate) struct LagHistory {
+    /// By the hash of the name, which may have 32 kB.
+    groups: Mutex<BTreeMap<u64, Vec<Sample>>>,
+    hasher: RandomState,
+}
 
 impl LagHistory {
-    /// Adds a sample, and returns the group's history.
-    fn record(&self, group: &str, sample: Sample) -> Vec<Sample> {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut samples = groups.remove(group).unwrap_or_default();
+    /// Adds a sample, and returns the group's history. `measured` is how many groups the view measures.
+    fn record(&self, group: &str, measured: usize, sample: Sample) -> Vec<Sample> {
+        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = self.hasher.hash_one(group);
+        let mut samples = groups.remove(&key).unwrap_or_default();
         // A sample replaces one of the same second.
         samples.retain(|old| (sample.time - WINDOW_MS..sample.time / 1000 * 1000).contains(&old.time));
         samples.push(sample);
-        if groups.len() >= GROUPS_MAX {
+        samples.drain(..samples.len().saturating_sub(SAMPLES_MAX / measured));
+        while groups.len() >= GROUPS_MAX || groups.values().map(Vec::len).sum::<usize>() + samples.len() > SAMPLES_MAX {
             let stalest = groups.iter().min_by_key(|(_, samples)| samples.last().map(|last| last.time));
-            let stalest = stalest.map(|(name, _)| name.clone()).expect("there are groups");
+            let stalest = *stalest.expect("there are groups").0;
             groups.remove(&stalest);
         }
-        groups.insert(group.to_owned(), samples.clone());
+        groups.insert(key, samples.clone());
         samples
     }
 }
@@ -153,44 +281,103 @@ pub(super) async fn show_all(visit: Visit) -> Reply {
     let mut items = listed.len();
     listed.dedup_by(|a, b| a.group == b.group);
     listed.retain(|it| query.matches(&it.group));
-    if listed.len() > GROUPS_MAX {
-        missing.add(format!(
-            "Only {GROUPS_MAX} of {} groups are shown, those with members first: filter by name",
-            listed.len()
-        ));
-        listed.sort_by_key(|it| it.state == "Empty");
-        listed.truncate(GROUPS_MAX);
+    shorten(&mut listed, &mut missing);
+
+    let (admin, lags, total) = (&admin, &visit.session()?.lags, listed.len());
+    let described = stream::iter(listed).map(|it| async move { describe(admin, &it.group).await });
+    let mut described = pin!(described.buffer_unordered(DESCRIBING_MAX).take_until(sleep(DESCRIBING_TIMEOUT)));
+    let (mut groups, mut ends, mut failure, mut cut) = (Vec::new(), Ends::default(), None, 0);
+    loop {
+        let (mut gathered, mut bytes) = (Vec::new(), 0);
+        while bytes < GATHERED_BYTES_MAX
+            && let Some(result) = described.next().await
+        {
+            match result {
+                Ok(group) => {
+                    bytes += group.bytes();
+                    gathered.push(group);
+                }
+                Err(error) => failure = Some(error.to_string()),
+            }
+        }
+        items += ends.find(admin, gathered.iter().flat_map(|group| group.committed.keys()).collect()).await?;
+        for group in gathered {
+            items += ITEMS_PER_GROUP + group.committed.len();
+            cut += usize::from(group.assigned() > ASSIGNED_MAX);
+            groups.push(
+                group.summary(&ends, LISTED_TOPICS_MAX, |now| lags.record(&group.description.group, total, now)).0,
+            );
+        }
+        if bytes < GATHERED_BYTES_MAX {
+            break;
+        }
     }
-    let asked: Vec<_> = listed.iter().map(|it| describe(&admin, &it.group)).collect();
-    let (found, failed): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().partition(Result::is_ok);
-    if let Some(Err(error)) = failed.first() {
-        missing.add(format!("{} could not be described: {error}", count(failed.len(), "group")));
+    if groups.len() < total {
+        let reason = failure.as_deref().unwrap_or("the time for one page is over; filter by name");
+        missing.add(format!("{} could not be described: {reason}", count(total - groups.len(), "group")));
     }
-    let found: Vec<_> = found.into_iter().flatten().collect();
-    let ((ends, read), lags) = (ends(&admin, &found).await?, &visit.session()?.lags);
-    items += read;
-    let mut groups: Vec<Summary> = Vec::new();
-    for group in &found {
-        items += ITEMS_PER_GROUP + group.committed.len();
-        groups.push(measure(group, &ends, lags, &query).summary);
+    if cut > 0 {
+        missing.add(assignments_are_cut(&count(cut, "group")));
     }
-    groups.sort_by_key(|group| Reverse(group.lag));
+    groups.sort_by(|a, b| (b.lag, &a.group).cmp(&(a.lag, &b.group)));
     let view = Groups { groups: query.page_of(groups), missing };
     visit.show(&view, |view, visit| list_page(view, visit, &query.filter).live(items))
 }
 
+/// Keeps as many groups as the list measures. Those with long names come last, so that they displace no others.
+fn shorten(listed: &mut Vec<GroupListing>, missing: &mut Missing) {
+    let (total, mut bytes) = (listed.len(), 0);
+    listed.sort_by_key(|it| (it.group.len() > NAMES_BYTES_MAX / GROUPS_MAX, it.state == "Empty"));
+    listed.truncate(GROUPS_MAX);
+    listed.retain(|it| {
+        bytes += it.group.len();
+        bytes <= NAMES_BYTES_MAX
+    });
+    if listed.len() < total {
+        let shown = listed.len();
+        missing.add(format!("Only {shown} of {total} groups are shown, those with members first: filter by name"));
+    }
+}
+
+fn assignments_are_cut(groups: &str) -> String {
+    format!("Some assignments of {groups} are missing: the members have over {} partitions", number(ASSIGNED_MAX))
+}
+
 pub(super) async fn show(visit: Visit, Path(name): Path<String>) -> Reply {
-    let (admin, query) = (visit.admin()?, visit.query::<ListQuery>()?);
-    let found = [describe(&admin, &name).await?];
-    let (ends, read) = ends(&admin, &found).await?;
-    let [group] = &found;
-    let view = measure(group, &ends, &visit.session()?.lags, &query);
-    visit.show(&view, |view, visit| page(view, visit).live(ITEMS_PER_GROUP + group.committed.len() + read))
+    let (admin, query, mut missing) = (visit.admin()?, visit.query::<ListQuery>()?, Missing::default());
+    let (group, mut ends, lags) = (describe(&admin, &name).await?, Ends::default(), &visit.session()?.lags);
+    let mut items = ITEMS_PER_GROUP + group.committed.len();
+    items += ends.find(&admin, group.committed.keys().collect()).await?;
+    let shown = query.page_of(group.places(&ends));
+    let mut claimed: Vec<_> = shown.items.iter().copied().filter(|it| !group.committed.contains_key(it)).collect();
+    if !claimed.is_empty() {
+        // The client would wait for a partition that a member has made up, and track its topic from then on.
+        let names: BTreeSet<&str> = claimed.iter().map(|(topic, _)| topic.as_str()).collect();
+        let topics = admin.describe_topics(names).await?;
+        claimed.retain(|(topic, index)| matches!(topics.get(topic), Some(Ok(it)) if it.partitions.contains_key(index)));
+        items += ends.find(&admin, claimed).await?;
+    }
+    let (summary, lag_history) = group.summary(&ends, SHOWN_MAX, |now| lags.record(&name, 1, now));
+    if group.assigned() > ASSIGNED_MAX {
+        missing.add(assignments_are_cut("this group"));
+    }
+    if summary.member_count > SHOWN_MAX {
+        missing.add(format!("Only the {} members with the largest lags are shown", number(SHOWN_MAX)));
+    }
+    let (members, partitions) = (group.members(&ends), shown.map(|place| group.progress(place, &ends)));
+    let view = Group { summary, lag_history, members, partitions, missing };
+    visit.show(&view, |view, visit| page(view, visit).live(items))
 }
 
 pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error> {
-    let (description, committed) = tokio::join!(admin.describe_group(group), admin.group_offsets(group));
-    let description = description?;
+    // The description comes last, so that it is not held in its decoded form while the offsets arrive.
+    let committed = admin.group_offsets(group).await;
+    if let Err(error) = &committed
+        && error.kind() == ErrorKind::Unavailable
+    {
+        return Err(error.clone());
+    }
+    let description = admin.describe_group_briefly(group, ASSIGNED_MAX + 1).await?;
     if description.group_type != GroupType::Share {
         return Ok(Found { description, committed: committed?, unfinished: None });
     }
@@ -200,86 +387,37 @@ pub(super) async fn describe(admin: &Admin, group: &str) -> Result<Found, Error>
     Ok(Found { description, committed, unfinished: Some(unfinished) })
 }
 
-/// The end offsets of the partitions that these groups read, and the cost of finding them in items.
-async fn ends(admin: &Admin, groups: &[Found]) -> Result<(GroupOffsets, usize), Error> {
-    let mut places = BTreeSet::new();
-    for Found { description, committed, .. } in groups {
-        places
-            .extend(committed.keys().chain(description.members.iter().flat_map(|member| &member.assignment)).cloned());
+/// The end offsets that a view has asked for. `None` if no leader has responded.
+#[derive(Default)]
+struct Ends(BTreeMap<(Str, i32), Option<i64>>);
+
+impl Ends {
+    fn get(&self, place: &(Str, i32)) -> Option<i64> {
+        *self.0.get(place)?
     }
-    if places.len() > CONFIRMED_ENDS_MAX {
-        let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
-        let only = topics.first().filter(|_| topics.len() == 1).map(ToString::to_string);
-        if let Ok(reports) = reports(admin, &admin.describe_cluster().await?, only, 0..i32::MAX).await {
-            let replicas: Vec<_> = reports.into_values().flat_map(|report| report.replicas).collect();
-            let (mut ends, read) = (GroupOffsets::new(), replicas.len());
-            for leader in replicas.into_iter().filter(|replica| replica.is_leader) {
-                // A deposed leader may not know of its successor yet.
-                let end = ends.entry((leader.topic, leader.partition_index)).or_default();
-                *end = leader.end_offset.max(*end);
+
+    /// Adds the ends of these partitions, and returns the cost in items.
+    async fn find(&mut self, admin: &Admin, places: Vec<&(Str, i32)>) -> Result<usize, Error> {
+        let places: BTreeSet<_> = places.into_iter().filter(|place| !self.0.contains_key(place)).collect();
+        let places: Vec<_> = places.into_iter().cloned().collect();
+        self.0.extend(places.iter().map(|place| (place.clone(), None)));
+        if places.len() > CONFIRMED_ENDS_MAX {
+            let topics: BTreeSet<&Str> = places.iter().map(|(topic, _)| topic).collect();
+            let only = topics.first().filter(|_| topics.len() == 1).map(ToString::to_string);
+            if let Ok(reports) = reports(admin, &admin.describe_cluster().await?, only, 0..i32::MAX).await {
+                let replicas = || reports.values().flat_map(|report| &report.replicas);
+                for leader in replicas().filter(|replica| replica.is_leader) {
+                    // A deposed leader may not know of its successor yet.
+                    let end = self.0.entry((leader.topic.clone(), leader.partition_index)).or_default();
+                    *end = Some(leader.end_offset).max(*end);
+                }
+                return Ok(replicas().count());
             }
-            return Ok((ends, read));
         }
+        let found = offsets(admin, &places, OffsetAt::Latest).await?;
+        self.0.extend(found.into_iter().map(|(place, end)| (place, Some(end))));
+        Ok(ITEMS_PER_CONFIRMED_END * places.len())
     }
-    let places = Vec::from_iter(places);
-    Ok((offsets(admin, &places, OffsetAt::Latest).await?, ITEMS_PER_CONFIRMED_END * places.len()))
-}
-
-fn measure(
-    Found { description, committed, unfinished }: &Found,
-    ends: &GroupOffsets,
-    history: &LagHistory,
-    query: &ListQuery,
-) -> Group {
-    let lag = |place: &(Str, i32)| match unfinished {
-        Some(lags) => lags.get(place).copied(),
-        None => Some(ends.get(place)?.saturating_sub(*committed.get(place)?).max(0)),
-    };
-    let mut readers: BTreeMap<&(Str, i32), Vec<Identity>> = committed.keys().map(|place| (place, Vec::new())).collect();
-    let mut members = Vec::new();
-    for member in &description.members {
-        let identity = Identity {
-            id: member.id.to_string(),
-            client_id: member.client_id.to_string(),
-            host: member.host.to_string(),
-        };
-        for place in &member.assignment {
-            readers.entry(place).or_default().push(identity.clone());
-        }
-        let lag = member.assignment.iter().filter_map(lag).fold(0, i64::saturating_add);
-        members.push(Member { identity, partitions: member.assignment.len(), lag });
-    }
-    members.sort_by_key(|member| Reverse(member.lag));
-    let progress = readers.into_iter().map(|(place, mut readers)| Progress {
-        topic: place.0.to_string(),
-        partition: place.1,
-        committed_offset: committed.get(place).copied(),
-        end_offset: ends.get(place).copied(),
-        lag: lag(place),
-        member_count: readers.len(),
-        member: readers.pop(),
-    });
-    let mut partitions: Vec<Progress> = progress.collect();
-    partitions.sort_by_key(|it| Reverse(it.lag));
-
-    let now = Sample { time: now_ms(), lag: partitions.iter().filter_map(|it| it.lag).fold(0, i64::saturating_add) };
-    let unmeasured = committed.keys().filter(|place| lag(place).is_none()).count();
-    // A partial sum would look as if the lag had dropped.
-    let lag_history = if unmeasured == 0 { history.record(&description.group, now) } else { Vec::new() };
-    let earlier = lag_history.split_last().map_or(&[][..], |(_, earlier)| earlier);
-    let earlier = earlier.iter().rfind(|it| now.time - it.time >= TREND_MS).or(earlier.first());
-    let summary = Summary {
-        group: description.group.to_string(),
-        kind: description.group_type.name(),
-        state: description.state.to_string(),
-        member_count: members.len(),
-        topics: partitions.iter().map(|it| it.topic.clone()).collect(),
-        lag: now.lag,
-        lag_change: earlier.map(|earlier| now.lag - earlier.lag),
-        unmeasured,
-        furthest_behind: partitions.first().filter(|it| it.lag > Some(0)).cloned(),
-    };
-    Group { summary, lag_history, members, partitions: query.page_of(partitions) }
 }
 
 pub(super) fn group_path(group: &str) -> String {
@@ -306,7 +444,7 @@ fn list_page(view: &Groups, visit: &Visit, filter: &str) -> Page {
                         td.n { (number(it.member_count)) }
                         td.wrap.links {
                             @for topic in it.topics.iter().take(TOPICS_NAMED_MAX) { a href=(topic_path(topic)) { (topic) } " " }
-                            @if it.topics.len() > TOPICS_NAMED_MAX { "…" }
+                            @if it.topic_count > TOPICS_NAMED_MAX { "…" }
                         }
                         td.n { b { (lag_text(it)) } }
                         td { (trend(it)) }
@@ -336,7 +474,8 @@ fn page(view: &Group, visit: &Visit) -> Page {
     let body = html! {
         header.title { h1 { a.muted href="/groups" { "Consumer groups" } span.muted { " / " } bdi { (it.group) } } (badge(Tone::Plain, it.kind)) (state(&it.state)) (trend(it)) }
         (explanation(view))
-        (tiles(&[("Lag", lag_text(it)), ("Members", number(it.member_count)), ("Topics", number(it.topics.len())), ("Partitions", number(view.partitions.total))]))
+        (view.missing.html())
+        (tiles(&[("Lag", lag_text(it)), ("Members", number(it.member_count)), ("Topics", number(it.topic_count)), ("Partitions", number(view.partitions.total))]))
         (plot.html())
         section #members { @if !view.members.is_empty() {
             h2 { "Members" }
@@ -450,11 +589,16 @@ mod tests {
     #[test]
     fn the_history_is_bounded_however_often_and_however_many_groups_are_measured() {
         let history = LagHistory::default();
-        let lengths = (0..2 * WINDOW_MS).step_by(400).map(|time| history.record("a", Sample { time, lag: 1 }).len());
+        let lengths = (0..2 * WINDOW_MS).step_by(400).map(|time| history.record("a", 1, Sample { time, lag: 1 }).len());
         assert!((100..=301).contains(&lengths.max().unwrap()));
         for group in 0..2 * GROUPS_MAX {
-            history.record(&group.to_string(), Sample { time: 2 * WINDOW_MS, lag: 1 });
+            history.record(&group.to_string(), 1, Sample { time: 2 * WINDOW_MS, lag: 1 });
         }
-        assert_eq!(history.0.lock().unwrap().len(), GROUPS_MAX);
+        assert_eq!(history.groups.lock().unwrap().len(), GROUPS_MAX);
+        let history = LagHistory::default();
+        for (group, second) in (0..100).flat_map(|group| (0..200).map(move |second| (group, second))) {
+            history.record(&group.to_string(), 1, Sample { time: 1000 * second, lag: 1 });
+        }
+        assert!(history.groups.lock().unwrap().values().flatten().count() <= SAMPLES_MAX);
     }
 }

@@ -26,7 +26,7 @@ use axum::{
     extract::DefaultBodyLimit,
     http::{StatusCode, header::CONTENT_TYPE},
     response::IntoResponse,
-    routing::{delete, get, patch, post},
+    routing::{MethodRouter, delete, get, patch, post},
 };
 use kauri_client::{Admin, Error, Str, admin::ClusterDescription, offsets::OffsetAt};
 use kauri_protocol::messages::DescribeReplicasResponse;
@@ -52,18 +52,40 @@ const ASSETS: [(&str, &str, &str); 3] = [
     ("/assets/icon.svg", "image/svg+xml", include_str!("../../assets/icon.svg")),
 ];
 
+/// All views but that of the cluster, whose page has another path than its JSON.
+fn views() -> Vec<(&'static str, MethodRouter)> {
+    vec![
+        ("/topics", get(topics::show)),
+        ("/topics/{topic}", get(topic::show)),
+        ("/topics/{topic}/records", get(records::show)),
+        ("/topics/{topic}/settings", get(settings::show)),
+        ("/groups", get(groups::show_all)),
+        ("/groups/{group}", get(groups::show)),
+        ("/groups/{group}/reset", get(reset::show)),
+        ("/transactions", get(transactions::show)),
+        ("/raft", get(raft::show)),
+        ("/access", get(access::show)),
+    ]
+}
+
+/// The path of every view, as a page and as JSON. `{topic}` and `{group}` stand for names.
+pub fn view_paths() -> Vec<String> {
+    let paths = views().into_iter().flat_map(|(path, _)| [path.to_owned(), format!("/api{path}")]);
+    paths.chain(["/", "/api/cluster"].map(str::to_owned)).collect()
+}
+
+/// Whether a request reads what clients can make large. The other views stay available while such requests wait.
+pub(crate) fn is_large(path: &str, is_change: bool) -> bool {
+    let segments: Vec<&str> = path.strip_prefix("/api").unwrap_or(path).splitn(4, '/').collect();
+    match segments[..] {
+        ["", "groups" | "transactions" | "access", ..] => true,
+        ["", "topics", _, "records"] => !is_change,
+        _ => false,
+    }
+}
+
 pub(crate) fn router() -> Router {
-    let views = Router::new()
-        .route("/topics", get(topics::show))
-        .route("/topics/{topic}", get(topic::show))
-        .route("/topics/{topic}/records", get(records::show))
-        .route("/topics/{topic}/settings", get(settings::show))
-        .route("/groups", get(groups::show_all))
-        .route("/groups/{group}", get(groups::show))
-        .route("/groups/{group}/reset", get(reset::show))
-        .route("/transactions", get(transactions::show))
-        .route("/raft", get(raft::show))
-        .route("/access", get(access::show));
+    let views = views().into_iter().fold(Router::new(), |router, (path, show)| router.route(path, show));
     let api = views
         .clone()
         .route("/cluster", get(cluster::show))

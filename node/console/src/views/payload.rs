@@ -74,12 +74,14 @@ impl Payload {
         }
     }
 
-    pub(super) fn html(payload: Option<&Self>) -> Markup {
+    /// `nodes_left` is how many more nodes the trees of the page may have.
+    pub(super) fn html(payload: Option<&Self>, nodes_left: &mut usize) -> Markup {
         let Some(payload) = payload.filter(|it| it.bytes > 0) else { return Self::preview(payload) };
+        let reserved = nodes_left.saturating_sub(TREE_NODES_MAX);
         html! {
             @match &payload.content {
                 Content::Text(text) => {
-                    @if let Some(json) = container(text) { div.tree { (tree(None, json, 0, &mut 0)) } } @else { pre { (text) } }
+                    @if let Some(json) = container(text) { div.tree { (tree(None, json, 0, nodes_left, reserved)) } } @else { pre { (text) } }
                 }
                 Content::Binary(bytes) => pre.dump { (dump(bytes)) },
             }
@@ -107,8 +109,8 @@ fn container(text: &str) -> Option<&RawValue> {
     serde_json::from_str::<&RawValue>(text).ok().filter(|json| json.get().starts_with(['{', '[']))
 }
 
-/// `nodes` counts what the whole tree has shown.
-fn tree(name: Option<&str>, json: &RawValue, depth: usize, nodes: &mut usize) -> Markup {
+/// Takes its nodes from `nodes_left`, and leaves at least `reserved` for other trees.
+fn tree(name: Option<&str>, json: &RawValue, depth: usize, nodes_left: &mut usize, reserved: usize) -> Markup {
     let text = json.get();
     let name = html! { @if let Some(name) = name { bdi.key { (name) } ": " } };
     let (children, brackets, noun) = match text.as_bytes().first() {
@@ -124,14 +126,14 @@ fn tree(name: Option<&str>, json: &RawValue, depth: usize, nodes: &mut usize) ->
         }
         _ => (Vec::new(), "", ""),
     };
-    if children.is_empty() || *nodes + children.len() > TREE_NODES_MAX {
+    if children.is_empty() || reserved + children.len() > *nodes_left {
         return html! { div { (name) bdi class=(if text.starts_with('"') { "string" } else { "literal" }) { (text) } } };
     }
-    *nodes += children.len();
+    *nodes_left -= children.len();
     html! {
         details open[depth < OPEN_DEPTH] {
             summary { (name) span.muted { (brackets) " " (count(children.len(), noun)) } }
-            @for (name, child) in &children { (tree(Some(name), child, depth + 1, nodes)) }
+            @for (name, child) in &children { (tree(Some(name), child, depth + 1, nodes_left, reserved)) }
         }
     }
 }
@@ -179,7 +181,7 @@ mod tests {
     use super::*;
 
     fn shown(bytes: &[u8]) -> String {
-        Payload::html(Some(&Payload::new(bytes, 1 << 20))).into_string()
+        Payload::html(Some(&Payload::new(bytes, 1 << 20)), &mut (2 * TREE_NODES_MAX)).into_string()
     }
 
     #[test]

@@ -4,8 +4,8 @@ use axum::{Json, extract::Path, response::IntoResponse};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kauri_client::NewRecord;
 use maud::{Markup, html};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Deserializer, de};
+use serde_json::{Value, json, value::RawValue};
 
 use crate::{
     html::topic_path,
@@ -34,21 +34,40 @@ struct Header {
     value: Option<Payload>,
 }
 
-#[derive(Deserialize)]
-#[serde(untagged, expecting = "a key or value must be a string, {\"base64\": \"...\"} or null")]
 enum Payload {
     Text(String),
     Binary { base64: String },
 }
 
+/// An untagged enum would first build a tree of whatever JSON stands here.
+impl<'de> Deserialize<'de> for Payload {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        #[derive(Deserialize)]
+        struct Binary {
+            base64: String,
+        }
+        let json = <&RawValue>::deserialize(deserializer)?.get();
+        let payload = match json.starts_with('{') {
+            true => serde_json::from_str(json).map(|Binary { base64 }| Self::Binary { base64 }),
+            false => serde_json::from_str(json).map(Self::Text),
+        };
+        payload.map_err(|_| de::Error::custom(r#"a key or value must be a string, {"base64": "..."} or null"#))
+    }
+}
+
 /// Takes one record or an array of them.
-pub(super) async fn produce(visit: Visit, Path(topic): Path<String>, Json(body): Json<Value>) -> Reply {
+pub(super) async fn produce(visit: Visit, Path(topic): Path<String>, Json(body): Json<Box<RawValue>>) -> Reply {
     let client = visit.session()?.client()?;
-    let body = if body.is_array() { body } else { Value::Array(vec![body]) };
-    if body.as_array().is_some_and(|all| all.len() > RECORDS_MAX) {
+    let body = body.get();
+    if serde_json::from_str::<Vec<de::IgnoredAny>>(body).is_ok_and(|all| all.len() > RECORDS_MAX) {
         return Err(Problem::bad(format!("send at most {RECORDS_MAX} records at once")));
     }
-    let records: Vec<Record> = serde_json::from_value(body).map_err(|error| Problem::bad(error.to_string()))?;
+    let records = if body.starts_with('[') {
+        serde_json::from_str(body)
+    } else {
+        serde_json::from_str(body).map(|only| vec![only])
+    };
+    let records: Vec<Record> = records.map_err(|error| Problem::bad(error.to_string()))?;
     // The producer would wait for a missing topic or partition to appear.
     let partitions = client.admin().describe_topic(&topic).await?.partitions.len();
     let records = records.iter().map(|record| new_record(record, partitions)).collect::<Result<Vec<_>, _>>()?;

@@ -19,8 +19,6 @@ use crate::{format::list, visit::Missing};
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many offsets one read searches with a filter, over all its partitions.
 const SEARCHED_MAX: i64 = 100_000;
-/// The keys, values and headers on a page. A first record may exceed it.
-const PAGE_BYTES_MAX: usize = 4 << 20;
 const HEADERS_MAX: usize = 100;
 const HEADER_BYTES_MAX: usize = 4 << 10;
 const PREFETCH_BYTES: usize = 8 << 20;
@@ -49,6 +47,8 @@ pub(super) struct Request {
     pub(super) limit: usize,
     /// Of each key and value.
     pub(super) bytes_max: usize,
+    /// The keys, values and headers on the page. A first record may exceed it.
+    pub(super) page_bytes_max: usize,
     pub(super) uncommitted: bool,
 }
 
@@ -82,6 +82,7 @@ pub(super) struct Found {
     pub(super) has_newer: bool,
     is_backwards: bool,
     limit: usize,
+    bytes_max: usize,
     bytes: usize,
 }
 
@@ -90,8 +91,12 @@ pub(super) async fn read(client: &Client, request: &Request, missing: &mut Missi
     let places: Vec<_> = request.partitions.iter().map(|partition| (topic.clone(), *partition)).collect();
     let starts = offsets(&admin, &places, OffsetAt::Earliest).await?;
     let starts: Cursor = starts.into_iter().map(|((_, partition), offset)| (partition, offset)).collect();
-    let mut found =
-        Found { is_backwards: matches!(request.origin, Origin::Before(_)), limit: request.limit, ..Found::default() };
+    let mut found = Found {
+        is_backwards: matches!(request.origin, Origin::Before(_)),
+        limit: request.limit,
+        bytes_max: request.page_bytes_max,
+        ..Found::default()
+    };
     let silent: Vec<i32> = request.partitions.iter().copied().filter(|it| !starts.contains_key(it)).collect();
     if !silent.is_empty() {
         missing.add(format!("The records of the partitions {} are missing: no leader responds", list(&silent)));
@@ -238,7 +243,7 @@ impl Found {
         let place = self.records.partition_point(|other| other.order <= record.order);
         self.bytes += record.kept_bytes();
         self.records.insert(place, record);
-        while self.records.len() > self.limit || self.bytes > PAGE_BYTES_MAX && self.records.len() > 1 {
+        while self.records.len() > self.limit || self.bytes > self.bytes_max && self.records.len() > 1 {
             let dropped = self.records.remove(if self.is_backwards { 0 } else { self.records.len() - 1 });
             self.bytes -= dropped.kept_bytes();
             let covered = self.covered.get_mut(&dropped.partition).expect("a partition is covered before it is read");

@@ -26,6 +26,11 @@ const LIMIT_MAX: usize = 1000;
 const LIST_BYTES: usize = 4 << 10;
 const RECORD_BYTES: usize = 1 << 20;
 const API_BYTES_MAX: usize = 8 << 20;
+/// The keys, values and headers of one response. HTML takes up to six times their size, and JSON twice.
+const PAGE_BYTES_MAX: usize = 1 << 20;
+const API_PAGE_BYTES_MAX: usize = 4 << 20;
+/// The nodes of all JSON trees on a page. Two bytes of JSON can make a hundred of HTML.
+const PAGE_NODES_MAX: usize = 30_000;
 /// Reading an offset costs about as much as reading this part of a partition's state.
 const OFFSETS_PER_ITEM: i64 = 4;
 
@@ -87,23 +92,21 @@ pub(super) async fn show(visit: Visit, Path(topic): Path<String>) -> Reply {
         ));
     }
     let (bytes, bytes_max) = if visit.is_api() { (RECORD_BYTES, API_BYTES_MAX) } else { (LIST_BYTES, RECORD_BYTES) };
+    let topic_id = description.id.to_string();
     let request = Request {
         topic: description.name,
-        origin: options.origin(&partitions)?,
+        origin: options.origin(&partitions, &topic_id, &mut missing)?,
         partitions,
         filter: options.filter.clone(),
         limit: options.limit.unwrap_or(LIMIT).clamp(1, LIMIT_MAX),
         bytes_max: options.max_bytes.unwrap_or(bytes).min(bytes_max),
+        page_bytes_max: if visit.is_api() { API_PAGE_BYTES_MAX } else { PAGE_BYTES_MAX },
         uncommitted: options.uncommitted,
     };
     let found = read(&client, &request, &mut missing).await?;
     let cursor = |side: fn(&std::ops::Range<i64>) -> i64| {
-        found
-            .covered
-            .iter()
-            .map(|(partition, range)| format!("{partition}-{}", side(range)))
-            .collect::<Vec<_>>()
-            .join(".")
+        let positions = found.covered.iter().map(|(partition, range)| format!(".{partition}-{}", side(range)));
+        format!("{topic_id}{}", positions.collect::<String>())
     };
     let view = Records {
         topic,
@@ -131,10 +134,10 @@ impl Options {
         self.from.or(implied).unwrap_or(Place::Newest)
     }
 
-    fn origin(&self, partitions: &[i32]) -> Result<Origin, Problem> {
+    fn origin(&self, partitions: &[i32], topic_id: &str, missing: &mut Missing) -> Result<Origin, Problem> {
         Ok(match (&self.before, &self.after, self.place(), self.offset, &self.time) {
-            (Some(cursor), ..) => Origin::Before(parse_cursor(cursor)?),
-            (_, Some(cursor), ..) => Origin::After(parse_cursor(cursor)?),
+            (Some(cursor), ..) => Origin::Before(parse_cursor(cursor, topic_id, missing)?),
+            (_, Some(cursor), ..) => Origin::After(parse_cursor(cursor, topic_id, missing)?),
             (_, _, Place::Newest, ..) => Origin::Before(Cursor::new()),
             (_, _, Place::Earliest, ..) => Origin::After(Cursor::new()),
             (_, _, Place::Offset, Some(offset), _) => {
@@ -148,14 +151,21 @@ impl Options {
     }
 }
 
-fn parse_cursor(text: &str) -> Result<Cursor, Problem> {
+/// A cursor is the id of its topic, followed by `.partition-offset` for each partition.
+fn parse_cursor(text: &str, topic_id: &str, missing: &mut Missing) -> Result<Cursor, Problem> {
     let position = |text: &str| {
         text.split_once('-').and_then(|(partition, offset)| partition.parse().ok().zip(offset.parse().ok()))
     };
-    text.split('.')
-        .map(position)
-        .collect::<Option<_>>()
-        .ok_or_else(|| Problem::bad("malformed cursor: use one from a response"))
+    let mut parts = text.split('.');
+    let id = parts.next().filter(|id| id.len() == topic_id.len());
+    match id.zip(parts.map(position).collect::<Option<Cursor>>()) {
+        None => Err(Problem::bad("malformed cursor: use one from a response")),
+        Some((id, cursor)) if id == topic_id => Ok(cursor),
+        Some(_) => {
+            missing.add("The cursor belongs to a deleted topic or to another one, so reading starts over".to_owned());
+            Ok(Cursor::new())
+        }
+    }
 }
 
 fn page(view: &Records, visit: &Visit, options: &Options, is_backwards: bool) -> Page {
@@ -166,6 +176,7 @@ fn page(view: &Records, visit: &Visit, options: &Options, is_backwards: bool) ->
     let turn = |before: &str, after: &str| visit.link(&[("before", before), ("after", after), ("follow", "")]);
     let newest =
         visit.link(&[("before", ""), ("after", ""), ("from", ""), ("offset", ""), ("time", ""), ("follow", "true")]);
+    let mut nodes_left = PAGE_NODES_MAX;
     let body = html! {
         (heading(&view.topic, "Records"))
         (form(options))
@@ -192,7 +203,7 @@ fn page(view: &Records, visit: &Visit, options: &Options, is_backwards: bool) ->
         } @else {
             div #records .card.records {
                 div.head aria-hidden="true" { span { "Time (UTC)" } span.n { "Partition" } span.n { "Offset" } span { "Key" } span { "Value" } }
-                @for record in &records { (row(&view.topic, record, records.len() == 1, options.uncommitted)) }
+                @for record in &records { (row(&view.topic, record, records.len() == 1, options.uncommitted, &mut nodes_left)) }
             }
         }
     };
@@ -222,7 +233,7 @@ fn form(options: &Options) -> Markup {
     }
 }
 
-fn row(topic: &str, record: &Record, is_open: bool, uncommitted: bool) -> Markup {
+fn row(topic: &str, record: &Record, is_open: bool, uncommitted: bool, nodes_left: &mut usize) -> Markup {
     let Record { partition, offset, key, value, headers, .. } = record;
     let (key, value) = (key.as_ref(), value.as_ref());
     let address = format!(
@@ -239,9 +250,9 @@ fn row(topic: &str, record: &Record, is_open: bool, uncommitted: bool) -> Markup
                 span { (Payload::preview(value)) }
             }
             dl {
-                dt { "Key" } dd { (Payload::html(key)) }
-                dt { "Value" } dd { (Payload::html(value)) }
-                @for header in headers { dt { "Header " bdi.key { (header.key) } } dd { (Payload::html(header.value.as_ref())) } }
+                dt { "Key" } dd { (Payload::html(key, nodes_left)) }
+                dt { "Value" } dd { (Payload::html(value, nodes_left)) }
+                @for header in headers { dt { "Header " bdi.key { (header.key) } } dd { (Payload::html(header.value.as_ref(), nodes_left)) } }
                 @if record.header_count > headers.len() { dt {} dd.muted { "and " (count(record.header_count - headers.len(), "more header")) } }
                 dt {} dd { a href=(address) { "Open this record" @if key.into_iter().chain(value).any(Payload::is_truncated) { ", with up to 1 MiB" } } }
             }

@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use crate::{
     TopicPartition,
-    format::{list, span},
+    format::{count, list, span},
     html::{Page, Tone, badge, empty, partition_links, search, table, with_code},
-    inspect::{NODE_TIMEOUT, age, running_transactions},
+    inspect::{NODE_TIMEOUT, RunningTransactions, age, running_transactions},
     visit::{ListQuery, Missing, Paged, Reply, Visit},
 };
 
@@ -35,15 +35,20 @@ struct Transaction {
 
 pub(super) async fn show(visit: Visit) -> Reply {
     let (admin, query, mut missing) = (visit.admin()?, visit.query::<ListQuery>()?, Missing::default());
-    let (running, silent) = running_transactions(&admin, NODE_TIMEOUT).await?;
+    let RunningTransactions { oldest, omitted, silent } =
+        running_transactions(&admin, NODE_TIMEOUT, None, |id| query.matches(id)).await?;
+    if omitted > 0 {
+        missing
+            .add(format!("This view has no time or memory for {}: filter by id", count(omitted, "more transaction")));
+    }
     if !silent.is_empty() {
         missing.add(format!(
             "Transactions may be missing: their coordinators on the nodes {} do not respond",
             list(silent)
         ));
     }
-    let items = ITEMS_PER_TRANSACTION * running.len();
-    let transactions = running.into_iter().filter(|it| query.matches(&it.id)).map(|it| Transaction {
+    let items = ITEMS_PER_TRANSACTION * (oldest.len() + omitted);
+    let transactions = query.page_of(oldest).map(|it| Transaction {
         id: it.id.to_string(),
         state: it.state.to_string(),
         producer_id: it.producer_id,
@@ -56,7 +61,7 @@ pub(super) async fn show(visit: Visit) -> Reply {
             .map(|(topic, partition)| TopicPartition { topic: topic.into(), partition })
             .collect(),
     });
-    let view = Transactions { transactions: query.page_of(transactions.collect()), missing };
+    let view = Transactions { transactions, missing };
     visit.show(&view, |view, visit| page(view, visit, &query.filter).live(items))
 }
 
