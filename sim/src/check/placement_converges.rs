@@ -3,7 +3,8 @@
 //! Nothing is marked as moving, and every node is active. Each group has exactly the replicas of its target, and all of
 //! them know that membership. No node has a replica or a file of a partition that is not on it. The voters of the
 //! metadata group are the chosen ones. A partition has regained the replicas that it lost to node removals, if there
-//! are enough nodes. With `balance = auto` a partition that no operator placed is in as many racks as it can be.
+//! are enough nodes. The metadata voters are spread evenly over the racks. With `balance = auto` so is each partition
+//! that no operator placed.
 
 use std::collections::BTreeSet;
 
@@ -60,12 +61,13 @@ fn check_targets(image: &MetadataImage, is_balanced: bool) -> Result<(), String>
             it.nodes()
         ));
     }
-    let racks = |nodes: &mut dyn Iterator<Item = &Node>| nodes.filter_map(Node::rack).collect::<BTreeSet<_>>().len();
-    for partition in image.partitions().filter(|partition| is_balanced && !partition.is_pinned) {
-        let used = racks(&mut image.nodes().filter(|node| partition.is_on(node.id)));
-        let possible = racks(&mut image.nodes()).min(partition.replicas.len());
-        if used < possible {
-            return Err(format!("group {} is in {used} racks, and could be in {possible}", partition.group));
+    let balanced = image.partitions().filter(|partition| is_balanced && !partition.is_pinned);
+    for (group, nodes) in balanced.map(|it| (it.group, it.nodes())).chain([(GroupId::METADATA, voters)]) {
+        let (used, unused): (Vec<&Node>, Vec<&Node>) = image.nodes().partition(|node| nodes.contains(&node.id));
+        let in_rack = |node: &&Node| used.iter().filter(|it| it.rack().is_some() && it.rack() == node.rack()).count();
+        let most = used.iter().map(in_rack).max().unwrap_or(0);
+        if let Some(Node { id, .. }) = unused.iter().find(|node| in_rack(node) + 1 < most) {
+            return Err(format!("group {group} has {most} voters in one rack, and could move one to node id {id}"));
         }
     }
     Ok(())

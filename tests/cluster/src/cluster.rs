@@ -33,6 +33,7 @@ mod managed_groups;
 mod mirrors;
 mod producer_expiry;
 mod quarantine;
+mod racks;
 mod reassignments;
 mod recover;
 mod requests;

@@ -76,6 +76,11 @@ fn racks(image: &MetadataImage, nodes: &[NodeId]) -> usize {
     nodes.iter().map(|id| image.node(*id).and_then(Node::rack).ok_or(*id)).collect::<BTreeSet<_>>().len()
 }
 
+/// The number of ordered pairs of these nodes that share a rack.
+fn crowding(image: &MetadataImage, nodes: &[NodeId]) -> usize {
+    nodes.iter().flat_map(|one| nodes.iter().filter(|other| racks(image, &[*one, **other]) == 1)).count()
+}
+
 /// Whether all of `nodes` occur equally often in `uses`, to within one.
 fn is_even(nodes: &[NodeId], uses: &[NodeId]) -> bool {
     let counts = || nodes.iter().map(|node| uses.iter().filter(|used| *used == node).count());
@@ -141,14 +146,19 @@ fn voters_are_the_fittest(image: &MetadataImage, rng: &mut Rng) -> Result<(), St
     let (dead, serviced) = (*rng.pick(&nodes), *rng.pick(&nodes));
     let image = image.with_intent(&[serviced], NodeIntent::Maintenance);
     let chosen = choose_voters(&image, |node| node == dead);
+    let voters: Vec<NodeId> = image.nodes().filter(|node| node.voter).map(|node| node.id).collect();
+    let is_for_racks = chosen.len() == voters.len() && crowding(&image, &chosen) < crowding(&image, &voters);
     // The flaws of a node, the gravest first.
     let flaws = |node: &Node| {
         let is_away = !node.is_live() || node.is_in_maintenance();
         [node.intent == NodeIntent::Leaving, node.id == dead, !node.voter, is_away]
     };
+    // A node whose only flaw is that it does not vote yet may replace any voter, if that improves the spread.
+    let is_excused = |flaws: &[bool; 4]| is_for_racks && *flaws == [false, false, true, false];
     let worst = image.nodes().filter(|node| chosen.contains(&node.id)).map(flaws).max();
+    let is_fitter = |node: &&Node| worst.is_none_or(|worst| flaws(node) < worst && !(node.voter && is_excused(&worst)));
     let mut passed_over = image.staying_nodes().filter(|node| node.is_live() && !chosen.contains(&node.id));
-    match passed_over.find(|node| worst.is_none_or(|worst| flaws(node) < worst)) {
+    match passed_over.find(is_fitter) {
         None => Ok(()),
         Some(Node { id, .. }) => {
             Err(format!("with {dead} dead and {serviced} in maintenance, {chosen:?} vote, and node id {id} does not"))

@@ -165,15 +165,14 @@ fn raise_factor(draft: &mut Draft<'_>, number: usize) {
     }
 }
 
+/// Evens the replicas over the racks. Using every rack is not enough: three of five replicas could stay in one.
 fn spread_racks(draft: &mut Draft<'_>, number: usize) {
     loop {
-        let shared =
-            draft.partitions[number].slots.iter().copied().filter(|slot| draft.in_rack(number, *slot, None) > 1);
+        let in_rack = |slot| draft.in_rack(number, slot, None);
+        let shared = draft.partitions[number].slots.iter().copied().filter(|slot| in_rack(*slot) > 1);
         let (of_topic, of_all) = draft.counts(number, Count::Replicas);
-        let Some(from) = shared.max_by_key(|slot| (of_topic[*slot], of_all[*slot])) else { return };
-        let Some(to) = best_slot(draft, number, Some(from), |slot| draft.in_rack(number, slot, None) == 0) else {
-            return;
-        };
+        let Some(from) = shared.max_by_key(|slot| (in_rack(*slot), of_topic[*slot], of_all[*slot])) else { return };
+        let Some(to) = best_slot(draft, number, Some(from), |slot| in_rack(slot) + 1 < in_rack(from)) else { return };
         draft.shift(number, from, to, MoveCause::Racks);
     }
 }
