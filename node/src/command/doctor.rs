@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     cluster::{Cluster, block_on},
     failure::{Failure, reason},
+    majority::{Racks, has_majority},
     moves::list,
     say,
     time::{exact, span},
@@ -181,7 +182,7 @@ impl Examiner {
             Some(topic) => vec![self.admin.describe_topic(topic).await?],
             None => self.admin.describe_all_topics().await?.into_values().filter_map(Result::ok).collect(),
         };
-        let mut seen = ClusterView::default();
+        let mut seen = ClusterView { racks: Racks::of(&cluster), ..ClusterView::default() };
         seen.partitions.insert(metadata_place(), PartitionView::default());
         for topic in topics {
             for (index, partition) in topic.partitions {
@@ -225,6 +226,7 @@ type TopicPartition = (String, i32);
 #[derive(Debug, Default)]
 struct ClusterView {
     nodes: BTreeMap<i32, NodeView>,
+    racks: Racks,
     /// Includes the metadata group.
     partitions: BTreeMap<TopicPartition, PartitionView>,
     /// The diverged replicas that each node has given up.
@@ -260,13 +262,6 @@ impl PartitionView {
     fn is_advancing(&self) -> bool {
         self.has_advanced || self.leader_report().is_some_and(|(_, report)| !report.has_unapplied)
     }
-}
-
-/// Whether a majority of the voters passes a test, in both halves of a joint configuration.
-fn has_majority(report: &ReplicaReport, passes: impl Fn(&VoterReport) -> bool) -> bool {
-    [&report.voters, &report.outgoing_voters]
-        .into_iter()
-        .all(|voters| voters.is_empty() || 2 * voters.iter().filter(|voter| passes(voter)).count() > voters.len())
 }
 
 /// The nodes of the voters that pass a test, sorted.
@@ -321,6 +316,8 @@ enum Cause {
     GivenUp { node: i32, ranges: Vec<String> },
     /// The partition is writable but under-replicated.
     NotInSync { nodes: Vec<i32> },
+    /// The partition would lose its majority with this rack.
+    OneRack { rack: String },
     /// The partition is writable, but an open transaction holds its last stable offset back.
     OpenTransaction { id: String, age: Duration, timeout: Duration },
     /// The partition is writable, but a decided transaction still lacks markers.
@@ -368,6 +365,7 @@ impl Cause {
             Self::LeaderOutOfReach { .. } => "leader-out-of-reach",
             Self::DisksFull { .. } => "disks-full",
             Self::NotInSync { .. } => "not-in-sync",
+            Self::OneRack { .. } => "depends-on-one-rack",
             Self::OpenTransaction { .. } => "open-transaction",
             Self::MarkersMissing { .. } => "markers-missing",
             Self::MoveBlocked { .. } => "move-blocked",
@@ -394,6 +392,9 @@ impl Cause {
             Self::Stalled { nodes } => format!("their leaders finish no write on the nodes {}", list(nodes)),
             Self::NoMajority { down, of } => {
                 format!("of the {of} nodes that hold them, {} do not answer: {}", down.len(), list(down))
+            }
+            Self::OneRack { rack } => {
+                format!("rack {rack} has at least half of their voters, so its loss would stop them")
             }
             Self::MoveBlocked { obstacle } => obstacle.clone(),
             Self::NodeDown { node, time } => format!("node {node} is down for at least {}", span(*time)),
@@ -470,6 +471,10 @@ impl Cause {
             Self::NotInSync { .. } => {
                 "stop no other node, and start those that are down; replicas catch up automatically, and /readyz shows when"
             }
+            Self::OneRack { .. } => {
+                "`kauri balance` shows whether they are moving; if not, give them three replicas in three racks: see \
+                 docs/operations/elasticity.md#racks"
+            }
             Self::OpenTransaction { .. } => {
                 "check its producer; wait for the timeout, or use `kauri transaction abort ID`"
             }
@@ -494,11 +499,14 @@ struct Finding {
 }
 
 impl ClusterView {
-    /// The findings, worst first. Each partition has at most one cause, apart from [`Cause::GivenUp`].
+    /// The findings, worst first. A partition has at most one cause besides [`Cause::GivenUp`] and [`Cause::OneRack`].
     fn findings(&self) -> Vec<Finding> {
         let mut findings: BTreeMap<Cause, Vec<TopicPartition>> = BTreeMap::new();
         let mut of_metadata = None;
         for (place, partition) in &self.partitions {
+            for rack in partition.newest_report().into_iter().flat_map(|report| self.racks.needed_by(report)) {
+                findings.entry(Cause::OneRack { rack: rack.clone() }).or_default().push(place.clone());
+            }
             match self.cause(partition) {
                 // Not a problem: clients never have to connect to the controller.
                 Some(Cause::LeaderOutOfReach { .. }) if place.0 == METADATA_TOPIC => {}
@@ -844,5 +852,20 @@ mod tests {
         let found = cause([UP, UP, NodeView::Down], Some(1), &[1, 2]).unwrap();
         assert_eq!(found, Cause::NotInSync { nodes: vec![3] });
         assert!(!found.stops());
+    }
+
+    #[test]
+    fn a_majority_in_one_of_three_racks_is_reported() {
+        use kauri_client::{admin::ClusterDescription, metadata::Node};
+
+        let cause = |racks: [&str; 4]| {
+            let node =
+                |(id, rack): (i32, &str)| (id, Node { id, host: String::new(), port: 1, rack: Some(rack.into()) });
+            let nodes = (1..).zip(racks).map(node).collect();
+            let racks = Racks::of(&ClusterDescription { cluster_id: "c".into(), controller: None, nodes });
+            only_cause(&ClusterView { racks, ..seen([UP; 3], Some(1), &[1, 2, 3], |_, _| {}) })
+        };
+        assert_eq!(cause(["a", "a", "b", "c"]), Some(Cause::OneRack { rack: "a".to_owned() }));
+        assert_eq!(cause(["a", "b", "c", "a"]), None);
     }
 }

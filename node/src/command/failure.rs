@@ -177,6 +177,8 @@ pub(crate) enum Failure {
     NotRecovered(usize),
     #[error("partitions that cannot be written: {0}")]
     NotWritable(usize),
+    #[error("a majority of the metadata voters is down or cut off: start them again; `kauri doctor` names them")]
+    NoMetadataMajority,
     #[error("nothing was changed: {0}; `kauri node list` shows the nodes")]
     NoNode(String),
     #[error("{nodes} cannot be removed: {why}")]
@@ -327,6 +329,7 @@ impl Failure {
             | Self::RecoverStopped { .. }
             | Self::NotTakenBack { why: TakeBackError::Disk(_), .. }
             | Self::NotRecovered(_)
+            | Self::NoMetadataMajority
             | Self::NotWritable(_) => 1,
         })
     }

@@ -25,6 +25,7 @@ mod key;
 mod lines;
 mod log;
 mod maintenance;
+mod majority;
 mod mirror;
 mod moves;
 mod node;

@@ -1,7 +1,7 @@
 //! `kauri cluster status`: the health of nodes and partitions, as one node reports it.
 //!
 //! [`Status::of`] derives the status from the metadata. A node is down if a partition lists it and the cluster does
-//! not. Without a majority the metadata is stale, so the command also probes each node.
+//! not. Without a majority the metadata is stale, so the command also asks each node for its groups' voters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,12 +15,14 @@ use kauri_client::{
     Admin, Error,
     admin::{AdminError, ClusterDescription, PartitionDescription, TopicDescription},
 };
+use kauri_protocol::messages::describe_replicas::{METADATA_TOPIC, ReplicaReport};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::{
     cluster::{Cluster, block_on},
     failure::{Failure, reason},
+    majority::{Racks, has_majority},
     say, say_bytes,
 };
 
@@ -46,13 +48,13 @@ enum Action {
     NewId(super::recover::NewId),
 }
 
-/// Shows the nodes, and the partitions that are leaderless or under-replicated
+/// Shows the nodes, and the partitions that are leaderless, under-replicated or dependent on one rack
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
                         kauri cluster status --bootstrap one.example.com:9092\n  \
                         kauri cluster status --watch 5s\n  \
                         kauri cluster status --json\n\n\
-                        Exits with 0 whatever it shows; `kauri doctor` exits with 1 if something cannot be written.")]
+                        Exits with 1 if the metadata has no majority. `kauri doctor` checks partitions too.")]
 struct Show {
     /// Refresh at this interval, until Ctrl-C
     #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "2s", value_parser = super::time::seconds)]
@@ -78,7 +80,9 @@ impl Show {
         let (admin, nodes) = (self.cluster.admin()?, self.cluster.admin_within(NODE_TIMEOUT)?);
         let clears = self.watch.is_some() && !self.json && io::stdout().is_terminal();
         loop {
-            let text = match (look(&admin, &nodes).await, self.json, self.watch) {
+            let status = look(&admin, &nodes).await;
+            let is_stopped = status.as_ref().is_ok_and(|status| status.has_metadata_majority == Some(false));
+            let text = match (status, self.json, self.watch) {
                 (Ok(status), true, Some(_)) => format!("{}\n", status.json()),
                 (Ok(status), true, None) => format!("{:#}\n", status.json()),
                 (Ok(status), false, _) => status.text(),
@@ -92,7 +96,9 @@ impl Show {
                 say_bytes(CLEAR.as_bytes())?;
             }
             say(&text)?;
-            let Some(interval) = self.watch else { return Ok(()) };
+            let Some(interval) = self.watch else {
+                return if is_stopped { Err(Failure::NoMetadataMajority) } else { Ok(()) };
+            };
             tokio::time::sleep(interval).await;
         }
     }
@@ -104,16 +110,18 @@ async fn look(admin: &Admin, nodes: &Admin) -> Result<Status, Error> {
     let mut answers = JoinSet::new();
     for node in cluster.nodes.keys().copied() {
         let nodes = nodes.clone();
-        answers.spawn(async move { (node, nodes.describe_log_dirs(node).await) });
+        answers.spawn(async move { (node, nodes.describe_replicas(node, None).await) });
     }
-    let mut silent = BTreeSet::new();
+    let (mut silent, mut reports) = (BTreeSet::new(), Vec::new());
     while let Some(answer) = answers.join_next().await {
-        // A node that responds with an error is up.
-        if let (node, Err(Error::Admin(AdminError::TimedOut { .. }))) = answer.expect("asking a node does not panic") {
-            silent.insert(node);
+        match answer.expect("asking a node does not panic") {
+            (_, Ok(response)) => reports.extend(response.replicas),
+            (node, Err(Error::Admin(AdminError::TimedOut { .. }))) => drop(silent.insert(node)),
+            // A node that responds with an error is up.
+            (_, Err(_)) => {}
         }
     }
-    Ok(Status::of(&cluster, &topics, &silent))
+    Ok(Status::of(&cluster, &topics, &silent).with_voters(&Racks::of(&cluster), reports))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -126,6 +134,10 @@ struct Status {
     leaderless: Vec<UnhealthyPartition>,
     /// Partitions that one more failure may leave without a leader.
     under_replicated: Vec<UnhealthyPartition>,
+    /// Whether some node reaches a majority of the metadata voters. `None` if no node has described its replicas.
+    has_metadata_majority: Option<bool>,
+    /// The partitions that the loss of each rack would stop, including the metadata group.
+    dependent_on_rack: BTreeMap<String, Vec<(String, i32)>>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -166,6 +178,22 @@ impl Status {
             }
         }
         status
+    }
+
+    /// Adds what the replicas of all nodes report about their groups.
+    fn with_voters(mut self, racks: &Racks, mut reports: Vec<ReplicaReport>) -> Self {
+        reports.retain(|report| !report.voters.is_empty());
+        let of_metadata = reports.iter().filter(|report| &*report.topic == METADATA_TOPIC);
+        self.has_metadata_majority = of_metadata.map(|report| has_majority(report, |voter| voter.is_up)).max();
+        reports.sort_by_key(|report| report.applied_index);
+        let newest: BTreeMap<_, _> =
+            reports.iter().map(|it| ((it.topic.to_string(), it.partition_index), it)).collect();
+        for (place, report) in newest {
+            for rack in racks.needed_by(report) {
+                self.dependent_on_rack.entry(rack.clone()).or_default().push(place.clone());
+            }
+        }
+        self
     }
 
     fn add(&mut self, topic: &str, index: i32, partition: &PartitionDescription) {
@@ -220,7 +248,23 @@ impl Status {
                 writeln!(text, "  and {} more", troubled.len() - NAMED_MAX).expect("it is a string");
             }
         }
-        if self.nodes.values().any(|node| node.is_silent) {
+        for (rack, places) in &self.dependent_on_rack {
+            let partitions = places.iter().filter(|(topic, _)| topic != METADATA_TOPIC).count();
+            let metadata = if partitions < places.len() { "the metadata and " } else { "" };
+            writeln!(
+                text,
+                "the loss of rack {rack} would stop {metadata}{partitions} partitions; `kauri doctor` names them"
+            )
+            .expect("it is a string");
+        }
+        if self.has_metadata_majority.is_none() {
+            text.push_str(
+                "not checked: the metadata majority and racks, which needs Kauri and Describe on the cluster\n",
+            );
+        }
+        if self.has_metadata_majority == Some(false) {
+            text.push_str("the metadata has no majority: topics cannot change, and this status may be stale\n");
+        } else if self.nodes.values().any(|node| node.is_silent) {
             text.push_str("nodes do not answer: their status may be stale; `kauri doctor` says more\n");
         } else if self.leaderless.is_empty() && self.under_replicated.is_empty() {
             text.push_str("all partitions have a leader, and all replicas are in sync\n");
@@ -243,6 +287,9 @@ impl Status {
             let one = |one: &UnhealthyPartition| json!({ "topic": one.topic, "partition": one.partition, "not_in_sync": one.missing });
             list.iter().map(one).collect::<Vec<_>>()
         };
+        let dependent = self.dependent_on_rack.iter().flat_map(|(rack, places)| {
+            places.iter().map(move |(topic, partition)| json!({ "rack": rack, "topic": topic, "partition": partition }))
+        });
         json!({
             "cluster": self.cluster,
             "topics": self.topics,
@@ -250,6 +297,8 @@ impl Status {
             "nodes": nodes.collect::<Vec<_>>(),
             "leaderless": troubled(&self.leaderless),
             "under_replicated": troubled(&self.under_replicated),
+            "metadata_majority": self.has_metadata_majority,
+            "dependent_on_rack": dependent.collect::<Vec<_>>(),
         })
     }
 }
@@ -257,6 +306,7 @@ impl Status {
 #[cfg(test)]
 mod tests {
     use kauri_client::metadata::Node;
+    use kauri_protocol::messages::describe_replicas::VoterReport;
 
     use super::*;
 
@@ -286,7 +336,7 @@ mod tests {
                         node 2  n2:9092  leads 1  replicas 2\n  \
                         node 3  n3:9092  leads 0  replicas 2\n\
                         all partitions have a leader, and all replicas are in sync\n";
-        assert_eq!(status.text(), expected);
+        assert_eq!(Status { has_metadata_majority: Some(true), ..status }.text(), expected);
     }
 
     /// Without a majority, the metadata stays stale indefinitely.
@@ -313,5 +363,23 @@ mod tests {
             json!({ "node": 3, "up": false, "address": null, "rack": null, "leads": 0, "replicas": 2 })
         );
         assert_eq!(json["leaderless"], json!([{ "topic": "t", "partition": 1, "not_in_sync": [1, 3] }]));
+    }
+
+    #[test]
+    fn metadata_voters_in_one_of_three_racks_or_without_a_majority_are_reported() {
+        let text = |racks: &str, down: &[i32]| {
+            let mut cluster = cluster(&[1, 2, 3, 4]);
+            cluster.nodes.values_mut().zip(racks.split(',')).for_each(|(node, rack)| node.rack = Some(rack.into()));
+            let voter = |node_id| VoterReport { node_id, is_up: !down.contains(&node_id), ..Default::default() };
+            let report = ReplicaReport {
+                topic: METADATA_TOPIC.into(),
+                voters: (1..=3).map(voter).collect(),
+                ..Default::default()
+            };
+            Status::of(&cluster, &[], &[].into()).with_voters(&Racks::of(&cluster), vec![report]).text()
+        };
+        assert!(text("a,a,b,c", &[]).contains("the loss of rack a would stop the metadata"));
+        assert!(!text("a,b,c,a", &[1]).contains("metadata") && !text("a,a,b,b", &[]).contains("metadata"));
+        assert!(text("a,b,c,a", &[1, 2]).contains("the metadata has no majority"));
     }
 }
