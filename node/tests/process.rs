@@ -517,5 +517,5 @@ fn a_server_refuses_the_data_of_another_node() {
     let said = String::from_utf8(second.stderr).unwrap();
     assert_eq!(second.status.code(), Some(3), "{said}");
     let sentence = said.lines().last().unwrap();
-    assert!(sentence.starts_with("kauri: "), "{said}");
+    assert!(sentence.starts_with("kauri: ") && !said.contains("serving"), "{said}");
 }

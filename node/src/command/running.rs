@@ -136,8 +136,16 @@ impl Running {
         let mut ends = self.ends();
         let all_serve = async {
             for (_, node) in &self.nodes {
-                // This fails only if the node has ended, which is handled through `ends`.
+                // This fails only if the node has ended.
                 drop(node.state().wait_for(|state| state.serving).await);
+            }
+            let has_failed = |(_, node): &(NodeId, Node)| match &node.state().borrow().end {
+                Some(NodeEnd::Exit(exit)) => !exit.is_removal(),
+                end => end.is_some(),
+            };
+            if self.nodes.iter().any(has_failed) || self.alive(|state| state.serving).is_empty() {
+                // `ends` reports why, but its tasks may not have run yet.
+                std::future::pending::<()>().await;
             }
         };
         let mut all_serve = std::pin::pin!(all_serve);
