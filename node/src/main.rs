@@ -8,6 +8,13 @@ use kauri_core::shard::Shard;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+ctor::declarative::ctor! {
+    #[ctor]
+    fn before_main() {
+        kauri::command::keep_closed_output_unwritable();
+    }
+}
+
 fn main() -> ExitCode {
     kauri::command::run(Shard::new)
 }

@@ -102,6 +102,34 @@ pub(crate) fn disk_space(path: &Path) -> io::Result<DiskSpace> {
     Ok(DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
 }
 
+/// Waits up to `limit` until a pipe's reader has taken all bytes. Fails with `BrokenPipe` if it closes the pipe before
+/// that. Returns at once for other files, and on macOS, where the writing end cannot count the bytes.
+#[cfg(feature = "cli")]
+pub(crate) fn wait_until_read(pipe: &File, limit: Duration) -> io::Result<()> {
+    use rustix::{
+        event::{PollFd, PollFlags, Timespec, poll},
+        io::ioctl_fionread,
+    };
+    use std::os::unix::fs::FileTypeExt as _;
+
+    const MILLISECOND: Timespec = Timespec { tv_sec: 0, tv_nsec: 1_000_000 };
+    if !IS_LINUX || !pipe.metadata()?.file_type().is_fifo() {
+        return Ok(());
+    }
+    let mut is_closed = false;
+    for _ in 0..limit.as_millis() {
+        if ioctl_fionread(pipe)? == 0 {
+            break;
+        }
+        if is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        // Without flags, only the loss of the last reader is an event.
+        is_closed = retry_on_intr(|| poll(&mut [PollFd::new(pipe, PollFlags::empty())], Some(&MILLISECOND)))? > 0;
+    }
+    Ok(())
+}
+
 // Sockets.
 
 /// A free loopback port, and a socket that keeps the system from handing it out again. Listeners can still bind it.
@@ -121,6 +149,18 @@ pub(crate) fn hold_port(address: SocketAddr) -> io::Result<(SocketAddr, Option<T
 }
 
 // The process.
+
+/// Call this before `main`. Rust's runtime replaces a closed standard output with a writable /dev/null, and
+/// `kauri consume --group` would commit the records that it writes there.
+#[cfg(feature = "cli")]
+pub fn keep_closed_output_unwritable() {
+    use std::os::fd::AsRawFd as _;
+
+    // A new file gets the lowest free descriptor.
+    while let Some(null) = File::open("/dev/null").ok().filter(|null| null.as_raw_fd() <= 1) {
+        std::mem::forget(null);
+    }
+}
 
 /// Random bytes from the operating system.
 pub(crate) fn random<const N: usize>() -> io::Result<[u8; N]> {

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     fs, io,
-    io::{BufRead, BufReader, Write},
+    io::{BufRead, BufReader, Read, Write},
     net::TcpListener,
     os::unix::fs::PermissionsExt,
     path::Path,
@@ -183,6 +183,16 @@ fn a_group_commits_exactly_what_was_printed() {
     let (reader, closed) = io::pipe().unwrap();
     drop(reader);
     assert!(shell.command("consume orders --group g --exit").stdout(closed).output().unwrap().status.success());
+    let mut without_output = Command::new("sh");
+    without_output.args(["-c", r#""$0" consume orders --group g --exit >&-"#, env!("CARGO_BIN_EXE_kauri")]);
+    let refused = without_output.env_clear().envs(shell.variables.iter().cloned()).output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("standard output cannot be written"), "{refused:?}");
+    if cfg!(target_os = "linux") {
+        let mut consumer = Background(shell.command("consume orders --group g --count 3").spawn().unwrap());
+        // The reader ends while the rest is in the pipe.
+        consumer.0.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        assert!(consumer.0.wait().unwrap().success());
+    }
     assert_eq!(shell.prints("consume orders --group g --count 3"), numbers(0..3), "nothing was written before");
     assert_eq!(shell.prints("consume orders --group g --count 1500"), numbers(3..1503));
     assert_eq!(shell.prints("consume orders --group g --exit"), numbers(1503..5000));

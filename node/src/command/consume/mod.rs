@@ -5,7 +5,15 @@
 mod format;
 mod reading;
 
-use std::{future::pending, pin::pin, process, time::Duration};
+use std::{
+    fs::File,
+    future::pending,
+    io::{self, Write as _},
+    os::fd::AsFd as _,
+    pin::pin,
+    process,
+    time::Duration,
+};
 
 use clap::{ArgGroup, Args};
 use kauri_client::{
@@ -26,11 +34,15 @@ use super::{
     failure::Failure,
     lines::{self, Line},
     running::{SAME_REQUEST, Signals},
-    say_bytes, time,
+    time,
 };
+use crate::platform;
 
 /// How often a group commits. After `kill -9`, the records of this long are printed again.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a group waits for a pipe's reader before it counts records as written. The wait must end, because some
+/// programs read a child's output only after its exit.
+const READER_WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a broker holds a fetch with `--last`. Each of its seeks waits for the fetch that is in flight.
 const SEEKING_WAIT_MAX: Duration = Duration::from_millis(50);
 
@@ -135,6 +147,8 @@ impl Consume {
     }
 
     async fn print_all(&self, reading: &mut Reading, places: &[Place]) -> Result<(), Failure> {
+        // `io::stdout` reports success if its descriptor is not open for writing.
+        let mut output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(Failure::Output)?);
         let mut left = self.count.unwrap_or(u64::MAX);
         if self.exit || self.last.is_some() {
             let mut ranges = ranges(&self.cluster, places).await?;
@@ -145,7 +159,7 @@ impl Consume {
                 let mut newest = reading.last(&ranges, count, |record| self.text([record])).await?;
                 newest.truncate(left.try_into().unwrap_or(usize::MAX));
                 left -= newest.len() as u64;
-                say_bytes(&newest.concat())?;
+                output.write_all(&newest.concat()).map_err(Failure::Output)?;
             }
             if self.exit {
                 reading.stop_at(&ranges);
@@ -167,7 +181,10 @@ impl Consume {
             };
             let Some(batch) = batch else { break };
             left -= batch.len() as u64;
-            say_bytes(&self.text(batch))?;
+            output.write_all(&self.text(batch)).map_err(Failure::Output)?;
+            if self.group.is_some() {
+                platform::wait_until_read(&output, READER_WAIT_MAX).map_err(Failure::Output)?;
+            }
         }
         Ok(())
     }
