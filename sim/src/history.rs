@@ -74,6 +74,15 @@ pub struct Read {
 /// Consumers numbered from here up re-read all partitions after the chaos.
 pub const FINAL_READER: u32 = 1_000;
 
+/// The end of a partition, as a final reader has reached it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReachedEnd {
+    pub(crate) end: Offset,
+    /// When the reader first and last found nothing beyond it.
+    pub(crate) since: Instant,
+    pub(crate) until: Instant,
+}
+
 /// The source of a fetch response, as far as the consumer knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -180,6 +189,7 @@ pub struct CommitNumber(usize);
 pub struct History {
     sends: Vec<Send>,
     reads: Vec<Read>,
+    reached_ends: BTreeMap<Partition, ReachedEnd>,
     /// The number of successful follower fetches, per node and partition.
     follower_responses: BTreeMap<(usize, Partition), u64>,
     probes: Vec<Probe>,
@@ -306,6 +316,16 @@ impl History {
             Event::Read { consumer, partition, records: records.clone(), high_watermark, source }
         });
         self.reads.push(read);
+    }
+
+    /// Records that a final reader is at `end`, and that the partition's high watermark is no higher.
+    pub(crate) fn reach_end(&mut self, partition: Partition, end: Offset, at: Instant) {
+        let since = self.reached_end(partition).filter(|known| known.end == end).map_or(at, |known| known.since);
+        self.reached_ends.insert(partition, ReachedEnd { end, since, until: at });
+    }
+
+    pub(crate) fn reached_end(&self, partition: Partition) -> Option<ReachedEnd> {
+        self.reached_ends.get(&partition).copied()
     }
 
     pub fn follower_responded(&mut self, node: usize, partition: Partition) {

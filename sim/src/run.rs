@@ -30,6 +30,8 @@ pub struct Outcome {
     /// The hash of all events.
     pub digest: u64,
     pub failure: Option<Failure>,
+    /// What a run that passed could not check, beyond what [`Plan::checks`] leaves out.
+    pub not_checked: Vec<String>,
     pub simulated: Span,
     pub acknowledged: u64,
     pub failed: u64,
@@ -54,6 +56,7 @@ impl Outcome {
             seed: plan.seed,
             digest: world.digest(),
             failure,
+            not_checked: Vec::new(),
             simulated: world.now().since(Instant::default()),
             acknowledged: 0,
             failed: 0,
@@ -90,7 +93,33 @@ pub fn finish<C: Core>(world: &mut World<C>) -> Outcome {
     // A client that panics ends this run, and not those of other seeds.
     let verdict = panic::catch(|| judge(&plan, world, &mut healed))
         .unwrap_or_else(|message| Err(Failure::new("panic", format!("outside of all nodes: {message}"))));
-    Outcome::of(world, verdict.err(), healed)
+    let not_checked = if verdict.is_ok() { not_checked(world, healed) } else { Vec::new() };
+    Outcome { not_checked, ..Outcome::of(world, verdict.err(), healed) }
+}
+
+/// Names what [`judge`] has skipped in a run that passed.
+fn not_checked<C: Core>(world: &World<C>, healed: bool) -> Vec<String> {
+    let mut skipped = Vec::new();
+    if !healed {
+        for (partition, count) in check::acknowledged_lost::unread(world.history()) {
+            skipped.push(format!("{count} acknowledged records of {partition}, which could not be read again"));
+        }
+    }
+    skipped.extend(world.clients_wait_for().iter().map(|waits| format!("the results of a stuck client: {waits}")));
+    if world.plan.checks == Checks::Client {
+        return skipped;
+    }
+    if world.is_over_budget() {
+        skipped.push("segments, refills, readiness and leftovers, because the damage is over budget".to_owned());
+        return skipped;
+    }
+    for node in (0..world.plan.nodes.len()).filter(|node| world.nodes_with_intact_wal().all(|it| it != *node)) {
+        skipped.push(format!("the segments of node {node}, which had damage in other files"));
+    }
+    if world.plan.heal == Span::ZERO {
+        skipped.push("readiness and leftovers, because the plan has no healing phase".to_owned());
+    }
+    skipped
 }
 
 /// Checks that all segments are intact and equal across replicas. Call once repairs have had time to finish.
@@ -142,24 +171,19 @@ fn judge<C: Core>(plan: &Plan, world: &mut World<C>, healed: &mut bool) -> Resul
     // Check safety before liveness, because a safety failure is more informative.
     plan.checks.inside(world.look_into_all().and(segments))?;
     check::history(world.history(), *healed)?;
-    if plan.checks == Checks::Client {
-        return if world.is_over_budget() {
-            Ok(())
-        } else {
-            check::progress_after_heal::check(&world.clients_wait_for())
-        };
-    }
     if world.is_over_budget() {
-        // Damage may legitimately block progress, so skip the liveness checks.
+        // Damage may block progress. Clients cannot tell that from a silent loss, so `Checks::Client` needs this too.
         return check::may_stop::over_budget(&world.stopped());
     }
-    check::may_stop::within_budget(&world.stopped())?;
+    plan.checks.inside(check::may_stop::within_budget(&world.stopped()))?;
     check::progress_after_heal::check(&world.clients_wait_for())?;
-    world.is_at_rest()?;
-    world.is_refilled()?;
-    if plan.heal > Span::ZERO {
-        world.are_all_ready()?;
-        leftovers.check(world)?;
+    if plan.checks == Checks::All {
+        world.is_at_rest()?;
+        world.is_refilled()?;
+        if plan.heal > Span::ZERO {
+            world.are_all_ready()?;
+            leftovers.check(world)?;
+        }
     }
     if plan.is_full() {
         check::floor::check(world.now().since(Instant::default()), world.history().written())?;

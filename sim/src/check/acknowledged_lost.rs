@@ -6,40 +6,78 @@
 //!
 //! Some client libraries infer from one response that other records are stored too, and report them as delivered. These
 //! records must be in their partition, at any offset.
+//!
+//! If some client is stuck, each partition is judged as far as it was re-read. [`unread`] names the rest.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Log;
 use crate::{
     failure::Failure,
-    history::{FINAL_READER, History, Outcome},
+    history::{FINAL_READER, History, Outcome, Partition, Read, Send},
+    time::Span,
 };
 
+/// For how long a follower or a deposed leader may name an old high watermark after the chaos.
+const STALE_MAX: Span = Span::seconds(10);
+
+/// Checks a run in which all clients have finished.
 pub fn check(history: &History, log: &Log) -> Result<(), Failure> {
-    let mut reads_again = history.reads().iter().filter(|read| read.consumer >= FINAL_READER).peekable();
-    let again = reads_again.peek().is_some().then(|| Log::of_reads(reads_again));
-    let log = again.as_ref().unwrap_or(log);
-    for (send, offset) in history.acknowledged() {
-        if log.at(send.partition, offset).is_none() {
-            let (partition, value) = (send.partition, send.value);
-            let explanation = format!("{value} was acknowledged at offset {offset} of {partition} and is not there");
-            return Err(Failure::new("acknowledged_lost", explanation));
+    let again = final_reads(history).next().is_some().then(|| Log::of_reads(final_reads(history)));
+    missing(history, again.as_ref().unwrap_or(log)).next().map_or(Ok(()), |send| Err(lost(send)))
+}
+
+/// Checks the records that the final readers have passed, or that lie beyond the end of their partition.
+pub fn check_reread(history: &History) -> Result<(), Failure> {
+    let log = Log::of_reads(final_reads(history));
+    let is_lost = |send: &&Send| {
+        let read = log.end(send.partition);
+        let reached = history.reached_end(send.partition).filter(|reached| reached.end >= read);
+        if let Outcome::Acknowledged { offset, at } = send.outcome {
+            offset < read || reached.is_some_and(|reached| reached.until >= reached.since.max(at) + STALE_MAX)
+        } else {
+            reached.is_some_and(|reached| reached.end >= history.acknowledged_end(send.partition))
         }
+    };
+    missing(history, &log).find(is_lost).map_or(Ok(()), |send| Err(lost(send)))
+}
+
+/// How many acknowledged records of each partition no final reader has seen.
+pub fn unread(history: &History) -> BTreeMap<Partition, usize> {
+    let mut counts = BTreeMap::new();
+    for send in missing(history, &Log::of_reads(final_reads(history))) {
+        *counts.entry(send.partition).or_default() += 1;
     }
-    let is_delivered = |outcome| outcome == Outcome::Delivered;
+    counts
+}
+
+fn final_reads(history: &History) -> impl Iterator<Item = &Read> {
+    history.reads().iter().filter(|read| read.consumer >= FINAL_READER)
+}
+
+/// The acknowledged and delivered records that `log` lacks.
+fn missing<'a>(history: &'a History, log: &Log) -> impl Iterator<Item = &'a Send> {
     let stored: BTreeSet<_> = log.records().map(|(partition, _, value)| (partition, value)).collect();
-    let mut delivered = history.sends().iter().filter(|send| is_delivered(send.outcome));
-    match delivered.find(|send| !stored.contains(&(send.partition, send.value))) {
-        None => Ok(()),
-        Some(send) => {
-            let explanation = format!("{} was reported as delivered, and is not in {}", send.value, send.partition);
-            Err(Failure::new("acknowledged_lost", explanation))
-        }
-    }
+    history.sends().iter().filter(move |send| match send.outcome {
+        Outcome::Acknowledged { offset, .. } => log.at(send.partition, offset).is_none(),
+        Outcome::Delivered => !stored.contains(&(send.partition, send.value)),
+        Outcome::Unknown | Outcome::Deleted | Outcome::Failed { .. } => false,
+    })
+}
+
+fn lost(Send { partition, value, outcome, .. }: &Send) -> Failure {
+    let explanation = if let Outcome::Acknowledged { offset, .. } = outcome {
+        format!("{value} was acknowledged at offset {offset} of {partition} and is not there")
+    } else {
+        format!("{value} was reported as delivered, and is not in {partition}")
+    };
+    Failure::new("acknowledged_lost", explanation)
 }
 
 #[cfg(test)]
 mod tests {
+    use kauri_core::ids::Offset;
+
     use super::{
         super::story::{HistoryBuilder, P, value},
         *,
@@ -107,5 +145,17 @@ mod tests {
             .failed(1, 4)
             .read(1, 0, &[(1, 1), (1, 3)], 2)
             .passes(check);
+    }
+
+    #[test]
+    fn an_unfinished_final_read_is_judged_as_far_as_it_came() {
+        let story = HistoryBuilder::default().acknowledged(1, 1, 0).acknowledged(1, 2, 1);
+        assert!(check_reread(&story.clone().read(FINAL_READER, 1, &[(1, 2)], 2).history).is_err());
+
+        let mut history = story.read(FINAL_READER, 0, &[(1, 1)], 1).history;
+        history.reach_end(P, Offset(1), Instant(9));
+        assert_eq!((check_reread(&history), unread(&history)), (Ok(()), [(P, 1)].into()), "the end may be stale");
+        history.reach_end(P, Offset(1), Instant(9) + STALE_MAX);
+        assert!(check_reread(&history).is_err());
     }
 }

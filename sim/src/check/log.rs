@@ -77,6 +77,12 @@ impl Log {
         self.partitions.get(&partition)?.get(&offset).copied()
     }
 
+    /// The offset after the last record that was read.
+    pub fn end(&self, partition: Partition) -> Offset {
+        let last = self.partitions.get(&partition).and_then(BTreeMap::last_key_value);
+        last.map_or(Offset(0), |(offset, _)| offset.plus(1))
+    }
+
     /// All records that were read, without permitted duplicates.
     pub fn records_once(&self) -> impl Iterator<Item = (Partition, Offset, Value)> + '_ {
         self.records().filter(|(partition, offset, _)| !self.repeated.contains(&(*partition, *offset)))

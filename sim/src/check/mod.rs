@@ -66,12 +66,15 @@ const CHECKS: [Check; 14] = [
     commits_kept::check,
 ];
 
-/// Checks a history. Unread records count as lost only if consumers read every partition to its end.
+/// Checks a history. Unless consumers have read every partition to its end, the caller must fail the run or report
+/// [`acknowledged_lost::unread`].
 pub fn history(history: &History, is_read_to_the_end: bool) -> Result<(), Failure> {
     let log = Log::of(history);
     if is_read_to_the_end {
         recovered_keeps_best_copy::check(history, &log)?;
         acknowledged_lost::check(history, &log)?;
+    } else {
+        acknowledged_lost::check_reread(history)?;
     }
     CHECKS.iter().try_for_each(|check| check(history, &log))
 }

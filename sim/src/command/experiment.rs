@@ -122,6 +122,9 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
         if let Some(failure) = &measured.outcome.failure {
             eprintln!("run {run} ({}) failed: {failure}", grid.name(run));
         }
+        for what in &measured.outcome.not_checked {
+            eprintln!("run {run} ({}) not checked: {what}", grid.name(run));
+        }
         results[(run / grid.seeds) as usize].extend(measured.values[measure]);
         summary.add(&measured.outcome);
         progress.show(&summary);

@@ -25,5 +25,5 @@ pub(super) fn run(Options { source, json }: Options) -> Result<(), Failed> {
     for (index, entry) in entries.iter().enumerate() {
         say!("{}", if json { entry.json(index).to_string() } else { entry.edn(index) });
     }
-    source.verdict(outcome.failure)
+    source.verdict(&outcome)
 }

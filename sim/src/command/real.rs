@@ -114,6 +114,8 @@ fn tell(report: &Report, json: bool) {
     let Report { seed, failure, lasted, acknowledged, failed, unknown, assignments, healed, faults, left_out, .. } =
         report;
     let seconds = lasted.0 / 1_000_000_000;
+    let impossible: Vec<&str> =
+        faults.iter().filter(|(_, (_, impossible))| *impossible > 0).map(|(kind, _)| kind.as_str()).collect();
     if json {
         let object = json!({
             "seed": seed,
@@ -124,8 +126,9 @@ fn tell(report: &Report, json: bool) {
             "assignments": assignments,
             "healed": healed,
             "faults": faults.iter().map(|(kind, (began, _))| (kind, *began)).collect::<serde_json::Value>(),
+            "not_injected": impossible,
             "left_out": left_out,
-            "as_ref": failure.as_ref().map(failure_json),
+            "failure": failure.as_ref().map(failure_json),
         });
         say!("{}", with_schema(object));
         return;
@@ -135,8 +138,6 @@ fn tell(report: &Report, json: bool) {
         .filter(|(_, (began, _))| *began > 0)
         .map(|(kind, (began, _))| format!("{kind} {began}"))
         .collect();
-    let impossible: Vec<&str> =
-        faults.iter().filter(|(_, (_, impossible))| *impossible > 0).map(|(kind, _)| kind.as_str()).collect();
     say!("seed {seed}: {seconds} s; records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown");
     if *assignments > 0 {
         say!("  groups: {assignments} times a member got its partitions");
@@ -146,7 +147,7 @@ fn tell(report: &Report, json: bool) {
         say!("  only simulated nodes can have: {}", impossible.join(", "));
     }
     if !left_out.is_empty() {
-        say!("  clients left out, because the cluster is somebody else's: {}", left_out.join(", "));
+        say!("  clients left out, because they cannot run on this cluster: {}", left_out.join(", "));
     }
     match failure {
         Some(failure) => say!("  failed: {failure}"),

@@ -78,6 +78,9 @@ fn replay(plan: Plan, words: &str, options: &Options) -> Result<(), Failed> {
         for timed in &outcome.idle {
             say!("changed nothing: {timed}");
         }
+        for what in &outcome.not_checked {
+            say!("not checked: {what}");
+        }
         say!("hash {:016x}", outcome.digest);
         if let Some(failure) = &outcome.failure {
             say!("seed {}: {failure}\nreplay: kauri-sim {words}{}", outcome.seed, options.checks.words());

@@ -116,6 +116,9 @@ pub(super) fn run(options: Options) -> Result<(), Failed> {
     // Create the file first, so that a bad path fails at once.
     let mut report = options.junit.as_ref().map(File::create).transpose().map_err(unwritable)?;
     let (summary, cases) = run_all(&options);
+    if summary.seeds == 0 {
+        return Err(Failed::Usage("no seed of this range was selected, so nothing ran: use more --seeds".to_owned()));
+    }
     if options.json {
         say!("{}", summary.json());
     } else {
@@ -162,6 +165,10 @@ fn run_all(options: &Options) -> (Summary, Vec<Case>) {
                     (failure, command)
                 });
                 cases.push(Case { seed: outcome.seed, seconds, failure });
+            }
+            if !outcome.healed && outcome.failure.is_none() {
+                progress.clear();
+                outcome.not_checked.iter().for_each(|what| eprintln!("seed {} not checked: {what}", outcome.seed));
             }
             summary.repeated += u64::from(repeated);
             if let Some(failure) = &outcome.failure

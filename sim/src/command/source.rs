@@ -3,8 +3,8 @@
 use std::{fmt, fs::File, io::Read as _};
 
 use kauri_sim::{
-    failure::Failure,
     plan::{Plan, Template},
+    run::Outcome,
 };
 
 use super::{
@@ -36,9 +36,10 @@ impl Source {
         Ok(self.checks.apply(plan))
     }
 
-    /// Reports the failure of this plan's run, if any, on standard error.
-    pub(super) fn verdict(&self, failure: Option<Failure>) -> Result<(), Failed> {
-        let Some(failure) = failure else { return Ok(()) };
+    /// Reports the failure of this plan's run, or what it did not check, on standard error.
+    pub(super) fn verdict(&self, outcome: &Outcome) -> Result<(), Failed> {
+        outcome.not_checked.iter().for_each(|what| eprintln!("not checked: {what}"));
+        let Some(failure) = &outcome.failure else { return Ok(()) };
         eprintln!("{self} fails: {failure}");
         Err(Failed::Verdict)
     }

@@ -54,5 +54,5 @@ pub(super) fn run(Options { source, kind, node, group, from, to, json }: Options
         }
     });
     let outcome = cluster::run(&plan, Logger::root(slog::Discard, o!()), trace);
-    source.verdict(outcome.failure)
+    source.verdict(&outcome)
 }

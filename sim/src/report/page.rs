@@ -137,6 +137,7 @@ pub fn page(plan: &Plan, outcome: &Outcome, events: &[(Instant, Event)], window:
         failure.map_or("null".to_owned(), |failure| quoted(&failure.to_string())),
         failure.and_then(|failure| failure.at).map_or("null".to_owned(), |at| seconds(at).to_string()),
     );
+    write!(run, ",skipped:{}", quoted(&outcome.not_checked.join("; "))).expect("a string takes everything");
     for list in ["states", "faults", "leaders", "commits", "messages", "points", "list"] {
         let objects = lists.0.remove(list).unwrap_or_default();
         write!(run, ",{list}:[{objects}]").expect("a string takes everything");

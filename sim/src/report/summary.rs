@@ -22,6 +22,8 @@ pub struct Summary {
     pub failed: u64,
     pub unknown: u64,
     pub healed: u64,
+    /// Seeds that passed, but with something in [`Outcome::not_checked`].
+    pub partly_checked: u64,
     /// Seeds that ran more than once and ended with the same hash.
     pub repeated: u64,
     pub events: u64,
@@ -40,6 +42,7 @@ impl Summary {
         self.failed += outcome.failed;
         self.unknown += outcome.unknown;
         self.healed += u64::from(outcome.healed);
+        self.partly_checked += u64::from(!outcome.not_checked.is_empty());
         self.events += outcome.events;
         self.turns += outcome.turns;
         self.fault_effects.merge(&outcome.fault_effects);
@@ -55,6 +58,12 @@ impl Summary {
         line(format_args!(
             "{seeds} seeds, {failures} failures, {healed} healed, {repeated} repeated with the same hash"
         ));
+        if self.partly_checked > 0 {
+            line(format_args!(
+                "{} passed without some checks, which `replay` and `scenario` name",
+                self.partly_checked
+            ));
+        }
         line(format_args!("{simulated_seconds} simulated seconds, {} events, {} turns", self.events, self.turns));
         line(format_args!("records: {acknowledged} acknowledged, {failed} failed, {unknown} unknown"));
         let fault_effects: Vec<String> = FaultEffect::ALL
@@ -84,6 +93,7 @@ impl Summary {
             "failed": self.failed,
             "unknown": self.unknown,
             "healed": self.healed,
+            "partly_checked": self.partly_checked,
             "repeated": self.repeated,
             "bites": Json::from_iter(effects),
             "marks": Json::from_iter(marks),
@@ -104,6 +114,7 @@ pub fn outcome_json(outcome: &Outcome) -> Json {
         "failed": outcome.failed,
         "unknown": outcome.unknown,
         "healed": outcome.healed,
+        "not_checked": outcome.not_checked,
         "idle": outcome.idle.iter().map(ToString::to_string).collect::<Json>(),
         "failure": outcome.failure.as_ref().map(failure_json),
     }))
@@ -119,6 +130,7 @@ mod tests {
             seed: 7,
             digest: 0xab,
             failure,
+            not_checked: Vec::new(),
             simulated: Span::seconds(120),
             acknowledged: 600,
             failed: 1,

@@ -260,6 +260,9 @@ impl Reader {
             }
         }
         let high_watermark = Offset(told.high_watermark);
+        if self.number == FINAL_READER && *next >= high_watermark && told.preferred_read_replica < 0 {
+            history.reach_end(partition, *next, now);
+        }
         let before = self.high_watermarks[partition.0 as usize].replace((source, high_watermark));
         // Record only changes: most partitions in a response have none.
         if !records.is_empty() || before != Some((source, high_watermark)) {

@@ -138,6 +138,17 @@ impl Reader {
         }
     }
 
+    /// Records the partitions that end before their last acknowledged record.
+    fn note_early_ends(&self, at: Instant, history: &mut History) {
+        for partition in self.behind(history).collect::<Vec<_>>() {
+            let ((topic, index), next) = (self.partitions.name(partition), self.next[partition.0 as usize]);
+            let is_at_end = self.consumer.high_watermark(topic, index).is_some_and(|end| end <= next.0);
+            if is_at_end && self.consumer.failing(topic, index).is_none() {
+                history.reach_end(partition, next, at);
+            }
+        }
+    }
+
     fn behind<'a>(&'a self, history: &'a History) -> impl Iterator<Item = Partition> + 'a {
         let end = |partition: &Partition| history.acknowledged_end(*partition);
         self.partitions.all().filter(move |partition| self.next[partition.0 as usize] < end(partition))
@@ -166,6 +177,9 @@ impl Client for Reader {
         let consumer = &mut self.consumer;
         self.sockets.poll(effects, |effects| consumer.poll(now(at), effects));
         self.take(at, history);
+        if self.number == FINAL_READER {
+            self.note_early_ends(at, history);
+        }
         // Taking records frees buffer space for the next fetch.
         if self.consumer.wants_poll() {
             let consumer = &mut self.consumer;

@@ -662,6 +662,9 @@ impl PipelinedProducer {
         }
         let (consumer, source) = (FINAL_READER + 1 + self.number, Source::Followed);
         history.read(Read { consumer, partition, at: now, records, high_watermark: None, source });
+        if self.read_next.0 >= told.high_watermark {
+            history.reach_end(partition, self.read_next, now);
+        }
         if self.read_next >= history.acknowledged_end(partition) && self.read_next.0 >= told.high_watermark {
             self.to_read.pop();
             self.read_next = Offset(0);
