@@ -16,7 +16,7 @@ use kauri_protocol::{
         Message, OffsetFetchRequest, Request, Response,
     },
     schema::Versions,
-    wire::{EncodeError, Reader, Str, Writer},
+    wire::{EncodeError, Reader, Str, Uuid, Writer},
 };
 
 use crate::{cluster::CallId, security::AccessError};
@@ -85,6 +85,15 @@ pub(crate) fn api_versions_request() -> Request {
     })
 }
 
+/// The newest version that can express a request. Commits name their topics by id only if the caller knows all ids.
+fn version_max(request: &Request) -> i16 {
+    match request {
+        Request::OffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 9,
+        Request::TxnOffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 5,
+        _ => i16::MAX,
+    }
+}
+
 /// Callers build the newest form of a request. This converts it for a version that has the same data in other fields.
 /// Brokers may differ while a cluster is upgraded, so each connection decides for itself.
 fn older_form(request: &Request, version: i16) -> Option<Request> {
@@ -148,11 +157,10 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        // Later versions of these APIs need topic ids, but producers and groups know their topics only by name.
+        // Later versions of these APIs need topic ids, but their callers know topics only by name.
         let newest = match api {
             ApiKey::Produce => 12,
-            ApiKey::TxnOffsetCommit => 5,
-            ApiKey::OffsetCommit | ApiKey::OffsetFetch => 9,
+            ApiKey::OffsetFetch => 9,
             // Later versions are for remote storage, and need a timeout for it.
             ApiKey::ListOffsets => 9,
             _ => ours.max,
@@ -164,7 +172,7 @@ impl Connection {
     /// Encodes a request. `expects_response` is false for Produce with `acks=0`, which has no response.
     pub fn send(&mut self, call: CallId, request: &Request, expects_response: bool) -> Result<Vec<Bytes>, SendError> {
         let api = request.api_key();
-        let version = self.version(api).ok_or(SendError::Unsupported(api))?;
+        let version = self.version(api).ok_or(SendError::Unsupported(api))?.min(version_max(request));
         let older = older_form(request, version);
         let request = older.as_ref().unwrap_or(request);
         let frame =

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     ErrorKind, Result,
-    group::{commit_topics, decode_assignment_up_to, decode_topics, fetch_request, fetched_offsets},
+    group::{Position, commit_topics, decode_assignment_up_to, decode_topics, fetch_request, fetched_offsets},
 };
 
 /// The protocol by which a group's coordinator manages it.
@@ -243,8 +243,11 @@ impl Admin {
         group: &str,
         offsets: impl IntoIterator<Item = (&'a str, i32, i64)>,
     ) -> Result<()> {
-        let offsets =
-            offsets.into_iter().map(|(topic, partition, offset)| ((topic.into(), partition), offset)).collect();
+        let by_name = |offset| Position { topic_id: Default::default(), offset };
+        let offsets = offsets
+            .into_iter()
+            .map(|(topic, partition, offset)| ((topic.into(), partition), by_name(offset)))
+            .collect();
         let request =
             OffsetCommitRequest { group_id: group.into(), topics: commit_topics(&offsets), ..Default::default() };
         self.call(Route::group(group), request, |response| {

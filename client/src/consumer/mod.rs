@@ -95,6 +95,8 @@ pub struct Consumer {
     /// The partition of each buffered chunk, in arrival order.
     arrivals: VecDeque<TopicPartition>,
     errors: VecDeque<PartitionError>,
+    /// See [`Consumer::take_recreated`].
+    recreated: BTreeMap<TopicPartition, Uuid>,
     /// The outcomes of calls made through `cluster_mut`.
     others: VecDeque<(CallId, Result<Response, CallError>)>,
     next_generation: u64,
@@ -122,6 +124,7 @@ impl Consumer {
             followers: Followers::default(),
             arrivals: VecDeque::new(),
             errors: VecDeque::new(),
+            recreated: BTreeMap::new(),
             others: VecDeque::new(),
             next_generation: 0,
             subscribed: BTreeMap::new(),
@@ -185,6 +188,23 @@ impl Consumer {
         }
     }
 
+    /// As [`Consumer::assign`], for a start in the topic with this id. Another topic is read from its beginning.
+    pub(crate) fn assign_in(&mut self, place: &TopicPartition, topic_id: Uuid, start: Start) {
+        self.assign(&place.0, place.1, start);
+        self.partitions.get_mut(place).expect("it was just assigned").topic_id = topic_id;
+    }
+
+    /// The topic that a partition's position belongs to. Zero if it is not known.
+    pub(crate) fn topic_id(&self, place: &TopicPartition) -> Uuid {
+        let fetched = self.partitions.get(place).map(|known| known.topic_id).filter(|id| *id != Uuid::ZERO);
+        fetched.or_else(|| Some(self.cluster.metadata().topics.get(&place.0)?.id)).unwrap_or_default()
+    }
+
+    /// The partitions that have begun again in a new topic since the last call, with the id of the deleted one.
+    pub(crate) fn take_recreated(&mut self) -> BTreeMap<TopicPartition, Uuid> {
+        std::mem::take(&mut self.recreated)
+    }
+
     /// Stops reading a partition. Returns whether it was assigned.
     pub fn unassign(&mut self, topic: &str, partition: i32) -> bool {
         let place = (Str::from(topic), partition);
@@ -197,11 +217,12 @@ impl Consumer {
 
     /// Sets the position of an assigned partition. Returns whether it is assigned.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
-        let assigned = self.partitions.contains_key(&(Str::from(topic), partition));
-        if assigned {
-            self.assign(topic, partition, start);
-        }
-        assigned
+        let place = (Str::from(topic), partition);
+        let Some(known) = self.partitions.get(&place) else { return false };
+        // An offset refers to the topic that was read so far. Other starts are searched by name.
+        let topic_id = if matches!(start, Start::Offset(_)) { known.topic_id } else { Uuid::ZERO };
+        self.assign_in(&place, topic_id, start);
+        true
     }
 
     /// Stops returning the partition's records and drops its prefetched ones. Returns whether it is assigned.
@@ -556,7 +577,8 @@ impl Consumer {
             let before = std::mem::replace(&mut partition.topic_id, leading.topic_id);
             if before != leading.topic_id && before != Uuid::ZERO && leading.topic_id != Uuid::ZERO {
                 partition.deleted_id = Some(before);
-                recreated.push(place.clone());
+                self.recreated.insert(place.clone(), before);
+                recreated.push((place.clone(), leading.topic_id));
                 continue;
             }
             let node = self.followers.replica(now.monotonic, place, leading);
@@ -575,8 +597,8 @@ impl Consumer {
         }
         refused.into_iter().for_each(|(place, error)| self.stop(&place, error));
         // The position in the deleted topic would skip the first records of the new one.
-        for (topic, partition) in &recreated {
-            self.assign(topic, *partition, Start::Earliest);
+        for (place, topic_id) in &recreated {
+            self.assign_in(place, *topic_id, Start::Earliest);
         }
         if !recreated.is_empty() {
             self.search_starts(now);

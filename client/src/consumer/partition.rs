@@ -263,7 +263,7 @@ impl Partition {
             if batch.header().last_offset() < position {
                 continue;
             }
-            match chunk.open(&batch, position, place, config) {
+            match chunk.open(&batch, position, place, self.topic_id, config) {
                 Ok(Some(consumed)) => return Next::Batch(consumed),
                 Ok(None) => self.position = Some(batch.header().next_offset()),
                 Err(error) => {
@@ -281,6 +281,7 @@ impl Chunk {
         batch: &BatchView,
         position: i64,
         place: &TopicPartition,
+        topic_id: Uuid,
         config: &ConsumerConfig,
     ) -> Result<Option<ConsumedBatch>, BatchError> {
         let header = batch.header();
@@ -295,6 +296,7 @@ impl Chunk {
         }
         Ok(Some(ConsumedBatch {
             topic: place.0.clone(),
+            topic_id,
             partition: place.1,
             leader_epoch: header.partition_leader_epoch,
             next_offset: header.next_offset(),

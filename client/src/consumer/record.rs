@@ -4,7 +4,7 @@ use bytes::Bytes;
 use kauri_protocol::{
     error::ErrorCode,
     records::{BatchError, Headers, Record, RecordIter},
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
@@ -13,6 +13,8 @@ use crate::{connection::SendError, io::Monotonic, offsets::OffsetError};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumedRecord {
     pub topic: Str,
+    /// Tells the topic from a deleted one of the same name. Zero if the broker has no topic ids.
+    pub topic_id: Uuid,
     pub partition: i32,
     pub offset: i64,
     /// -1 if the batch has no leader epoch.
@@ -48,6 +50,8 @@ impl<R> Head<R> {
 #[derive(Clone, Debug)]
 pub struct ConsumedBatch {
     pub topic: Str,
+    /// See [`ConsumedRecord::topic_id`].
+    pub topic_id: Uuid,
     pub partition: i32,
     pub leader_epoch: i32,
     /// The position after the batch.
@@ -80,6 +84,7 @@ impl Iterator for ConsumedBatch {
         };
         Some(Ok(ConsumedRecord {
             topic: self.topic.clone(),
+            topic_id: self.topic_id,
             partition: self.partition,
             offset: record.offset,
             leader_epoch: self.leader_epoch,

@@ -14,7 +14,7 @@ use kauri_protocol::{
         OffsetCommitRequest, OffsetCommitResponse, Response,
         offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
     },
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use super::{coordinator::Coordinator, membership::Identity, protocol::TopicPartition};
@@ -25,6 +25,14 @@ use crate::{
 };
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// An offset, and the topic that it belongs to. It means nothing in a later topic of the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    /// Zero for whichever topic has the name.
+    pub topic_id: Uuid,
+    pub offset: i64,
+}
 
 /// Identifies a commit that the application requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -45,13 +53,20 @@ pub enum CommitError {
     Unsendable(#[from] SendError),
 }
 
+impl CommitError {
+    /// The error for an offset in a topic that was deleted and created again.
+    pub(super) fn recreated((topic, partition): TopicPartition) -> Self {
+        Self::Refused { topic, partition, error: ErrorCode::UnknownTopicId }
+    }
+}
+
 #[derive(Debug)]
 struct Commit {
     id: CommitId,
     /// Whether the application requested this commit and waits for its result.
     is_awaited: bool,
     /// The offsets that are not committed yet.
-    offsets: BTreeMap<TopicPartition, i64>,
+    offsets: BTreeMap<TopicPartition, Position>,
     refused: Option<CommitError>,
     deadline: Monotonic,
     last: String,
@@ -78,30 +93,30 @@ pub(super) struct Commits {
     not_before: Monotonic,
     done: VecDeque<(CommitId, Result<(), CommitError>)>,
     /// The offsets acknowledged since the last `take_committed`.
-    committed: Vec<(TopicPartition, i64)>,
+    committed: Vec<(TopicPartition, Position)>,
     next_id: u64,
     has_last_failed: bool,
 }
 
 impl Commits {
     /// Queues an automatic commit.
-    pub(super) fn push(&mut self, now: Now, offsets: BTreeMap<TopicPartition, i64>, timeout: Duration) {
+    pub(super) fn push(&mut self, now: Now, offsets: BTreeMap<TopicPartition, Position>, timeout: Duration) {
         self.enqueue(now, false, offsets, timeout);
     }
 
     pub(super) fn push_for_application(
         &mut self,
         now: Now,
-        offsets: BTreeMap<TopicPartition, i64>,
+        offsets: BTreeMap<TopicPartition, Position>,
         timeout: Duration,
     ) -> CommitId {
         self.enqueue(now, true, offsets, timeout)
     }
 
-    /// Fails a commit of the application with [`CommitError::Lost`].
-    pub(super) fn refuse(&mut self) -> CommitId {
+    /// Fails a commit of the application without sending it.
+    pub(super) fn refuse(&mut self, error: CommitError) -> CommitId {
         let id = self.mint();
-        self.done.push_back((id, Err(CommitError::Lost)));
+        self.done.push_back((id, Err(error)));
         id
     }
 
@@ -114,7 +129,7 @@ impl Commits {
         &mut self,
         now: Now,
         is_awaited: bool,
-        offsets: BTreeMap<TopicPartition, i64>,
+        offsets: BTreeMap<TopicPartition, Position>,
         timeout: Duration,
     ) -> CommitId {
         let id = self.mint();
@@ -132,7 +147,7 @@ impl Commits {
         self.done.pop_front()
     }
 
-    pub(super) fn take_committed(&mut self) -> Vec<(TopicPartition, i64)> {
+    pub(super) fn take_committed(&mut self) -> Vec<(TopicPartition, Position)> {
         std::mem::take(&mut self.committed)
     }
 
@@ -164,13 +179,13 @@ impl Commits {
         }
     }
 
-    /// Carries pending commits into a new generation, without the partitions that this member has lost.
-    pub(super) fn keep(&mut self, is_ours: impl Fn(&TopicPartition) -> bool) {
+    /// Sends pending commits again with only these partitions. A commit that loses one ends with `error`.
+    pub(super) fn keep(&mut self, error: &CommitError, is_ours: impl Fn(&TopicPartition) -> bool) {
         for commit in &mut self.waiting {
             let before = commit.offsets.len();
             commit.offsets.retain(|place, _| is_ours(place));
             if commit.offsets.len() < before {
-                commit.refused.get_or_insert(CommitError::Lost);
+                commit.refused.get_or_insert_with(|| error.clone());
             }
         }
         self.call = None;
@@ -202,12 +217,17 @@ impl Commits {
         }
         let reach = if identity.joins { Coordinator::reach_past_join } else { Coordinator::reach };
         let Some(target) = reach(coordinator, now, cluster) else { return };
+        let mut topics = commit_topics(&commit.offsets);
+        // One topic without an id would turn the whole request into one by name, so such topics follow in the next.
+        if topics.iter().any(|topic| topic.topic_id != Uuid::ZERO) {
+            topics.retain(|topic| topic.topic_id != Uuid::ZERO);
+        }
         let request = OffsetCommitRequest {
             group_id: identity.group.clone(),
             generation_id_or_member_epoch: identity.generation,
             member_id: identity.member_id.clone(),
             group_instance_id: identity.instance_id.clone(),
-            topics: commit_topics(&commit.offsets),
+            topics,
             ..Default::default()
         };
         let timeout = commit.deadline.since(now.monotonic).min(cluster.config().request_timeout);
@@ -251,7 +271,7 @@ impl Commits {
             }
         };
         let mut again = None;
-        for (place, error) in results(&response) {
+        for (place, error) in results(&response, &commit.offsets) {
             match error {
                 ErrorCode::None => {
                     if let Some(offset) = commit.offsets.remove(&place) {
@@ -275,7 +295,7 @@ impl Commits {
                     again = Some(error);
                 }
                 // The topic is probably deleted. If not, the next automatic commit repeats the offset.
-                ErrorCode::UnknownTopicOrPartition if !commit.is_awaited => {
+                ErrorCode::UnknownTopicOrPartition | ErrorCode::UnknownTopicId if !commit.is_awaited => {
                     commit.offsets.remove(&place);
                 }
                 // The next join or heartbeat brings the current generation or epoch.
@@ -312,27 +332,33 @@ impl Commits {
 }
 
 /// Groups offsets by topic for an OffsetCommit request.
-pub(crate) fn commit_topics(offsets: &BTreeMap<TopicPartition, i64>) -> Vec<OffsetCommitRequestTopic> {
-    let mut topics: BTreeMap<&Str, Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
-    for ((topic, partition_index), committed_offset) in offsets {
-        topics.entry(topic).or_default().push(OffsetCommitRequestPartition {
+pub(crate) fn commit_topics(offsets: &BTreeMap<TopicPartition, Position>) -> Vec<OffsetCommitRequestTopic> {
+    let mut topics: BTreeMap<(&Str, Uuid), Vec<OffsetCommitRequestPartition>> = BTreeMap::new();
+    for ((topic, partition_index), position) in offsets {
+        topics.entry((topic, position.topic_id)).or_default().push(OffsetCommitRequestPartition {
             partition_index: *partition_index,
-            committed_offset: *committed_offset,
+            committed_offset: position.offset,
             committed_metadata: Some(Str::default()),
             ..Default::default()
         });
     }
-    let topic = |(name, partitions): (&Str, _)| OffsetCommitRequestTopic {
+    let topic = |((name, topic_id), partitions): ((&Str, _), _)| OffsetCommitRequestTopic {
         name: name.clone(),
+        topic_id,
         partitions,
-        ..Default::default()
     };
     topics.into_iter().map(topic).collect()
 }
 
-fn results(response: &OffsetCommitResponse) -> impl Iterator<Item = (TopicPartition, ErrorCode)> + '_ {
-    response.topics.iter().flat_map(|topic| {
-        let name = topic.name.detached();
+fn results(
+    response: &OffsetCommitResponse,
+    sent: &BTreeMap<TopicPartition, Position>,
+) -> Vec<(TopicPartition, ErrorCode)> {
+    let names: BTreeMap<Uuid, &Str> = sent.iter().map(|((name, _), position)| (position.topic_id, name)).collect();
+    let results = response.topics.iter().flat_map(|topic| {
+        let by_id = names.get(&topic.topic_id).filter(|_| topic.name.is_empty());
+        let name = by_id.map_or_else(|| topic.name.detached(), |name| Str::clone(name));
         topic.partitions.iter().map(move |answer| ((name.clone(), answer.partition_index), answer.error_code))
-    })
+    });
+    results.collect()
 }

@@ -20,11 +20,14 @@ use std::{
     time::Duration,
 };
 
-use kauri_protocol::{error::ErrorCode, wire::Str};
+use kauri_protocol::{
+    error::ErrorCode,
+    wire::{Str, Uuid},
+};
 
 pub use self::{
     assignor::{Assignor, CustomAssignor, Member},
-    commits::{CommitError, CommitId},
+    commits::{CommitError, CommitId, Position},
     config::{CommitMode, GroupConfig, GroupProtocol},
     starts::CommittedOffset,
 };
@@ -117,14 +120,16 @@ struct Release {
 
 #[derive(Clone, Copy, Debug)]
 struct Held {
+    topic_id: Uuid,
     /// `None` if the start offset is not known yet.
     position: Option<i64>,
     committed: Option<i64>,
 }
 
 impl Held {
-    fn uncommitted(self) -> Option<i64> {
-        self.position.filter(|position| self.committed != Some(*position))
+    fn uncommitted(self) -> Option<Position> {
+        let offset = self.position.filter(|position| self.committed != Some(*position))?;
+        Some(Position { topic_id: self.topic_id, offset })
     }
 }
 
@@ -132,7 +137,7 @@ impl Held {
 #[derive(Clone, Copy, Debug)]
 struct Rewound {
     /// The start offset if nothing is committed; `None` if it was not found yet.
-    first: Option<i64>,
+    first: Option<Position>,
     is_paused: bool,
 }
 
@@ -177,6 +182,8 @@ pub struct GroupConsumer {
     /// Assigned partitions whose committed offsets are being fetched.
     starting: BTreeSet<TopicPartition>,
     rewound: BTreeMap<TopicPartition, Rewound>,
+    /// Partitions that have begun again in a new topic and returned no record of it, with the id of the deleted topic.
+    recreated: BTreeMap<TopicPartition, Uuid>,
     release: Option<Release>,
     rebalances: VecDeque<Rebalance>,
     /// The first offset in each partition that the application may still be processing.
@@ -213,6 +220,7 @@ impl GroupConsumer {
             started_at: BTreeMap::new(),
             starting: BTreeSet::new(),
             rewound: BTreeMap::new(),
+            recreated: BTreeMap::new(),
             release: None,
             rebalances: VecDeque::new(),
             in_progress: Vec::new(),
@@ -258,17 +266,17 @@ impl GroupConsumer {
 
     /// Returns to the committed offsets of these partitions, after an aborted transaction. They are reported as
     /// [`Rebalance::Assigned`] again. A partition without a committed offset starts at the given offset.
-    pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), i64)>) {
+    pub fn rewind(&mut self, firsts: impl IntoIterator<Item = ((Str, i32), Position)>) {
         self.restart(firsts.into_iter().map(|(place, first)| (place, Some(first))));
     }
 
     /// As [`GroupConsumer::rewind`], for all partitions. One without a committed offset keeps its position.
     pub(crate) fn rewind_all(&mut self) {
-        let position = |place: &TopicPartition| (place.clone(), self.consumer.position(&place.0, place.1));
+        let position = |place: &TopicPartition| (place.clone(), self.position(place));
         self.restart(self.reading.keys().map(position).collect::<Vec<_>>());
     }
 
-    fn restart(&mut self, firsts: impl IntoIterator<Item = (TopicPartition, Option<i64>)>) {
+    fn restart(&mut self, firsts: impl IntoIterator<Item = (TopicPartition, Option<Position>)>) {
         for (place, first) in firsts {
             if self.reading.remove(&place).is_some() || self.starting.contains(&place) {
                 // The partition is reported again once it has started.
@@ -305,11 +313,28 @@ impl GroupConsumer {
 
     /// The position of a partition, for a transaction to commit with [`GroupConsumer::group_metadata`]. `None` if the
     /// position is unknown, or if another member may have owned the partition since the application last looked.
-    pub(crate) fn position_to_commit(&mut self, place: &TopicPartition) -> Option<i64> {
+    pub(crate) fn position_to_commit(&mut self, place: &TopicPartition) -> Option<Position> {
         self.note_generation();
-        let held = self.release.as_ref().and_then(|release| release.partitions.get(place));
-        let position = held.map_or_else(|| self.consumer.position(&place.0, place.1), |held| held.position);
-        position.filter(|_| !self.has_lost())
+        self.position(place).filter(|_| !self.has_lost())
+    }
+
+    fn position(&self, place: &TopicPartition) -> Option<Position> {
+        let offset =
+            self.held(place).map_or_else(|| self.consumer.position(&place.0, place.1), |held| held.position)?;
+        Some(Position { topic_id: self.topic_id(place), offset })
+    }
+
+    fn held(&self, place: &TopicPartition) -> Option<&Held> {
+        self.release.as_ref()?.partitions.get(place)
+    }
+
+    fn topic_id(&self, place: &TopicPartition) -> Uuid {
+        self.held(place).map_or_else(|| self.consumer.topic_id(place), |held| held.topic_id)
+    }
+
+    /// Whether the partition is known to be in another topic now. Brokers that take commits only by name cannot tell.
+    pub(crate) fn is_recreated(&self, place: &TopicPartition, topic_id: Uuid) -> bool {
+        topic_id != Uuid::ZERO && ![Uuid::ZERO, topic_id].contains(&self.topic_id(place))
     }
 
     /// Why the last request to the coordinator failed, for error messages.
@@ -329,6 +354,9 @@ impl GroupConsumer {
     /// records: the next owner then begins at `start`, or at the last commit if `start` is not an offset.
     pub fn seek(&mut self, topic: &str, partition: i32, start: Start) -> bool {
         let place = (Str::from(topic), partition);
+        // The application has seen only offsets of the deleted topic.
+        let is_outdated = matches!(start, Start::Offset(_)) && self.recreated.contains_key(&place);
+        let start = if is_outdated { Start::Earliest } else { start };
         let release = self.release.as_mut().filter(|release| release.stage < Stage::Returned);
         if let Some(held) = release.and_then(|release| release.partitions.get_mut(&place)) {
             held.position = if let Start::Offset(offset) = start { Some(offset) } else { None };
@@ -419,7 +447,7 @@ impl GroupConsumer {
     pub fn commit(&mut self, now: Now, timeout: Duration) -> CommitId {
         self.changed = true;
         if self.has_lost() {
-            return self.commits.refuse();
+            return self.commits.refuse(CommitError::Lost);
         }
         self.in_progress.clear();
         let mut offsets = self.uncommitted();
@@ -432,25 +460,41 @@ impl GroupConsumer {
 
     /// Commits offsets: topic, partition, and the next offset to process. The whole commit fails if it names another
     /// member's partition, because the coordinator would let it overwrite that member's progress.
+    ///
+    /// An offset belongs to the topic of its partition's last returned record, and is refused if that was deleted.
     pub fn commit_offsets<'a>(
         &mut self,
         now: Now,
         offsets: impl IntoIterator<Item = (&'a str, i32, i64)>,
         timeout: Duration,
     ) -> CommitId {
-        self.changed = true;
-        let offsets: BTreeMap<TopicPartition, i64> =
-            offsets.into_iter().map(|(topic, partition, offset)| ((topic.into(), partition), offset)).collect();
-        let is_ours = |place| {
-            let is_held = self.release.as_ref().is_some_and(|release| release.partitions.contains_key(place));
-            is_held || self.reading.contains_key(place) || self.starting.contains(place)
+        let position = |(topic, partition, offset): (&str, i32, i64)| {
+            let place = (Str::from(topic), partition);
+            let topic_id = self.recreated.get(&place).copied().unwrap_or_else(|| self.topic_id(&place));
+            (place, Position { topic_id, offset })
         };
+        self.commit_positions(now, offsets.into_iter().map(position).collect(), timeout)
+    }
+
+    /// As [`GroupConsumer::commit_offsets`], for offsets whose topic ids are known.
+    pub(crate) fn commit_positions(
+        &mut self,
+        now: Now,
+        offsets: BTreeMap<TopicPartition, Position>,
+        timeout: Duration,
+    ) -> CommitId {
+        self.changed = true;
+        let is_ours =
+            |place| self.held(place).is_some() || self.reading.contains_key(place) || self.starting.contains(place);
         if self.has_lost() || !offsets.keys().all(is_ours) {
-            return self.commits.refuse();
+            return self.commits.refuse(CommitError::Lost);
+        }
+        if let Some((place, _)) = offsets.iter().find(|(place, position)| self.is_recreated(place, position.topic_id)) {
+            return self.commits.refuse(CommitError::recreated(place.clone()));
         }
         // Advance `in_progress` too, or the next automatic commit would go back to the start of the batch.
         for (place, from) in &mut self.in_progress {
-            *from = offsets.get(place).map_or(*from, |offset| *offset.max(from));
+            *from = offsets.get(place).map_or(*from, |position| position.offset.max(*from));
         }
         self.commits.push_for_application(now, offsets, timeout)
     }
@@ -495,6 +539,7 @@ impl GroupConsumer {
         self.changed = false;
         loop {
             self.consumer.poll(now, effects);
+            self.forget_deleted_topics();
             self.take_responses(now);
             self.advance(now);
             self.consumer.cluster_mut().poll(now, effects);
@@ -562,6 +607,7 @@ impl GroupConsumer {
 
     fn hand_out(&mut self, place: TopicPartition, offset: i64) {
         self.note_generation();
+        self.recreated.remove(&place);
         if self.in_progress.iter().all(|(busy, _)| *busy != place) {
             self.in_progress.push((place, offset));
         }
@@ -581,15 +627,25 @@ impl GroupConsumer {
     }
 
     /// The uncommitted positions, excluding records that the application is still processing.
-    fn uncommitted(&self) -> BTreeMap<TopicPartition, i64> {
+    fn uncommitted(&self) -> BTreeMap<TopicPartition, Position> {
         let position = |(place, committed): (&TopicPartition, &Option<i64>)| {
-            let position = match self.in_progress.iter().find(|(busy, _)| busy == place) {
+            let offset = match self.in_progress.iter().find(|(busy, _)| busy == place) {
                 Some((_, from)) => *from,
                 None => self.consumer.position(&place.0, place.1)?,
             };
-            (*committed != Some(position)).then(|| (place.clone(), position))
+            (*committed != Some(offset)).then(|| (place.clone(), Position { topic_id: self.topic_id(place), offset }))
         };
         self.reading.iter().filter_map(position).collect()
+    }
+
+    /// Drops the offsets of partitions that have begun again in a new topic, where they would skip records.
+    fn forget_deleted_topics(&mut self) {
+        for (place, deleted) in self.consumer.take_recreated() {
+            self.reading.entry(place.clone()).and_modify(|committed| *committed = None);
+            self.in_progress.retain(|(busy, _)| *busy != place);
+            self.commits.keep(&CommitError::recreated(place.clone()), |other| *other != place);
+            self.recreated.entry(place).or_insert(deleted);
+        }
     }
 
     fn take_responses(&mut self, now: Now) {
@@ -624,7 +680,7 @@ impl GroupConsumer {
                 Err(error) => self.fail(error),
             }
         }
-        for (place, offset) in self.commits.take_committed() {
+        for (place, Position { offset, .. }) in self.commits.take_committed() {
             if let Some(committed) = self.reading.get_mut(&place) {
                 *committed = Some(offset);
             }
@@ -639,7 +695,7 @@ impl GroupConsumer {
             self.membership.note_release();
         }
         let held = self.release.as_ref().map(|release| &release.partitions);
-        self.commits.keep(|place| {
+        self.commits.keep(&CommitError::Lost, |place| {
             assignment.contains(place)
                 || self.reading.contains_key(place)
                 || held.is_some_and(|held| held.contains_key(place))
@@ -661,8 +717,10 @@ impl GroupConsumer {
                 let committed = stored.as_ref().map(|stored| stored.offset);
                 self.started_at.extend(stored.map(|stored| (place.clone(), stored)));
                 let rewound = self.rewound.remove(&place);
-                let start = committed.or(rewound.and_then(|it| it.first)).map_or(self.config.start, Start::Offset);
-                self.consumer.assign(&place.0, place.1, start);
+                let first = rewound.and_then(|it| it.first);
+                let start = committed.or(first.map(|it| it.offset)).map_or(self.config.start, Start::Offset);
+                self.consumer.assign_in(&place, first.map_or(Uuid::ZERO, |it| it.topic_id), start);
+                self.recreated.remove(&place);
                 if rewound.is_some_and(|it| it.is_paused) {
                     self.consumer.pause(&place.0, place.1);
                 }
@@ -679,10 +737,10 @@ impl GroupConsumer {
     fn release(&mut self, partitions: BTreeSet<TopicPartition>) {
         let mut held = BTreeMap::new();
         for place in &partitions {
-            let position = self.consumer.position(&place.0, place.1);
+            let (topic_id, position) = (self.consumer.topic_id(place), self.consumer.position(&place.0, place.1));
             self.consumer.unassign(&place.0, place.1);
             let committed = self.reading.remove(place).flatten();
-            held.insert(place.clone(), Held { position, committed });
+            held.insert(place.clone(), Held { topic_id, position, committed });
         }
         self.rebalances.push_back(Rebalance::Revoking(partitions));
         self.release = Some(Release { partitions: held, stage: Stage::Unreported });

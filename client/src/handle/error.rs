@@ -129,7 +129,7 @@ impl Error {
             let is_abort = matches!(self, Self::Transaction(error) if !error.is_fatal());
             return match kind_of_code(code) {
                 Kind::Unavailable if is_abort => Kind::Aborted,
-                Kind::Refused if is_abort && ends_with_its_transaction(code) => Kind::Aborted,
+                Kind::Refused | Kind::NotFound if is_abort && ends_with_its_transaction(code) => Kind::Aborted,
                 kind => kind,
             };
         }
@@ -292,6 +292,7 @@ fn ends_with_its_transaction(code: ErrorCode) -> bool {
             | ErrorCode::IllegalGeneration
             | ErrorCode::UnknownMemberId
             | ErrorCode::StaleMemberEpoch
+            | ErrorCode::GroupIdNotFound
             | ErrorCode::RebalanceInProgress
             | ErrorCode::UnknownServerError
     )

@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::Range,
     sync::Arc,
 };
 
@@ -17,7 +16,7 @@ use crate::{
     Rebalance, Record, Start,
     consumer::{Consumer, Head, PartitionError, Read},
     driver::{Machine, Shared},
-    group::{CommitError, CommitId, GroupConsumer, GroupMetadata, INVALID_GENERATION},
+    group::{CommitError, CommitId, GroupConsumer, GroupMetadata, INVALID_GENERATION, Position},
     io::{Effects, Input, Monotonic, Now},
     offsets::{SearchId, SearchResult},
 };
@@ -38,8 +37,15 @@ pub(super) enum Source {
 pub(super) struct Consumed {
     /// The member id and generation as of the first record, so that the commit fails after any later rebalance.
     pub(super) member: GroupMetadata,
-    pub(super) offsets: BTreeMap<(Str, i32), Range<i64>>,
+    pub(super) offsets: BTreeMap<(Str, i32), Taken>,
     pub(super) metadata: BTreeMap<(Str, i32), Str>,
+}
+
+/// The offsets taken from one partition. They count for the topic of the first, so a mix of two topics never commits.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Taken {
+    pub(super) start: Position,
+    pub(super) end: i64,
 }
 
 impl Consumed {
@@ -57,6 +63,8 @@ pub(super) struct ReaderTask {
     consumed: Option<Consumed>,
     /// The subscription was rewound after an abort and has returned no record since.
     pub(super) is_rewound: bool,
+    /// How often the application has rewound over records that it had taken.
+    pub(super) rewinds: u64,
     /// The number of committing or aborting transactions that include this subscription's offsets.
     pub(super) holds: usize,
     /// The last logged failure of a group request.
@@ -74,6 +82,7 @@ impl ReaderTask {
             is_transactional,
             consumed: None,
             is_rewound: false,
+            rewinds: 0,
             holds: 0,
             last_failure: None,
             counters,
@@ -172,7 +181,11 @@ impl ReaderTask {
         let Source::Group(member) = &mut self.source else { return false };
         let Some(position) = member.position_to_commit(&place) else { return false };
         let consumed = self.consumed.get_or_insert_with(|| Consumed::new(member));
-        consumed.offsets.entry(place.clone()).or_insert(position..0).end = position;
+        if consumed.offsets.contains_key(&place) && member.is_starting(&place) {
+            // The position is back at the last commit, before records that this transaction has processed.
+            consumed.member.generation = INVALID_GENERATION;
+        }
+        consumed.offsets.entry(place.clone()).or_insert(Taken { start: position, end: 0 }).end = position.offset;
         consumed.metadata.insert(place, metadata);
         self.is_rewound = false;
         true
@@ -181,6 +194,7 @@ impl ReaderTask {
     /// Returns to the committed offsets of all partitions.
     pub(super) fn rewind(&mut self) {
         let Source::Group(member) = &mut self.source else { return };
+        self.rewinds += u64::from(self.consumed.is_some());
         let taken = self.consumed.take().into_iter().flat_map(|consumed| consumed.offsets);
         member.rewind(taken.map(|(place, offsets)| (place, offsets.start)));
         member.rewind_all();
@@ -192,7 +206,8 @@ impl ReaderTask {
         if let (Source::Group(member), true) = (&self.source, self.is_transactional) {
             for record in records {
                 let offsets = &mut self.consumed.get_or_insert_with(|| Consumed::new(member)).offsets;
-                let range = offsets.entry((record.topic.clone(), record.partition)).or_insert(record.offset..0);
+                let start = Position { topic_id: record.topic_id, offset: record.offset };
+                let range = offsets.entry((record.topic.clone(), record.partition)).or_insert(Taken { start, end: 0 });
                 range.end = record.offset.saturating_add(1);
                 self.is_rewound = false;
             }
@@ -205,7 +220,11 @@ impl Shared<ReaderTask> {
     pub(super) fn hold(&self) -> Option<Consumed> {
         self.with(|state| {
             state.machine.holds += 1;
-            state.machine.consumed.take()
+            let (mut consumed, member) = (state.machine.consumed.take()?, state.machine.member()?);
+            if consumed.offsets.iter().any(|(place, taken)| member.is_recreated(place, taken.start.topic_id)) {
+                consumed.member.generation = INVALID_GENERATION;
+            }
+            Some(consumed)
         })
     }
 
@@ -221,7 +240,9 @@ impl Shared<ReaderTask> {
                     // A partition that came back meanwhile may have fetched its start before the commit (KIP-1251).
                     let stale: Vec<_> = offsets.filter(|(place, _)| member.is_starting(place)).collect();
                     if !stale.is_empty() {
-                        member.rewind(stale.into_iter().map(|(place, offsets)| (place, offsets.end)));
+                        member.rewind(
+                            stale.into_iter().map(|(place, it)| (place, Position { offset: it.end, ..it.start })),
+                        );
                     }
                 } else {
                     member.rewind(offsets.map(|(place, offsets)| (place, offsets.start)));

@@ -20,7 +20,7 @@ use crate::{
     Error, Rebalance, Record, Result, Start,
     consumer::{Consumer, Head, Read},
     driver::{Budget, Owner},
-    group::{CommitId, CommitMode, CommittedOffset, GroupConsumer},
+    group::{CommitId, CommitMode, CommittedOffset, GroupConsumer, Position},
     io::Now,
     offsets::OffsetAt,
 };
@@ -154,6 +154,8 @@ impl Subscription {
 
     /// Returns to the committed offsets in all partitions, and reports them as [`Rebalance::Assigned`] again. An
     /// aborted transaction does this only for its own partitions. Without a group it does nothing.
+    ///
+    /// An open transaction that has taken records aborts, because it would get them twice.
     pub fn rewind(&mut self) {
         self.task.with(|state| {
             state.machine.rewind();
@@ -165,6 +167,7 @@ impl Subscription {
     ///
     /// # Errors
     /// [`ErrorKind::NotAssigned`](crate::ErrorKind::NotAssigned) if the member was removed. Reading can continue.
+    /// An offset in a deleted topic is refused, also if a new topic has its name. That one is read from its start.
     ///
     /// # Cancel safety
     /// Once polled, the commit goes on in the background. Committing again is harmless.
@@ -174,7 +177,9 @@ impl Subscription {
 
     /// Commits a partition up to and including this record. Errors and cancel safety: see [`Subscription::commit`].
     pub async fn commit_record(&self, record: &Record) -> Result<()> {
-        self.commit_offsets([(record.topic.as_str(), record.partition, record.offset.saturating_add(1))]).await
+        let position = Position { topic_id: record.topic_id, offset: record.offset.saturating_add(1) };
+        let offsets = [((record.topic.clone(), record.partition), position)].into();
+        self.wait_for_commit(|member, now| member.commit_positions(now, offsets, self.timeout)).await
     }
 
     /// Commits positions: topic, partition, and the offset of the next record to be processed. Errors and cancel safety

@@ -119,6 +119,8 @@ pub struct Transactions {
 pub struct Transaction<'a> {
     task: &'a Shared<TransactionTask>,
     reader: Option<Arc<Shared<ReaderTask>>>,
+    /// The subscription's count of rewinds when this transaction began.
+    rewinds: u64,
     has_records: bool,
     commits: bool,
 }
@@ -163,7 +165,7 @@ impl Transactions {
             state.machine.is_repeated = false;
             state.machine.written.clear();
         });
-        Ok(Transaction { task: &self.task, reader: None, has_records: false, commits: false })
+        Ok(Transaction { task: &self.task, reader: None, rewinds: 0, has_records: false, commits: false })
     }
 
     /// Begins a transaction that also commits the offsets of a [transactional](crate::Subscribe::transactional)
@@ -205,6 +207,7 @@ impl Transactions {
         let mut transaction = self.begin().await.inspect_err(|_| {
             reader.release(reader.hold(), false);
         })?;
+        transaction.rewinds = reader.with(|state| state.machine.rewinds);
         transaction.reader = Some(reader);
         Ok(transaction)
     }
@@ -283,6 +286,8 @@ impl Drop for Transaction<'_> {
             let consumed = self.reader.as_ref().and_then(|reader| reader.hold());
             let is_rewound = self.reader.as_ref().is_some_and(|reader| reader.with(|state| state.machine.is_rewound));
             task.is_repeated = self.commits && self.has_records && is_rewound;
+            self.commits &=
+                self.reader.as_ref().is_none_or(|it| it.with(|state| state.machine.rewinds) == self.rewinds);
             let ending = task.ending.insert(Ending { reader: self.reader.take(), consumed });
             if state.has_ended {
                 return task.settle();
@@ -292,7 +297,13 @@ impl Drop for Transaction<'_> {
                     for (place, offsets) in &consumed.offsets {
                         let metadata = consumed.metadata.get(place).cloned().unwrap_or_default();
                         let offset = CommittedOffset { offset: offsets.end, metadata };
-                        task.producer.add_offset(now, &consumed.member, &place.0, place.1, offset);
+                        task.producer.add_offset(
+                            now,
+                            &consumed.member,
+                            (&place.0, offsets.start.topic_id),
+                            place.1,
+                            offset,
+                        );
                     }
                 }
                 task.producer.commit(now);

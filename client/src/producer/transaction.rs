@@ -17,7 +17,7 @@ use kauri_protocol::{
         EndTxnRequest, InitProducerIdRequest, Request, Response, TxnOffsetCommitRequest,
         txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic},
     },
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use super::{
@@ -110,7 +110,7 @@ enum Stage {
 #[derive(Debug)]
 struct GroupOffsets {
     member: GroupMetadata,
-    offsets: BTreeMap<Str, BTreeMap<i32, CommittedOffset>>,
+    offsets: BTreeMap<(Str, Uuid), BTreeMap<i32, CommittedOffset>>,
 }
 
 /// A transactional producer without I/O. Drive it like a [`Producer`].
@@ -183,18 +183,19 @@ impl TransactionalProducer {
 
     /// Commits `offset`, that of the next record to be processed, with the open transaction. The transaction aborts if
     /// the group has rebalanced since the first such call: another member may have processed the same records.
+    /// It also aborts if the topic with this id was deleted. A zero id stands for whichever topic has the name.
     pub fn add_offset(
         &mut self,
         now: Now,
         member: &GroupMetadata,
-        topic: &Str,
+        (topic, topic_id): (&Str, Uuid),
         partition: i32,
         offset: CommittedOffset,
     ) {
         if matches!(self.stage, Stage::Open) {
             let new = || GroupOffsets { member: member.clone(), offsets: BTreeMap::new() };
             let group = self.offsets.entry(member.group.clone()).or_insert_with(new);
-            group.offsets.entry(topic.clone()).or_default().insert(partition, offset);
+            group.offsets.entry((topic.clone(), topic_id)).or_default().insert(partition, offset);
             self.deadline.get_or_insert(now.monotonic + self.timeout);
         }
     }
@@ -354,7 +355,8 @@ impl TransactionalProducer {
                 (ErrorCode::CoordinatorNotAvailable, -1, -1)
             }
         };
-        if error.is_retriable() {
+        // A deleted topic never returns under its id, and retries would block readers until the timeout.
+        if error.is_retriable() && error != ErrorCode::UnknownTopicId {
             if matches!(error, ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable) {
                 coordinator.forget(error.to_string());
             }
@@ -420,10 +422,10 @@ impl GroupOffsets {
             committed_metadata: Some(committed.metadata.clone()),
             ..Default::default()
         };
-        let topics = self.offsets.iter().map(|(name, offsets)| TxnOffsetCommitRequestTopic {
+        let topics = self.offsets.iter().map(|((name, topic_id), offsets)| TxnOffsetCommitRequestTopic {
             name: name.clone(),
+            topic_id: *topic_id,
             partitions: offsets.iter().map(partition).collect(),
-            ..Default::default()
         });
         let GroupMetadata { group, member_id, instance_id, generation } = self.member.clone();
         TxnOffsetCommitRequest {

@@ -11,7 +11,7 @@ use kauri_protocol::{
         share_fetch::{AcquiredRecords, ShareFetchPartitionData},
     },
     records::{BatchError, BatchView, Batches},
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use crate::consumer::{ConsumeError, ConsumedRecord, ConsumerConfig};
@@ -26,7 +26,7 @@ pub(super) struct Acquired {
 }
 
 impl Acquired {
-    pub(super) fn decode(topic: &Str, data: ShareFetchPartitionData, config: &ConsumerConfig) -> Self {
+    pub(super) fn decode(topic: &Str, topic_id: Uuid, data: ShareFetchPartitionData, config: &ConsumerConfig) -> Self {
         // In descending order, so that the next range is the last one.
         let mut ranges = data.acquired_records;
         ranges.retain(|it| (0..=it.last_offset).contains(&it.first_offset) && it.last_offset < i64::MAX);
@@ -39,7 +39,7 @@ impl Acquired {
             let (result, end) = match batch {
                 Ok(batch) if batch.header().last_offset() < offset => continue,
                 Ok(batch) => {
-                    let place = (topic, data.partition_index);
+                    let place = (topic, topic_id, data.partition_index);
                     (acquired.take_batch(place, &batch, &mut ranges, config), batch.header().next_offset())
                 }
                 Err(error) => (Err(error), i64::MAX),
@@ -55,7 +55,7 @@ impl Acquired {
 
     fn take_batch(
         &mut self,
-        (topic, partition): (&Str, i32),
+        (topic, topic_id, partition): (&Str, Uuid, i32),
         batch: &BatchView,
         ranges: &mut Vec<AcquiredRecords>,
         config: &ConsumerConfig,
@@ -78,6 +78,7 @@ impl Acquired {
             ranges.pop_if(|range| range.first_offset > range.last_offset);
             let record = ConsumedRecord {
                 topic: topic.clone(),
+                topic_id,
                 partition,
                 offset: record.offset,
                 leader_epoch: batch.header().partition_leader_epoch,
@@ -129,7 +130,7 @@ mod tests {
             acquired_records: ranges.iter().map(range).collect(),
             ..Default::default()
         };
-        let acquired = Acquired::decode(&"t".into(), data, &ConsumerConfig::default());
+        let acquired = Acquired::decode(&"t".into(), Uuid::ZERO, data, &ConsumerConfig::default());
         (acquired.records.iter().map(|(record, count)| (record.offset, *count)).collect(), acquired)
     }
 

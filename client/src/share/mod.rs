@@ -444,7 +444,8 @@ impl ShareConsumer {
                 let has_moved = code == ErrorCode::NotLeaderOrFollower
                     && self.cluster.learn_leader(name, partition, &data.current_leader, &response.node_endpoints);
                 if code.is_ok() {
-                    let Acquired { records, skipped, damage } = Acquired::decode(name, data, &self.fetching);
+                    let Acquired { records, skipped, damage } =
+                        Acquired::decode(name, topic.topic_id, data, &self.fetching);
                     let receipt =
                         |offset| Receipt { node, place: (topic.topic_id, partition), offset, fetch: self.fetches };
                     for (offsets, kind) in skipped {

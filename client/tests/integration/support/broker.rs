@@ -361,6 +361,13 @@ impl Brokers {
                 }
                 .into()
             }
+            Request::OffsetCommit(mut request) => {
+                for topic in request.topics.iter_mut().filter(|topic| topic.topic_id != Uuid::ZERO) {
+                    let name = self.topics.keys().find(|name| id_of(name) == topic.topic_id);
+                    topic.name = name.cloned().unwrap_or_default();
+                }
+                return self.group.as_mut().expect("the test has a group").answer(node, &request.into());
+            }
             other => match &mut self.group {
                 Some(group) => return group.answer(node, &other),
                 None => panic!("the client has no use for {:?}", other.api_key()),

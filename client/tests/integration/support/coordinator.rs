@@ -242,8 +242,8 @@ impl Group {
             });
             OffsetCommitResponseTopic {
                 name: topic.name.clone(),
+                topic_id: topic.topic_id,
                 partitions: partitions.collect(),
-                ..Default::default()
             }
         });
         let topics = topics.collect();
