@@ -688,3 +688,33 @@ fn never_more_than_five_requests_are_in_flight() {
     finish(&mut world, &mut producer);
     assert_eq!(values(&mut world, 0), (0..40).collect::<Vec<u64>>());
 }
+
+/// librdkafka sends the unanswered batches again under the new epoch, and the broker stores them twice.
+#[test]
+fn unanswered_batches_are_stored_once_although_another_partition_raises_the_epoch() {
+    let mut world = world();
+    let mut producer = Producer::new(cluster_config(), config());
+    send(&world, &mut producer, 0, 0);
+    send(&world, &mut producer, 1, 0);
+    finish(&mut world, &mut producer);
+
+    let unanswered: Vec<SendId> = (1..5).map(|value| send(&world, &mut producer, 0, value)).collect();
+    world.run_until(&mut producer, MINUTE, |_, world| world.brokers.topics["t"][0].end() > 1);
+    let leader = world.brokers.partition("t", 0).leader;
+    world.down(leader);
+    world.brokers.inject_error("t", 1, InjectedError::Instead(ErrorCode::MessageTooLarge));
+    let too_large = send(&world, &mut producer, 1, 1);
+    send(&world, &mut producer, 1, 2);
+    world.run_until(&mut producer, MINUTE, |_, world| world.brokers.topics["t"][1].end() == 2);
+    let newest = BatchView::new(world.brokers.partition("t", 1).log[1].bytes.clone()).unwrap();
+    assert_eq!((newest.header().producer.epoch, newest.header().producer.base_sequence), (1, 0));
+    let mut early = Results::new();
+    take(&mut producer, &mut early);
+    assert!(early[&too_large].is_err());
+
+    world.up(leader);
+    send(&world, &mut producer, 0, 5);
+    let results = finish(&mut world, &mut producer);
+    assert!(unanswered.iter().all(|id| results[id].is_ok()), "{results:?}");
+    assert_eq!(values(&mut world, 0), [0, 1, 2, 3, 4, 5]);
+}
