@@ -194,6 +194,10 @@ impl Coordinators {
         self.assert_joins();
     }
 
+    pub(crate) fn pace(&self) -> &Pace {
+        &self.pace
+    }
+
     pub(crate) fn runtime(&self) -> &Runtime {
         &self.runtime
     }

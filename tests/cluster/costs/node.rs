@@ -78,14 +78,14 @@ impl Node {
         self.wal_operations
     }
 
-    /// The bytes that the node's budgets of memory hold, and the nanoseconds that all requests were charged.
+    /// The bytes that the node's budgets of memory hold, and the nanoseconds that all work was charged.
     pub(super) fn charges(&self) -> (usize, usize) {
         let families = self.shard.measure(self.clocks());
-        let sum = |name| -> f64 {
-            let samples = &families.iter().find(|family| family.name == name).unwrap().samples;
-            samples.iter().map(|it| if let Value::Number(number) = it.value { number } else { 0.0 }).sum()
+        let sum = |name: &str| -> f64 {
+            let samples = families.iter().filter(|family| family.name.ends_with(name)).flat_map(|it| &it.samples);
+            samples.map(|it| if let Value::Number(number) = it.value { number } else { 0.0 }).sum()
         };
-        (sum("kauri_memory_bytes") as usize, (sum("kauri_request_work_seconds_total") * 1e9) as usize)
+        (sum("kauri_memory_bytes") as usize, (sum("_work_seconds_total") * 1e9) as usize)
     }
 
     pub(super) fn connect(&mut self) -> ConnectionId {

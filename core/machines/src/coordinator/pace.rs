@@ -13,12 +13,20 @@ pub(super) const TURN_NANOS: usize = 2_000_000;
 #[derive(Debug, Default)]
 pub struct Pace {
     busy_until: Cell<Monotonic>,
+    total: Cell<Duration>,
 }
 
 impl Pace {
+    /// The estimated processor time since the start.
+    pub fn total(&self) -> Duration {
+        self.total.get()
+    }
+
     pub(super) fn spend(&self, now: Monotonic, nanos: usize) {
         if nanos > 0 {
-            self.busy_until.set(now.max(self.busy_until.get()) + Duration::from_nanos(2 * nanos as u64));
+            let time = Duration::from_nanos(nanos as u64);
+            self.total.set(self.total.get() + time);
+            self.busy_until.set(now.max(self.busy_until.get()) + 2 * time);
         }
     }
 

@@ -20,7 +20,7 @@ impl Action {
     pub fn nanos(&self, group: &Group) -> usize {
         let member = |id: &MemberId| group.managed()?.members().get(id);
         let partitions = |id| member(id).map_or(0, |it| it.target.len() + it.assigned.len() + it.revoking.len());
-        let whole = |id| partitions(id) * ELEMENT_NANOS + member(id).map_or(0, |it| it.settings.subscription.nanos());
+        let whole = |id| partitions(id) * ELEMENT_NANOS + member(id).map_or(0, |it| it.settings.nanos());
         let own = match (self, group.kind()) {
             (Self::CommitOffsets(commit) | Self::CommitInTransaction(CommitInTransaction { commit, .. }), _) => {
                 // Only a commit with an older epoch looks at the member's partitions.

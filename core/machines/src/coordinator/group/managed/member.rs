@@ -21,6 +21,7 @@ pub type Partitions = BTreeSet<Partition>;
 /// The encoded size of a partition with its epoch.
 pub(super) const HELD_PARTITION_BYTES: usize = <(Partition, i32)>::BYTES_MIN;
 const NAME_NANOS: usize = 300;
+const BYTE_NANOS: usize = 4;
 
 record! {
     #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,14 +71,13 @@ record! {
     }
 }
 
-impl Subscription {
-    /// The estimated processor time of a command that compares, copies and encodes it.
-    pub(in crate::coordinator::group) fn nanos(&self) -> usize {
-        self.names.iter().chain(&self.regex).map(|text| NAME_NANOS + 4 * text.len()).sum()
-    }
-}
-
 impl Settings {
+    /// The estimated processor time of a command that compares, copies and encodes them.
+    pub(in crate::coordinator::group) fn nanos(&self) -> usize {
+        let texts = self.subscription.names.iter().chain(&self.subscription.regex).chain(&self.rack);
+        texts.map(|text| NAME_NANOS + BYTE_NANOS * text.len()).sum::<usize>() + BYTE_NANOS * self.profile.bytes()
+    }
+
     /// The encoded size of a member with these settings and no partitions.
     pub(in crate::coordinator::group) fn bytes(&self, id: &MemberId) -> usize {
         MemberId::BYTES_MIN + id.as_str().len() + Member::BYTES_MIN - Self::BYTES_MIN + self.to_bytes().len()
