@@ -85,11 +85,15 @@ pub(crate) fn api_versions_request() -> Request {
     })
 }
 
-/// The newest version that can express a request. Commits name their topics by id only if the caller knows all ids.
+/// The newest version that can express a request. Offsets name their topics by id only if the caller knows all ids.
 fn version_max(request: &Request) -> i16 {
     match request {
         Request::OffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 9,
         Request::TxnOffsetCommit(request) if request.topics.iter().any(|topic| topic.topic_id == Uuid::ZERO) => 5,
+        Request::OffsetFetch(request) => match request.groups.first().and_then(|group| group.topics.as_ref()) {
+            Some(topics) if topics.iter().all(|topic| topic.topic_id != Uuid::ZERO) => i16::MAX,
+            _ => 9,
+        },
         _ => i16::MAX,
     }
 }
@@ -157,10 +161,9 @@ impl Connection {
     pub fn version(&self, api: ApiKey) -> Option<i16> {
         let theirs = self.versions.as_ref()?.get(&api)?;
         let ours = api.api().supported;
-        // Later versions of these APIs need topic ids, but their callers know topics only by name.
+        // Later versions of Produce need topic ids, but producers know their topics only by name.
         let newest = match api {
             ApiKey::Produce => 12,
-            ApiKey::OffsetFetch => 9,
             // Later versions are for remote storage, and need a timeout for it.
             ApiKey::ListOffsets => 9,
             _ => ours.max,

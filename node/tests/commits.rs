@@ -131,3 +131,17 @@ async fn a_transaction_aborts_if_an_eager_member_of_a_migrating_group_reads_a_re
     assert!(transaction.commit().await.unwrap_err().is_retriable());
     begins_again(&kauri, &mut transactions, &mut records, "old").await;
 }
+
+#[tokio::test]
+async fn a_committed_offset_is_not_used_in_a_topic_that_was_created_before_the_first_fetch() {
+    let (cluster, kauri) = start().await;
+    let mut records = kauri.subscribe("in").group("g").manual_commits().await.unwrap();
+    expect(&mut records, "old", 0).await;
+    records.commit().await.unwrap();
+    records.pause("in", 0).unwrap();
+    records.rewind();
+    while !matches!(records.next_event().await.unwrap().unwrap(), Event::Rebalance(Rebalance::Assigned(_))) {}
+    create(&cluster, "new").await;
+    records.resume("in", 0).unwrap();
+    expect(&mut records, "new", 0).await;
+}

@@ -719,7 +719,9 @@ impl GroupConsumer {
                 let rewound = self.rewound.remove(&place);
                 let first = rewound.and_then(|it| it.first);
                 let start = committed.or(first.map(|it| it.offset)).map_or(self.config.start, Start::Offset);
-                self.consumer.assign_in(&place, first.map_or(Uuid::ZERO, |it| it.topic_id), start);
+                let of_commit =
+                    Some(self.starts.topic_id(&place.0)).filter(|id| committed.is_some() && *id != Uuid::ZERO);
+                self.consumer.assign_in(&place, of_commit.or(first.map(|it| it.topic_id)).unwrap_or_default(), start);
                 self.recreated.remove(&place);
                 if rewound.is_some_and(|it| it.is_paused) {
                     self.consumer.pause(&place.0, place.1);

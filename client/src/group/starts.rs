@@ -11,7 +11,7 @@ use kauri_protocol::{
         OffsetFetchRequest, OffsetFetchResponse, Response,
         offset_fetch::{OffsetFetchRequestGroup, OffsetFetchRequestTopic},
     },
-    wire::Str,
+    wire::{Str, Uuid},
 };
 
 use super::{GroupError, coordinator::Coordinator, membership::Identity, protocol::TopicPartition};
@@ -39,6 +39,10 @@ pub(super) struct OffsetFetcher {
     not_before: Monotonic,
     /// Waits for the offsets of open transactions (KIP-447).
     require_stable: bool,
+    /// The topics that the last request named by id. Their offsets must not be used in a later topic of the same name.
+    ids: BTreeMap<Str, Uuid>,
+    /// The coordinator did not know one of those, so the next request goes by name.
+    has_stale_ids: bool,
 }
 
 impl OffsetFetcher {
@@ -63,15 +67,22 @@ impl OffsetFetcher {
         for (topic, partition) in wanted {
             topics.entry(topic).or_default().push(*partition);
         }
+        let known = topics.keys().filter_map(|name| Some(((*name).clone(), cluster.metadata().topics.get(*name)?.id)));
+        self.ids = if std::mem::take(&mut self.has_stale_ids) { BTreeMap::new() } else { known.collect() };
         let topic = |(name, partition_indexes): (&Str, _)| OffsetFetchRequestTopic {
             name: name.clone(),
+            topic_id: self.topic_id(name),
             partition_indexes,
-            ..Default::default()
         };
         let topics = Some(topics.into_iter().map(topic).collect());
         let request = fetch_request(identity.group.clone(), topics);
         let request = OffsetFetchRequest { require_stable: self.require_stable, ..request };
         self.call = Some(cluster.call(now, target, request));
+    }
+
+    /// The topic that the offsets of the last response belong to. Zero if it went by name.
+    pub(super) fn topic_id(&self, name: &Str) -> Uuid {
+        self.ids.get(name).copied().unwrap_or_default()
     }
 
     /// Ignores the response in flight, which may be stale.
@@ -97,7 +108,7 @@ impl OffsetFetcher {
         self.call = None;
         self.not_before = now.monotonic + RETRY_PAUSE;
         let nothing = BTreeMap::new();
-        let response = match answer {
+        let mut response = match answer {
             Ok(Response::OffsetFetch(response)) => response,
             Ok(_) => unreachable!("a response is decoded as its request's API"),
             Err(CallError::Send(error)) => return Err(error.into()),
@@ -106,10 +117,17 @@ impl OffsetFetcher {
                 return Ok(nothing);
             }
         };
+        let names: BTreeMap<Uuid, Str> =
+            std::mem::take(&mut self.ids).into_iter().map(|(name, id)| (id, name)).collect();
+        for topic in response.groups.iter_mut().flat_map(|group| &mut group.topics).filter(|it| it.name.is_empty()) {
+            topic.name = names.get(&topic.topic_id).cloned().unwrap_or_default();
+            self.ids.insert(topic.name.clone(), topic.topic_id);
+        }
         let (offsets, errors) = fetched_offsets(response);
         for error in errors {
             match error {
                 ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable => coordinator.forget(error.to_string()),
+                ErrorCode::UnknownTopicId => self.has_stale_ids = true,
                 // For example, a transaction has pending offsets.
                 error if error.is_retriable() => {}
                 error => return Err(GroupError::Refused(error)),

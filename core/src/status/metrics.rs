@@ -142,7 +142,12 @@ fn measure_replicas(broker: &Broker, families: &mut Vec<Family>) {
 
 fn measure_groups(broker: &Broker, families: &mut Vec<Family>) {
     let help = "The estimated processor time of assignors, regular expressions and the upkeep of share groups.";
-    families.push(Family::single(Counter, "kauri_group_work_seconds_total", help, broker.coordinators.pace().total().as_secs_f64()));
+    families.push(Family::single(
+        Counter,
+        "kauri_group_work_seconds_total",
+        help,
+        broker.coordinators.pace().total().as_secs_f64(),
+    ));
     let mut members = Family::new(Gauge, "kauri_group_members", "Members of a consumer group.");
     let mut rebalances =
         Family::new(Counter, "kauri_group_rebalances_total", "Generations or epochs that a consumer group has had.");
