@@ -9,20 +9,23 @@ use crate::ids::{GroupId, RequestId};
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     by_group: BTreeMap<GroupId, BTreeSet<RequestId>>,
-    by_request: BTreeMap<RequestId, BTreeSet<GroupId>>,
+    /// With the value of `added` when the request began to watch.
+    by_request: BTreeMap<RequestId, (u64, BTreeSet<GroupId>)>,
+    added: u64,
     woken: BTreeSet<RequestId>,
 }
 
 impl Watch {
     pub(super) fn add(&mut self, group: GroupId, request: RequestId) {
         self.by_group.entry(group).or_default().insert(request);
-        self.by_request.entry(request).or_default().insert(group);
+        self.by_request.entry(request).or_insert((self.added, BTreeSet::new())).1.insert(group);
+        self.added += 1;
     }
 
     /// Removes all watches of a finished request.
     pub(super) fn remove(&mut self, request: RequestId) {
         self.woken.remove(&request);
-        for group in self.by_request.remove(&request).unwrap_or_default() {
+        for group in self.by_request.remove(&request).unwrap_or_default().1 {
             if let Some(requests) = self.by_group.get_mut(&group) {
                 requests.remove(&request);
                 if requests.is_empty() {
@@ -51,8 +54,11 @@ impl Watch {
         self.by_request.len()
     }
 
-    pub(super) fn take_woken(&mut self) -> BTreeSet<RequestId> {
-        std::mem::take(&mut self.woken)
+    /// The request that has waited longest comes first, so that the idle members of a share group take turns.
+    pub(super) fn take_woken(&mut self) -> Vec<RequestId> {
+        let mut woken = Vec::from_iter(std::mem::take(&mut self.woken));
+        woken.sort_by_cached_key(|request| self.by_request[request].0);
+        woken
     }
 }
 
@@ -70,11 +76,11 @@ mod tests {
         watch.add(GroupId(2), request(2));
         watch.wake(GroupId(1));
         watch.wake(GroupId(2));
-        assert_eq!(watch.take_woken(), BTreeSet::from([request(1), request(2)]));
-        assert_eq!(watch.take_woken(), BTreeSet::new());
+        assert_eq!(watch.take_woken(), [request(1), request(2)]);
+        assert_eq!(watch.take_woken(), []);
         watch.wake(GroupId(2));
         watch.remove(request(1));
-        assert_eq!(watch.take_woken(), BTreeSet::from([request(2)]));
+        assert_eq!(watch.take_woken(), [request(2)]);
         watch.remove(request(2));
         assert!(watch.by_group.is_empty() && watch.by_request.is_empty());
     }
