@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::header::CHECKSUM_START;
-use super::{Attributes, BatchError, BatchHeader, Compression, HEADER_BYTES, Producer, varint};
+use super::{Attributes, BatchError, BatchHeader, Compression, HEADER_BYTES, Producer, Record, varint};
 use crate::crc;
 
 /// Whether a batch is plain, transactional or a transaction marker.
@@ -47,11 +47,34 @@ impl BatchBuilder {
         value: Option<&[u8]>,
         headers: &[(&[u8], Option<&[u8]>)],
     ) -> Result<i32, BatchError> {
+        self.put(timestamp, key, value, (0, &[]), headers)
+    }
+
+    /// As [`Self::append`], with the key, the value and the headers of `record`, followed by `headers`.
+    pub fn append_copy(
+        &mut self,
+        timestamp: i64,
+        record: &Record,
+        headers: &[(&[u8], Option<&[u8]>)],
+    ) -> Result<i32, BatchError> {
+        let own = (record.headers.len(), record.headers.encoded());
+        self.put(timestamp, record.key.as_deref(), record.value.as_deref(), own, headers)
+    }
+
+    /// `encoded` is the count and the bytes of headers that precede `headers`.
+    fn put(
+        &mut self,
+        timestamp: i64,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        encoded: (usize, &[u8]),
+        headers: &[(&[u8], Option<&[u8]>)],
+    ) -> Result<i32, BatchError> {
         let base = if self.count == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta =
             timestamp.checked_sub(base).ok_or(BatchError::InvalidTimestamp { base, delta: timestamp })?;
         let offset_delta = self.count;
-        let length = record_bytes(timestamp_delta, offset_delta, key, value, headers);
+        let length = record_bytes(timestamp_delta, offset_delta, key, value, encoded, headers);
         // Compression may enlarge incompressible data slightly, so `build` checks again.
         if i32::try_from(self.len() + length + 5).is_err() {
             return Err(BatchError::TooLarge);
@@ -64,7 +87,8 @@ impl BatchBuilder {
         varint::put(bytes, i64::from(offset_delta));
         put_nullable(bytes, key);
         put_nullable(bytes, value);
-        varint::put(bytes, headers.len() as i64);
+        varint::put(bytes, (encoded.0 + headers.len()) as i64);
+        bytes.extend_from_slice(encoded.1);
         for (key, value) in headers {
             put_nullable(bytes, Some(key));
             put_nullable(bytes, *value);
@@ -78,7 +102,15 @@ impl BatchBuilder {
     /// An upper bound on the bytes that this record adds to an uncompressed batch.
     #[must_use]
     pub fn record_bytes_max(key: Option<&[u8]>, value: Option<&[u8]>, headers: &[(&[u8], Option<&[u8]>)]) -> usize {
-        let length = record_bytes(i64::MAX, i32::MAX, key, value, headers);
+        let length = record_bytes(i64::MAX, i32::MAX, key, value, (0, &[]), headers);
+        varint::length(length as i64) + length
+    }
+
+    /// As [`Self::record_bytes_max`], for [`Self::append_copy`].
+    #[must_use]
+    pub fn copy_bytes_max(record: &Record, headers: &[(&[u8], Option<&[u8]>)]) -> usize {
+        let own = (record.headers.len(), record.headers.encoded());
+        let length = record_bytes(i64::MAX, i32::MAX, record.key.as_deref(), record.value.as_deref(), own, headers);
         varint::length(length as i64) + length
     }
 
@@ -142,10 +174,12 @@ fn record_bytes(
     offset_delta: i32,
     key: Option<&[u8]>,
     value: Option<&[u8]>,
+    encoded: (usize, &[u8]),
     headers: &[(&[u8], Option<&[u8]>)],
 ) -> usize {
     let mut length = 1 + varint::length(timestamp_delta) + varint::length(i64::from(offset_delta));
-    length += nullable_bytes(key) + nullable_bytes(value) + varint::length(headers.len() as i64);
+    length += nullable_bytes(key) + nullable_bytes(value);
+    length += varint::length((encoded.0 + headers.len()) as i64) + encoded.1.len();
     for (key, value) in headers {
         length += nullable_bytes(Some(key)) + nullable_bytes(*value);
     }

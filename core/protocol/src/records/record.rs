@@ -41,6 +41,19 @@ impl Headers {
         self.count == 0
     }
 
+    /// The headers as a record holds them, without their count.
+    #[must_use]
+    pub fn encoded(&self) -> &[u8] {
+        &self.encoded
+    }
+
+    /// The key and the value of the last header. This reads all others.
+    #[must_use]
+    pub fn last(&self) -> Option<(&[u8], Option<&[u8]>)> {
+        let mut rest = self.encoded();
+        std::iter::from_fn(|| header(&mut rest).ok()).last()
+    }
+
     pub fn iter(&self) -> impl Iterator<Item = Header> + use<> {
         let encoded = self.encoded.clone();
         let mut position = 0;
@@ -93,6 +106,12 @@ impl RecordIter {
             next_offset_delta: 0,
             timestamps,
         }
+    }
+
+    /// The uncompressed size of all records of the batch.
+    #[must_use]
+    pub fn body_bytes(&self) -> usize {
+        self.body.len()
     }
 
     fn record(&mut self) -> Result<Record, BatchError> {
