@@ -115,14 +115,21 @@ fn confirm(
     wait((asked, validate_only), confirmed)
 }
 
-/// The broker writes dead letters on behalf of the user who names their topic, so that user needs Write on it.
+/// Dead letters are written as the users who name their topic and switch copies on. A user without Write on that topic
+/// is refused here already, because the letters would stay pending.
 fn check_access(broker: &Broker, context: &RequestContext, asked: &ResourceChange) -> Result<(), ErrorCode> {
     authorize(broker, context, Operation::AlterConfigs, asked.kind, &asked.name)?;
-    let names_topic =
-        |name: &str, operation| asked.kind == GROUP && name == group_config::DEAD_LETTER_TOPIC && operation == 0;
-    let named = asked.configs.iter().filter(|(name, operation, _)| names_topic(name, *operation));
-    let mut topics = named.filter_map(|(.., value)| Some(value.as_ref()?.trim())).filter(|topic| !topic.is_empty());
-    topics.try_for_each(|topic| access(broker, context).topic(Operation::Write, topic))
+    if asked.kind != GROUP {
+        return Ok(());
+    }
+    let change = |key: &str| {
+        let (_, operation, value) = asked.configs.iter().find(|(name, ..)| name.as_str() == key)?;
+        Some(value.as_ref().filter(|_| *operation == 0).map_or("", |value| value.trim()))
+    };
+    let copies = change(group_config::DEAD_LETTER_COPY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let kept = broker.image().group_config(&asked.name).dead_letter_topic().filter(|_| copies && !asked.replaces);
+    let topic = change(group_config::DEAD_LETTER_TOPIC).or(kept).filter(|topic| !topic.is_empty());
+    topic.map_or(Ok(()), |topic| access(broker, context).topic(Operation::Write, topic))
 }
 
 fn confirmed(
@@ -257,8 +264,8 @@ fn command(
         GROUP if asked.name.is_empty() => Err(invalid("the name of the group is missing")),
         GROUP => {
             changes.retain(|change| !is_deletion(change) || group_config::find(&change.name).is_some());
-            let command =
-                AlterGroupConfigs { group: asked.name.to_string(), replaces, changes, user: context.client.owner() };
+            let (user, author) = (context.client.owner(), context.client.author(broker.image().version()));
+            let command = AlterGroupConfigs { group: asked.name.to_string(), replaces, changes, user, author };
             command.outcome(broker.image())?;
             Ok(MetadataCommand::AlterGroupConfigs(command))
         }

@@ -17,7 +17,7 @@ use super::{
 use crate::{
     ids::ImageVersion,
     limits::{LOGIN_BYTES_MAX, SECURITY_NAME_BYTES_MAX},
-    metadata::security::SecurityState,
+    metadata::security::{Author, SecurityState},
     security::{ADMIN, ANONYMOUS, Claims, Proof, SecurityConfig, Verified, admin_password, salt_password},
     time::{Monotonic, Now},
 };
@@ -278,6 +278,12 @@ impl Authenticator {
 }
 
 impl Client {
+    /// The login, for what the broker does for it later. `version` is that of the present metadata.
+    pub(crate) fn author(&self, version: ImageVersion) -> Option<Author> {
+        let Session { user, credential, .. } = self.login.session.as_ref()?;
+        Some(Author { user: Arc::clone(user), address: self.address, stored_at: credential.map(|_| version) })
+    }
+
     /// Whether re-authentication may yield `next`. A SASL connection keeps its user and mechanism (KIP-368).
     pub(crate) fn may_become(&self, next: &Session) -> bool {
         let before = self.login.session.as_ref().filter(|session| session.mechanism.is_some());

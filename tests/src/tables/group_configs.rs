@@ -16,7 +16,7 @@ These apply to consumer groups with `group.protocol=consumer` and to share group
     kauri group configure workers --set share.auto.offset.reset=earliest
     kafka-configs.sh --bootstrap-server one:9092 --entity-type groups --entity-name workers --alter --add-config share.delivery.count.limit=3
 
-A configuration belongs to the name: set it before the group exists, and it stays when the group is deleted. Changing it needs AlterConfigs on the group. Naming a dead letter topic also needs Write on that topic.
+A configuration belongs to the name: set it before the group exists, and it stays when the group is deleted. Changing it needs AlterConfigs on the group. Naming a dead letter topic, or switching copies on, also needs Write on that topic.
 
 Where a [broker configuration](broker-configuration.md) is named, it sets the default for the cluster. The same name with `min.` or `max.` after the type sets a bound, as in `group.share.max.record.lock.duration.ms`. A group's value that a new bound excludes counts as that bound.
 

@@ -19,6 +19,7 @@ use super::{
     config_change::{ConfigChange, ConfigOperation, shown},
     dynamic_config::DynamicConfigs,
     refusal::Refusal,
+    security::Author,
     topic::TopicName,
     topic_config::{ConfigKey, ConfigSource, DescribedConfig, Effect, key},
 };
@@ -79,6 +80,7 @@ const HEARTBEAT: ConfigKind = Int(100, i32::MAX);
 const MILLISECONDS: ConfigKind = Int(0, i32::MAX);
 
 pub const DEAD_LETTER_TOPIC: &str = "errors.deadletterqueue.topic.name";
+pub const DEAD_LETTER_COPY: &str = "errors.deadletterqueue.copy.record.enable";
 const OFFSET_RESET: &str = "share.auto.offset.reset";
 
 /// Every configuration that a group can have, sorted by name.
@@ -88,7 +90,7 @@ pub static TABLE: &[GroupKey] = &[
     offload("consumer.assignor.offload.enable"),
     bounded!("consumer", "heartbeat.interval.ms", HEARTBEAT, "5000" in "5000" to "15000", "How often settled members of a consumer group send heartbeats. Unless it is set, the interval adapts to the load, from 500 ms up to this default."),
     bounded!("consumer", "session.timeout.ms", SESSION, "45000" in "6000" to "60000", "How long a member of a consumer group may be silent before it is removed."),
-    plain("errors.deadletterqueue.copy.record.enable", Boolean, "false", "Whether a dead letter has the key and the value of its record."),
+    plain(DEAD_LETTER_COPY, Boolean, "false", "Whether a dead letter has the key and the value of its record."),
     plain(DEAD_LETTER_TOPIC, Text, "", "The topic for records that a share group rejects or gives up on. It needs the prefix dlq. and errors.deadletterqueue.group.enable."),
     plain("kauri.share.backoff.max.ms", MILLISECONDS, "60000", "The longest delay before a record is delivered again."),
     plain("kauri.share.backoff.ms", MILLISECONDS, "0", "The delay before the second delivery of a record. It doubles with each further attempt."),
@@ -98,7 +100,7 @@ pub static TABLE: &[GroupKey] = &[
     bounded!("share", "delivery.count.limit", Int(2, 25), "5" in "2" to "10", "How often a share group delivers a record at most."),
     bounded!("share", "heartbeat.interval.ms", HEARTBEAT, "5000" in "5000" to "15000", "How often settled members of a share group send heartbeats. Unless it is set, the interval adapts to the load, from 500 ms up to this default."),
     plain("share.isolation.level", Choice(&["read_committed", "read_uncommitted"]), "read_uncommitted", "Whether a share group waits for transactions to end, and skips aborted records."),
-    bounded!("share", "partition.max.record.locks", Int(100, 10_000), "2000" in "100" to "4000", "The most unfinished records that a share group has in one partition."),
+    bounded!("share", "partition.max.record.locks", Int(100, 10_000), "2000" in "100" to "4000", "The most records that a share group has locked in one partition."),
     bounded!("share", "record.lock.duration.ms", Int(1000, 3_600_000), "30000" in "1000" to "60000", "How long a member of a share group has to acknowledge a record."),
     plain("share.renew.acknowledge.enable", Boolean, "true", "Whether members of a share group may renew their locks."),
     bounded!("share", "session.timeout.ms", SESSION, "45000" in "6000" to "60000", "How long a member of a share group may be silent before it is removed."),
@@ -163,16 +165,17 @@ fn iso_duration(text: &str) -> Option<Duration> {
     Duration::try_from_secs_f64(seconds).ok().filter(|duration| i64::try_from(duration.as_millis()).is_ok())
 }
 
-/// The values that one group has set.
+/// The values that one group has set. Those that make the broker write dead letters have their author.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupValues(BTreeMap<&'static str, String>);
+pub struct GroupValues(BTreeMap<&'static str, (String, Option<Author>)>);
 
 static NO_VALUES: GroupValues = GroupValues(BTreeMap::new());
 
 impl GroupValues {
     /// Checks what does not depend on the cluster's configuration.
-    fn set(&mut self, key: &ConfigKey, value: &str) -> Result<(), Refusal> {
+    fn set(&mut self, key: &ConfigKey, value: &str, author: Option<&Author>) -> Result<(), Refusal> {
         let value = key.kind.canonical(value).ok_or_else(|| must_be(key.name, &key.kind.expected()))?;
+        let acts_later = [DEAD_LETTER_TOPIC, DEAD_LETTER_COPY].contains(&key.name) && value != key.default;
         match key.name {
             OFFSET_RESET if OffsetReset::parse(&value).is_none() => {
                 return Err(must_be(key.name, "latest, earliest, or a duration as in by_duration:PT1H"));
@@ -180,7 +183,7 @@ impl GroupValues {
             DEAD_LETTER_TOPIC if value.starts_with("__") || !value.is_empty() && TopicName::new(&value).is_err() => {
                 return Err(must_be(key.name, "empty, or the name of a topic that is not internal"));
             }
-            _ => self.0.insert(key.name, value),
+            _ => self.0.insert(key.name, (value, author.filter(|_| acts_later).cloned())),
         };
         Ok(())
     }
@@ -195,16 +198,19 @@ impl Codec for GroupValues {
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.put_count(self.0.len());
-        for (name, value) in &self.0 {
+        for (name, (value, author)) in &self.0 {
             out.put_text(name);
             out.put_text(value);
+            author.encode(out);
         }
     }
 
     fn decode(from: &mut Decoder<'_>) -> Result<Self, CodecError> {
         let mut values = Self::default();
-        for (name, value) in from.list(4, |from| Ok((from.text()?, from.text()?)))? {
-            let set = find(name).and_then(|key| values.set(&key.own, value).ok());
+        for (name, value, author) in
+            from.list(5, |from| Ok((from.text()?, from.text()?, from.read::<Option<Author>>()?)))?
+        {
+            let set = find(name).and_then(|key| values.set(&key.own, value, author.as_ref()).ok());
             set.ok_or(CodecError::Value("a group configuration"))?;
         }
         Ok(values)
@@ -350,7 +356,13 @@ impl<'a> GroupConfig<'a> {
     }
 
     pub fn copies_dead_letters(self) -> bool {
-        self.text("errors.deadletterqueue.copy.record.enable") == "true"
+        self.text(DEAD_LETTER_COPY) == "true"
+    }
+
+    /// Who named the dead letter topic, and who switched copies on. `None` stands for a client without a login.
+    pub fn dead_letter_authors(self) -> impl Iterator<Item = Option<&'a Author>> {
+        let keys = [DEAD_LETTER_TOPIC].into_iter().chain(self.copies_dead_letters().then_some(DEAD_LETTER_COPY));
+        keys.filter_map(|key| Some(self.own.0.get(key)?.1.as_ref()))
     }
 
     /// All configurations with the values in force, sorted by name.
@@ -362,7 +374,12 @@ impl<'a> GroupConfig<'a> {
     }
 
     /// The group's values after these changes. `replaces` deletes all others.
-    pub(super) fn changed(self, replaces: bool, changes: &[ConfigChange]) -> Result<GroupValues, Refusal> {
+    pub(super) fn changed(
+        self,
+        replaces: bool,
+        changes: &[ConfigChange],
+        author: Option<&Author>,
+    ) -> Result<GroupValues, Refusal> {
         let mut values = if replaces { GroupValues::default() } else { self.own.clone() };
         for change in changes {
             let key = match find(&change.name) {
@@ -375,8 +392,8 @@ impl<'a> GroupConfig<'a> {
             };
             match change.value_after(key.own.kind, "")? {
                 Some(value) => {
-                    values.set(&key.own, &value)?;
-                    self.check_bounds(key, &values.0[key.own.name])?;
+                    values.set(&key.own, &value, author)?;
+                    self.check_bounds(key, &values.0[key.own.name].0)?;
                 }
                 None => drop(values.0.remove(key.own.name)),
             }
@@ -417,7 +434,7 @@ impl<'a> GroupConfig<'a> {
     }
 
     fn value(self, key: &GroupKey) -> (&'a str, ConfigSource) {
-        if let Some(value) = self.own.0.get(key.own.name) {
+        if let Some((value, _)) = self.own.0.get(key.own.name) {
             return (
                 key.cluster.as_ref().map_or(value.as_str(), |keys| self.clamped(keys, value)),
                 ConfigSource::Group,

@@ -6,7 +6,7 @@ use kauri_base::ids::{ImageVersion, UserId};
 
 use super::MetadataOutcome;
 use crate::metadata::{
-    config_change::ConfigChange, group_config::GroupValues, image::MetadataImage, refusal::Refusal,
+    config_change::ConfigChange, group_config::GroupValues, image::MetadataImage, refusal::Refusal, security::Author,
     state::MetadataState,
 };
 
@@ -19,13 +19,15 @@ record! {
         pub changes: Vec<ConfigChange>,
         /// The user whose share of the metadata is charged.
         pub user: Option<UserId>,
+        /// `None` without a login.
+        pub author: Option<Author>,
     }
 }
 
 impl AlterGroupConfigs {
     /// The group's values after this command. Also validates a request before it is proposed.
     pub fn outcome(&self, image: &MetadataImage) -> Result<GroupValues, Refusal> {
-        image.group_config(&self.group).changed(self.replaces, &self.changes)
+        image.group_config(&self.group).changed(self.replaces, &self.changes, self.author.as_ref())
     }
 
     pub(super) fn apply(self, state: &mut MetadataState, version: ImageVersion) -> Result<MetadataOutcome, Refusal> {

@@ -4,6 +4,7 @@
 //! no connections: the session layer logs clients in, and the broker enforces the rules.
 
 mod acls;
+mod author;
 mod quotas;
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ use kauri_protocol::sasl::{
 
 pub use self::{
     acls::{Acl, Acls, Decision, Host, Subject},
+    author::Author,
     quotas::{Entity, Name, Quota, QuotaKey, Quotas},
 };
 use super::refusal::Refusal;
