@@ -37,6 +37,10 @@ use crate::{
 const CLOSE_MAX: Duration = Duration::from_secs(15);
 /// The pause of a partition whose leader is unknown or has refused a fetch.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long an idle member takes to ask all brokers, if it asks one at a time.
+const ROUND_MAX: Duration = Duration::from_millis(300);
+/// How long it does so after a single record that has failed before. Brokers deliver last attempts in this way.
+const ISOLATION: Duration = Duration::from_secs(2);
 
 /// The settings of a share group's member. Locks, attempts and the start offset are configurations of the group.
 #[derive(Clone, Debug)]
@@ -144,6 +148,11 @@ pub struct ShareConsumer {
     active_at: Option<Monotonic>,
     /// The application has asked for a record, and none has arrived since.
     is_wanted: bool,
+    wanted_at: Monotonic,
+    /// Until then it asks one broker at a time, however quick the application is.
+    isolates_until: Monotonic,
+    /// The broker that was last asked alone.
+    last_asked: i32,
     next_id: u64,
     results: Results,
     errors: VecDeque<PartitionError>,
@@ -174,6 +183,9 @@ impl ShareConsumer {
             renewal: None,
             active_at: None,
             is_wanted: false,
+            wanted_at: Monotonic::default(),
+            isolates_until: Monotonic::default(),
+            last_asked: -1,
             next_id: 0,
             results: Results::new(),
             errors: VecDeque::new(),
@@ -213,6 +225,7 @@ impl ShareConsumer {
         let record = self.next_fetched(now);
         if record.is_none() && !self.is_wanted {
             (self.is_wanted, self.active_at, self.changed) = (true, None, true);
+            self.wanted_at = now.monotonic;
             self.pace.end(now.monotonic);
         }
         record
@@ -304,6 +317,7 @@ impl ShareConsumer {
             if let Lifecycle::Closing { until } = self.lifecycle { Some(until) } else { None },
         ];
         let pauses = self.assignment.values().copied().chain(self.sessions.values().map(Session::fetch_at));
+        let pauses = pauses.chain(self.sessions.values().filter_map(Session::overdue_at));
         let mine = timers.into_iter().flatten().chain(pauses.filter(|_| self.is_wanted));
         mine.filter(|at| *at > self.polled).chain(self.cluster.next_deadline()).min()
     }
@@ -317,27 +331,46 @@ impl ShareConsumer {
             self.renew_waiting(now);
         }
         self.membership.advance(now, &mut self.cluster, &mut self.coordinator);
-        let mut wanted = if self.is_wanted { self.partitions_by_leader(now) } else { BTreeMap::new() };
-        for node in wanted.keys() {
-            self.sessions.entry(*node).or_insert_with(|| Session::new(*node, &self.config.group));
-        }
-        let closes = self.lifecycle != Lifecycle::Open;
-        for (node, session) in &mut self.sessions {
-            let work = session::Work {
-                member_id: self.membership.member_id(),
-                partitions: wanted.remove(node).unwrap_or_default(),
-                records_max: self.pace.limit(),
-                config: &self.fetching,
-                closes,
-            };
-            session.advance(now, &mut self.cluster, work, &mut self.results);
-        }
+        self.advance_sessions(now);
         if let Lifecycle::Closing { until } = self.lifecycle {
             let is_done = self.membership.has_left() && self.sessions.values().all(Session::is_closed);
             if is_done || until <= now.monotonic {
                 let error = AcknowledgeError::Unconfirmed { last: "it did not respond in time".to_owned() };
                 self.sessions.values_mut().for_each(|session| session.end(&error, &mut self.results));
                 self.lifecycle = Lifecycle::Closed;
+            }
+        }
+    }
+
+    fn advance_sessions(&mut self, now: Now) {
+        let mut wanted = if self.is_wanted { self.partitions_by_leader(now) } else { BTreeMap::new() };
+        for node in wanted.keys() {
+            self.sessions.entry(*node).or_insert_with(|| Session::new(*node, &self.config.group));
+        }
+        // The record of a second broker would wait behind a slow job, or lose its last attempt to one that crashes.
+        let asks_one = wanted.len() > 1 && (self.pace.limit() < wanted.len() || now.monotonic < self.isolates_until);
+        let mut wait_max = self.fetching.wait_max;
+        if asks_one {
+            // The first rounds are quick, so that brokers without records hardly delay a backlog.
+            let wait = now.monotonic.since(self.wanted_at).min(ROUND_MAX) / wanted.len() as u32;
+            wait_max = wait_max.min(wait.max(Duration::from_millis(1)));
+        }
+        let is_fetching = |session: &Session| session.overdue_at() > Some(now.monotonic);
+        let mut may_fetch = !(asks_one && self.sessions.values().any(is_fetching));
+        let mut sessions = Vec::from_iter(&mut self.sessions);
+        sessions.sort_by_key(|(node, _)| **node <= self.last_asked);
+        for (node, session) in sessions {
+            let work = session::Work {
+                member_id: self.membership.member_id(),
+                partitions: wanted.remove(node).filter(|_| may_fetch).unwrap_or_default(),
+                records_max: self.pace.limit(),
+                wait_max,
+                config: &self.fetching,
+                closes: self.lifecycle != Lifecycle::Open,
+            };
+            session.advance(now, &mut self.cluster, work, &mut self.results);
+            if asks_one && is_fetching(session) {
+                (may_fetch, self.last_asked) = (false, *node);
             }
         }
     }
@@ -475,6 +508,9 @@ impl ShareConsumer {
             self.waiting.clear();
         } else if !self.waiting.is_empty() {
             if std::mem::take(&mut self.is_wanted) {
+                if self.waiting.len() == 1 && self.waiting[0].delivery_count > 1 {
+                    self.isolates_until = now.monotonic + ISOLATION;
+                }
                 self.pace.begin(now.monotonic);
                 (self.active_at, self.renewal) = (Some(now.monotonic), None);
             }

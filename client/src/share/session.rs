@@ -32,6 +32,8 @@ use crate::{
 
 /// The pause after a fetch that found nothing and could not wait.
 const EMPTY_PAUSE: Duration = Duration::from_millis(50);
+/// How long after its wait a fetch counts as overdue.
+const FETCH_GRACE: Duration = Duration::from_secs(1);
 /// Brokers allow no shorter locks.
 const LOCK_MIN: Duration = Duration::from_secs(1);
 
@@ -45,6 +47,7 @@ pub(super) struct Work<'a> {
     /// The partitions to fetch from; empty if no records are needed.
     pub(super) partitions: BTreeSet<Place>,
     pub(super) records_max: usize,
+    pub(super) wait_max: Duration,
     pub(super) config: &'a ConsumerConfig,
     pub(super) closes: bool,
 }
@@ -79,7 +82,8 @@ impl Acknowledgement {
 
 #[derive(Debug)]
 enum Call {
-    Fetch,
+    /// With the time from which it is overdue.
+    Fetch(Monotonic),
     /// Sorted by partition and offset.
     Acknowledge(Vec<Acknowledgement>),
     Close,
@@ -131,6 +135,11 @@ impl Session {
 
     pub(super) fn awaits(&self, call: CallId) -> bool {
         self.call.as_ref().is_some_and(|(id, _)| *id == call)
+    }
+
+    /// When the fetch in flight is overdue, if there is one.
+    pub(super) fn overdue_at(&self) -> Option<Monotonic> {
+        if let Some((_, Call::Fetch(at))) = self.call { Some(at) } else { None }
     }
 
     /// The earliest time of the next fetch.
@@ -200,7 +209,8 @@ impl Session {
             Some((cluster.call(now, target, request), Call::Close))
         } else if is_fetch_due(self) {
             self.connection = cluster.connection_to(self.node);
-            Some((cluster.call(now, target, self.fetch_request(work)), Call::Fetch))
+            let call = Call::Fetch(now.monotonic + work.wait_max + FETCH_GRACE);
+            Some((cluster.call(now, target, self.fetch_request(work)), call))
         } else {
             None
         };
@@ -261,7 +271,7 @@ impl Session {
             group_id: Some(self.group.clone()),
             member_id: Some(work.member_id.clone()),
             share_session_epoch: self.epoch,
-            max_wait_ms: if self.locks.is_empty() { milliseconds(work.config.wait_max) } else { 0 },
+            max_wait_ms: if self.locks.is_empty() { milliseconds(work.wait_max) } else { 0 },
             min_bytes: work.config.bytes_min,
             max_bytes: i32::try_from(work.config.fetch_bytes).unwrap_or(i32::MAX),
             max_records,
@@ -317,7 +327,7 @@ impl Session {
     fn take_response(&mut self, now: Now, response: &Response, results: &mut Results) {
         self.epoch = self.epoch.checked_add(1).unwrap_or(1);
         match (self.call.take().expect("the caller looked").1, response) {
-            (Call::Fetch, Response::ShareFetch(response)) => {
+            (Call::Fetch(_), Response::ShareFetch(response)) => {
                 let mut partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
                 if partitions.all(|it| it.acquired_records.is_empty()) {
                     self.empty_until = now.monotonic + EMPTY_PAUSE;

@@ -79,6 +79,7 @@ fn run<B: Brokers>(start: impl Fn(usize, bool) -> B) {
     check("transactions in a group of the new protocol", consumer_protocol::transactions(bootstrap));
     check("acknowledgements of jobs, and their administration", queues::acknowledgements(bootstrap));
     check("renewed and expired locks", queues::locks(bootstrap));
+    check("a slow worker locks one job", queues::slow_worker(bootstrap));
     check("more workers than partitions", queues::workers(bootstrap));
     check("exactly once while a broker is killed and restarted", restart::run(&mut brokers));
     drop(brokers);

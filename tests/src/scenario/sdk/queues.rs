@@ -117,6 +117,20 @@ pub(super) async fn locks(bootstrap: &str) -> Result<()> {
     client.close().await
 }
 
+/// A worker that has finished no job yet locks one, although several brokers have some.
+pub(super) async fn slow_worker(bootstrap: &str) -> Result<()> {
+    const NAME: &str = "slow-worker";
+    let client = with_queue(bootstrap, NAME, 3, "30000").await?;
+    client.send_all(NAME, (0..3).map(|partition| NewRecord::new("slow").partition(partition))).await?;
+    for _ in 0..3 {
+        let mut jobs = client.queue(NAME, NAME).await?;
+        expect(&mut jobs, "slow", 1).await?.accept().await?;
+        // This would count an attempt for every other job that it had locked.
+        jobs.close().await?;
+    }
+    client.close().await
+}
+
 /// More workers than partitions share the jobs. No lock expires, so each job comes once.
 pub(super) async fn workers(bootstrap: &str) -> Result<()> {
     const NAME: &str = "workers";
