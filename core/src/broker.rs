@@ -106,7 +106,7 @@ macro_rules! host {
         host!($broker, coordinators reads [config, logger, network] calls [waits, replicas, cluster])
     };
     ($broker:ident, share_groups) => {
-        host!($broker, share_groups reads [logger, network, cluster] calls [waits, replicas])
+        host!($broker, share_groups reads [config, logger, network, cluster] calls [waits, replicas])
     };
     ($broker:ident, repair) => {
         host!($broker, repair reads [config, logger] calls [ids, waits, network, process, replicas, storage, cluster])

@@ -141,6 +141,14 @@ def attempts(s):
     s.check("no sixth", session.acquire(), [(1, 1, 5)])
 
 
+def no_bytes(s):
+    queue(s, [2, 2])
+    session = Session(s)
+    session.acquire(2)
+    s.check("a fetch of no bytes", session.call("ShareFetch", [(0, 1, ACCEPT)], MaxBytes=0, MaxRecords=500, BatchSize=500), 0)
+    s.check("it acknowledges, and acquires nothing", (session.last.AcknowledgeErrorCode, session.last.AcquiredRecords), (0, []))
+
+
 def locks(s):
     queue(s, [2], {"share.record.lock.duration.ms": 1000 * LOCK_SECONDS})
     session, other = Session(s), Session(s)
@@ -275,5 +283,5 @@ def dead_letters_without_a_topic(s):
     s.check("the letter, without key and value", [(it.key, it.value) for it in letters(s, topic)], [], kauri=[(None, None)])
 
 
-STORIES = [membership, sessions, acquisition, attempts, locks, renewal_disabled, read_committed, start_at_latest]
+STORIES = [membership, sessions, acquisition, attempts, no_bytes, locks, renewal_disabled, read_committed, start_at_latest]
 STORIES += [start_by_duration, deleted_records, one_unfinished_record, offsets, dead_letters, dead_letters_without_a_topic]

@@ -18,14 +18,14 @@ use kauri_protocol::{
             ShareFetchPartitionData, ShareFetchableTopicResponse,
         },
     },
-    records::BatchHeader,
+    records::{BatchHeader, RecordIter},
     wire::Records,
 };
 
 use super::{
-    Progress, RequestContext,
+    Operation, Progress, RequestContext,
     aborted_transactions::AbortedTransactions,
-    done, quotas, respond_with_records,
+    access, done, quotas, respond_with_records,
     share_acknowledge::{self, Acknowledged, Settlement},
     views, wait, waits_for, work,
 };
@@ -48,6 +48,8 @@ use crate::{
 const SHORT_WAIT: Duration = Duration::from_millis(50);
 /// The most that is decompressed of a compacted batch to find its gaps. Beyond it the client acknowledges them.
 const SPARSE_BYTES_MAX: usize = 1 << 20;
+/// A fetch that has decoded this much of compacted batches responds with what it has.
+const DECODED_BYTES_MAX: usize = 4 * SPARSE_BYTES_MAX;
 
 #[derive(Debug)]
 struct Pending {
@@ -64,6 +66,7 @@ struct Pending {
     bytes: usize,
     /// Memory that the records in `parts` keep alive.
     held_bytes: usize,
+    decoded_bytes: usize,
     bytes_min: usize,
     bytes_max: usize,
     deadline: Monotonic,
@@ -152,13 +155,14 @@ pub(super) fn start(
         member,
         settlement,
         phase: Phase::Settling,
-        demand: Demand { holder, records, is_exact, has_records: false },
-        places: if records == 0 { Vec::new() } else { places },
+        demand: Demand { holder, records, is_exact, has_records: false, suspect: None },
+        places: if records == 0 || request.max_bytes <= 0 { Vec::new() } else { places },
         lists_all: epoch == OPEN_SESSION_EPOCH,
         parts: BTreeMap::new(),
         pass: Pass::default(),
         bytes: 0,
         held_bytes: 0,
+        decoded_bytes: 0,
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
         bytes_max,
         deadline: now.monotonic + max_wait,
@@ -205,6 +209,10 @@ fn enter_session(
 }
 
 fn resume(broker: &mut Broker, now: Now, context: &RequestContext, mut pending: Pending, event: Event) -> Progress {
+    // Access may have been revoked while the fetch waited.
+    if let Err(error_code) = access(broker, context).group(Operation::Read, pending.member.0.as_str()) {
+        return done(context, &ShareFetchResponse { error_code, ..Default::default() });
+    }
     match (event, std::mem::replace(&mut pending.phase, Phase::Polling)) {
         (Event::Settled { part, result }, Phase::Settling) => {
             pending.settlement.on_settled(part, result);
@@ -241,6 +249,7 @@ impl Pending {
         self.work += work;
         (self.phase, self.pass) = (Phase::Polling, Pass::default());
         self.parts.clear();
+        self.demand.suspect = broker.share_groups.suspect_of(&self.member);
         if !std::mem::replace(&mut self.is_watching, true) {
             for (topic, index) in &self.places {
                 let partition = broker.image().partition(*topic, *index).map_or(GroupId::METADATA, |it| it.group);
@@ -311,7 +320,7 @@ impl Pending {
         let (key, span) = ((partition, self.member.0.clone()), Span::new(self.pass.after, upper));
         let next =
             broker.share_groups.change(host!(broker, share_groups), now, (&key, settings), |delivery, room, _| {
-                let (from, records) = delivery.locks.next(span, room).filter(|_| delivery.may_read())?;
+                let (from, records) = delivery.locks.next(span, &self.demand, room).filter(|_| delivery.may_read())?;
                 Some((from, delivery.bytes_of(records.min(self.demand.records))))
             });
         let Some((from, wanted)) = next.ok_or(ErrorCode::NotLeaderOrFollower)? else { return Ok(None) };
@@ -400,14 +409,17 @@ impl Pending {
         batches: Batches,
         aborted: &[AbortedTransaction],
     ) {
-        // While the disk was read, the session may have ended or a leader transfer begun.
+        // While the disk was read, access or the session may have ended, or a leader transfer begun.
+        let (place, had_suspect) = (self.places[self.pass.place], self.demand.suspect.is_some());
+        if let Err(error) = share_acknowledge::find(broker, context, place) {
+            return self.fail(error);
+        }
         let is_draining = broker.share_groups.is_draining(&broker.replicas, key.0);
         let session = broker.share_groups.sessions_mut().of_fetch(&self.member, context.id);
         let Some(session) = session.filter(|_| !is_draining) else {
             self.pass.is_brief = true;
             return self.next_place();
         };
-        let place = self.places[self.pass.place];
         session.locked.insert(key.0);
         if !self.demand.has_records {
             session.served = Some(place);
@@ -426,7 +438,16 @@ impl Pending {
                     delivery.measure(read_bytes, Span::new(span.start, end));
                 }
                 let (before, mut goes_on) = (part.acquired.offsets(), true);
-                let runs = if filter.hides(&header) { Vec::new() } else { runs_of(&cursor, &header, span) };
+                let runs = if filter.hides(&header) {
+                    Vec::new()
+                } else if header.is_dense() {
+                    vec![span]
+                } else if self.decoded_bytes < DECODED_BYTES_MAX {
+                    runs_of(&cursor, span, &mut self.decoded_bytes)
+                } else {
+                    demand.records = 0;
+                    return false;
+                };
                 for run in runs.into_iter().map(|run| run.since(read.from)).filter(|run| !run.is_empty()) {
                     delivery.locks.skip(Span::new(next, run.start), changes);
                     let (batch, time) = ((run, span.len()), (settings, now.monotonic));
@@ -447,6 +468,10 @@ impl Pending {
             delivery.locks.skip(Span::new(next, end), changes);
             end > read.from
         });
+        if !had_suspect && let Some(offset) = self.demand.suspect {
+            let session = broker.share_groups.sessions_mut().of_fetch(&self.member, context.id);
+            session.expect("it was just found").suspect = Some((key.0, offset));
+        }
         if bytes > 0 {
             (self.bytes, self.held_bytes) = (self.bytes + bytes, self.held_bytes + held_bytes);
             broker.response_budget.keep(context.id, held_bytes);
@@ -478,6 +503,7 @@ impl Pending {
             self.deadline = self.deadline.min(context.started + SHORT_WAIT);
         }
         if self.demand.has_records
+            || self.demand.records == 0
             || self.places.is_empty()
             || has_error && !is_repeated
             || now.monotonic >= self.deadline
@@ -571,9 +597,10 @@ impl AbortedFilter<'_> {
     }
 }
 
-/// The offsets of the cursor's batch that have records. Only a batch from which compaction took some is decoded.
-fn runs_of(cursor: &BatchCursor, header: &BatchHeader, span: Span) -> Vec<Span> {
-    let records = (!header.is_dense()).then(|| cursor.records(SPARSE_BYTES_MAX)).flatten();
+/// The offsets of the cursor's batch that have records. Adds the bytes that it decodes to `decoded`.
+fn runs_of(cursor: &BatchCursor, span: Span, decoded: &mut usize) -> Vec<Span> {
+    let records = cursor.records(SPARSE_BYTES_MAX);
+    *decoded += records.as_ref().map_or(SPARSE_BYTES_MAX, RecordIter::body_bytes);
     let offsets = records.map(|records| records.map(|record| Some(record.ok()?.offset)).collect::<Option<Vec<_>>>());
     let Some(offsets) = offsets.flatten() else { return vec![span] };
     let runs = offsets.chunk_by(|one, next| one + 1 == *next);

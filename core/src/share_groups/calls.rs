@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use kauri_protocol::ErrorCode;
 
-use super::{Caller, Host, Key, Lookup, Reading, ShareGroups};
+use super::{Caller, Host, Key, Lookup, Reading, ShareGroups, dead_letters, envelope::Contents};
 use crate::{
     coordinator::group::{
         names::GroupName,
@@ -16,7 +16,7 @@ use crate::{
     },
     ids::{GroupId, LeaderEpoch, NodeId, Term, UserId, Waiter},
     network::{Decoded, Message},
-    partition::share::{ShareAction, ShareCommand, Span, Start, StateChange, StateEpoch, StateReply},
+    partition::share::{ShareAction, ShareCommand, Start, StateChange, StateEpoch, StateReply},
     replicas::Replicas,
     time::{Monotonic, Now},
     waits::{Event, ReadOutcome, ShareOffsets},
@@ -49,7 +49,7 @@ pub(crate) type Confirmations = BTreeMap<(GroupId, GroupName), Vec<Confirmation>
 pub(super) enum Purpose {
     Order { order: Order, coordinator: GroupId, term: Term },
     Describe(Waiter),
-    Letters(Key, Vec<Span>),
+    Letters(Key, Contents),
 }
 
 impl ShareGroups {
@@ -115,6 +115,7 @@ impl ShareGroups {
         while let Some((call, partition, purpose)) = self.calls.next_due(now.monotonic) {
             let is_over = match &purpose {
                 Purpose::Order { coordinator, term, .. } => host.replicas.led_term(*coordinator) != Some(*term),
+                Purpose::Letters(key, _) if dead_letters::route(host, key).is_err() => true,
                 Purpose::Describe(_) | Purpose::Letters(..) => now.monotonic.since(self.calls.started(call)) > CALL_MAX,
             };
             let is_deleted = host.cluster.image().is_deleted(partition);
@@ -145,7 +146,7 @@ impl ShareGroups {
                 let result = result.map(|reply| if let Reply::Offsets(offsets) = reply { offsets } else { None });
                 host.waits.notify(request, Event::ShareOffsets { part, result });
             }
-            Purpose::Letters(key, spans) => self.letters_sent(host, now, key, spans, result.map(drop)),
+            Purpose::Letters(key, sent) => self.letters_sent(host, now, key, &sent, result.map(drop)),
         }
     }
 

@@ -3,6 +3,7 @@
 //! Invariant: every change that locks report is proposed, with the epoch of the state that they were built from.
 
 use kauri_protocol::ErrorCode;
+use slog::warn;
 
 use super::{Caller, Host, Key, ShareGroups};
 use crate::{
@@ -59,11 +60,18 @@ impl ShareGroups {
         work: impl FnOnce(&mut Delivery, Room, &mut Changes) -> T,
     ) -> Option<T> {
         let (state, states) = (host.state(key)?, host.replicas.partition_state(key.0)?.shares());
-        let all = self.in_flight(key.0);
-        self.with_delivery(host, now, key, Caller::Nobody, |delivery, _, changes| {
-            let room = delivery.locks.room(settings, states.lockable(state, delivery.locks.in_flight(), all));
-            work(delivery, room, changes)
-        })
+        let all = self.deliveries.get(&key.0).map_or(0, |groups| groups.values().map(|it| it.locks.charge()).sum());
+        let (result, is_stopped) = self.with_delivery(host, now, key, Caller::Nobody, |delivery, _, changes| {
+            let lockable = states.lockable(state, delivery.locks.charge(), all);
+            let is_stopped = lockable.is_full() && delivery.locks.in_flight() == 0;
+            let room = delivery.locks.room(settings, lockable);
+            (work(delivery, room, changes), is_stopped)
+        })?;
+        if is_stopped && self.warnings.is_due(now.monotonic, key, "full") {
+            warn!(host.logger_of(key), "the state of a share group is full: new records wait for failed ones";
+                "pending_dead_letters" => state.letters().offsets());
+        }
+        Some(result)
     }
 
     /// Returns whether the waiter gets an `Event::Settled`. If not, the acknowledgements have taken effect.
@@ -147,8 +155,7 @@ impl ShareGroups {
     /// Takes applied changes. Applying them has woken the partition's fetches.
     pub(super) fn settled(&mut self, image: &MetadataImage, now: Now, key: &Key, changes: &Changes) {
         if let Some(delivery) = self.delivery(key) {
-            let config = image.group_config(key.1.as_str());
-            delivery.locks.applied(changes, now.monotonic, |failures| config.backoff(failures));
+            delivery.locks.applied(changes, now.monotonic, image.group_config(key.1.as_str()));
             self.set_timer(key);
         }
     }
@@ -163,8 +170,7 @@ impl ShareGroups {
     ) -> Option<T> {
         let (state, image) = (host.state(key)?, host.cluster.image());
         let delivery = self.deliveries.entry(key.0).or_default().entry(key.1.clone()).or_insert_with(|| {
-            let config = image.group_config(key.1.as_str());
-            let locks = Locks::new(state, now.monotonic, |failures| config.backoff(failures));
+            let locks = Locks::new(state, now.monotonic, image.group_config(key.1.as_str()));
             Delivery { locks, timer: None, is_read: false, is_awaited: false, record_bytes: RECORD_BYTES_GUESS }
         });
         assert_eq!(delivery.locks.epoch(), state.epoch(), "a reset voids the locks when it is applied");

@@ -8,7 +8,9 @@ mod batches;
 mod calls;
 mod dead_letters;
 mod deliveries;
+mod envelope;
 mod sessions;
+mod warnings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +18,7 @@ use std::{
 };
 
 use kauri_protocol::ErrorCode;
-use slog::Logger;
+use slog::{Logger, o};
 
 pub(crate) use self::{
     batches::BatchCursor,
@@ -27,9 +29,11 @@ use self::{
     calls::{Confirmations, Purpose, Reply, Request},
     dead_letters::DeadLetters,
     sessions::Sessions,
+    warnings::Warnings,
 };
 use crate::{
     cluster::Cluster,
+    config::NodeConfig,
     coordinator::group::names::GroupName,
     ids::{ConnectionId, GroupId, NodeId, ReplicaId, RequestId, Waiter},
     log::segment::Read,
@@ -75,10 +79,12 @@ pub(crate) struct ShareGroups {
     finished_reads: Vec<(Waiter, ReadOutcome)>,
     /// Numbers proposals and reads.
     last_number: u64,
+    warnings: Warnings,
 }
 
 /// The parts of the node that [`ShareGroups`] may read and call.
 pub(crate) struct Host<'a> {
+    pub(crate) config: &'a NodeConfig,
     pub(crate) logger: &'a Logger,
     pub(crate) network: &'a Network,
     pub(crate) cluster: &'a Cluster,
@@ -129,6 +135,13 @@ impl Host<'_> {
     fn state(&self, (partition, group): &Key) -> Option<&ShareState> {
         self.replicas.get(partition).filter(|replica| replica.is_serving())?.partition()?.state.shares().get(group)
     }
+
+    /// A logger that names the share group and the partition.
+    fn logger_of(&self, (partition, group): &Key) -> Logger {
+        let name =
+            self.cluster.image().topic_of_group(*partition).map(|(topic, index)| format!("{}-{index}", topic.name));
+        self.logger.new(o!("share_group" => group.as_str().escape_debug().to_string(), "partition" => name))
+    }
 }
 
 impl ShareGroups {
@@ -151,6 +164,7 @@ impl ShareGroups {
             reads: BTreeMap::new(),
             finished_reads: Vec::new(),
             last_number: 0,
+            warnings: Warnings::default(),
         }
     }
 
@@ -164,10 +178,10 @@ impl ShareGroups {
                 Reading::Start { partition, command, node, call } => {
                     self.start_found(host, partition, command, (node, call), &outcome);
                 }
-                Reading::Letters(key, read) => self.letters_read(host, now, key, read, outcome),
+                Reading::Letters(key, read) => self.dead_letters.on_read(key, read, outcome),
             }
         }
-        self.start_letters(host, now);
+        self.advance_letters(host, now);
         self.advance_calls(host, now);
         for (partition, commands) in std::mem::take(&mut self.unproposed) {
             let command = PartitionCommand::Share(commands.iter().map(|(command, _)| command.clone()).collect());

@@ -11,7 +11,7 @@ use super::{Caller, Host, ShareGroups};
 use crate::{
     config::NodeConfig,
     coordinator::group::names::{GroupName, MemberId},
-    ids::{ConnectionId, GroupId, PartitionIndex, RequestId, TopicId, UserId, Waiter},
+    ids::{ConnectionId, GroupId, Offset, PartitionIndex, RequestId, TopicId, UserId, Waiter},
     partition::share::Holder,
     shares::Shares,
     time::Now,
@@ -48,6 +48,8 @@ pub(crate) struct Session {
     /// The first partition that gave its last fetch records. The next fetch begins behind it, so that each partition
     /// comes first in turn: only there can it deliver an oversized batch, or records that keep failing.
     pub(crate) served: Option<Place>,
+    /// The last record that it acquired as a suspect of a crash. It gets no other while it holds that one.
+    pub(crate) suspect: Option<(GroupId, Offset)>,
     /// Whether its last response had an error for a partition.
     pub(crate) has_failed: bool,
 }
@@ -90,7 +92,7 @@ impl Sessions {
         self.counts.resize(owner, 0, 1);
         self.last_holder += 1;
         let (holder, (places, locked, served, has_failed)) = (Holder(self.last_holder), Default::default());
-        let session = Session { owner, holder, epoch: 1, fetch, places, locked, served, has_failed };
+        let session = Session { owner, holder, epoch: 1, fetch, places, locked, served, suspect: None, has_failed };
         self.by_member.insert(member.clone(), session);
         self.by_connection.entry(fetch.connection).or_default().insert(member.clone());
         Ok(())
@@ -186,6 +188,13 @@ impl ShareGroups {
 
     pub(crate) fn sessions_mut(&mut self) -> &mut Sessions {
         &mut self.sessions
+    }
+
+    /// The suspect that a member still holds.
+    pub(crate) fn suspect_of(&self, member: &Member) -> Option<Offset> {
+        let session = self.sessions.get(member)?;
+        let (partition, offset) = session.suspect?;
+        self.deliveries.get(&partition)?.get(&member.0)?.locks.is_locked_by(session.holder, offset).then_some(offset)
     }
 
     /// Ends a session and releases its records. Returns how many `Event::Settled` the waiter gets.

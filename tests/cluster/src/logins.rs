@@ -102,7 +102,7 @@ impl World {
         self.connect_by(node, Transport::Tls { user: Some(user.to_owned()) })
     }
 
-    fn connect_unauthenticated(&mut self, node: NodeId) -> ConnectionId {
+    pub(super) fn connect_unauthenticated(&mut self, node: NodeId) -> ConnectionId {
         self.connect_by(node, Transport::Tls { user: None })
     }
 
@@ -111,11 +111,11 @@ impl World {
         self.call(connection, request, 0).results[0].error_code
     }
 
-    fn add_user(&mut self, user: &str, password: &str) {
+    pub(super) fn add_user(&mut self, user: &str, password: &str) {
         assert_eq!(self.alter_users(&password_request(user, password)), ErrorCode::None);
     }
 
-    fn remove_user(&mut self, user: &str) -> ErrorCode {
+    pub(super) fn remove_user(&mut self, user: &str) -> ErrorCode {
         let deletions = Hash::ALL.map(|hash| ScramCredentialDeletion { name: user.into(), mechanism: hash as i8 });
         self.alter_users(&AlterUserScramCredentialsRequest { deletions: deletions.into(), upsertions: Vec::new() })
     }

@@ -242,6 +242,11 @@ impl Worker {
                 count += 1;
             }
         }
+        let is_last =
+            data.acquired_records.iter().any(|it| u64::try_from(it.delivery_count) == Ok(shared.plan.deliveries));
+        if is_last && count > 1 {
+            return Err(format!("a last attempt is not delivered alone: {:?}", data.acquired_records));
+        }
         Ok(count)
     }
 }

@@ -4,16 +4,17 @@ use std::time::Duration;
 
 use kauri_core::ids::NodeId;
 use kauri_protocol::{
-    acl::{Operation, Resource},
+    acl::{Operation, Permission, Resource},
     error::ErrorCode,
     messages::{
-        DeleteGroupsRequest, ListGroupsRequest, ShareGroupHeartbeatResponse, share_acknowledge::ACKNOWLEDGE_ACCEPT,
+        DeleteGroupsRequest, ListGroupsRequest, ShareFetchRequest, ShareGroupHeartbeatResponse,
+        share_acknowledge::ACKNOWLEDGE_ACCEPT,
     },
 };
 
 use super::{
     COORDINATOR, NAME, Session, alter, alter_request, coordinate, delete_offsets_request, heartbeat_request, prepared,
-    queue, small, start_and_lag, write,
+    queue, secured_queue, small, start_and_lag, write,
 };
 use crate::{
     access::allow,
@@ -51,7 +52,7 @@ fn first_join_returns_the_partitions_and_fixes_the_start() {
     world.run_for(Duration::from_secs(3));
     let (a, b) = (beat(&mut world, "a", joined.member_epoch), beat(&mut world, "b", 0));
     assert_eq!(a.error_code, ErrorCode::None, "a failover fences nobody");
-    assert_eq!([partitions(&a), partitions(&b)], [[0], [1]]);
+    assert_eq!([partitions(&a), partitions(&b)], [[0, 1], [0, 1]]);
 }
 
 #[test]
@@ -155,4 +156,29 @@ fn consumer_needs_read_on_group_and_topic_and_gets_half_of_the_sessions() {
     world.grant(&[allow("worker", Operation::Read, Resource::Topic, TOPIC)]);
     assert_eq!([open(&mut world), open(&mut world)], [ErrorCode::None, ErrorCode::ShareSessionLimitReached]);
     assert_eq!(Session::new(&mut world).fetch(&mut world, 1), [], "others still get a session");
+}
+
+#[test]
+fn waiting_fetch_loses_access_when_it_is_revoked() {
+    let rules = [
+        allow("worker", Operation::Read, Resource::Group, NAME),
+        allow("worker", Operation::Read, Resource::Topic, TOPIC),
+    ];
+    let errors = [ErrorCode::GroupAuthorizationFailed, ErrorCode::TopicAuthorizationFailed];
+    for (mut denied, expected) in rules.clone().into_iter().zip(errors) {
+        let mut world = secured_queue();
+        world.grant(&rules);
+        write(&mut world, 1);
+        let mut session = Session { connection: world.connect_as(NodeId(1), "worker"), ..Session::new(&mut world) };
+        assert_eq!(session.fetch(&mut world, 1), [(0, 0, 1)]);
+        world.send(session.connection, &session.next_fetch(1, 20_000), 2);
+        world.settle();
+        denied.permission_type = Permission::Deny as i8;
+        world.grant(&[denied]);
+        write(&mut world, 1);
+        let response = world.wait::<ShareFetchRequest>(session.connection);
+        assert_eq!(response.responses.first().map_or(response.error_code, |it| it.partitions[0].error_code), expected);
+        assert_eq!(session.acknowledge(&mut world, &[(0, 0, ACKNOWLEDGE_ACCEPT)]), expected);
+        assert_eq!(Session::new(&mut world).fetch(&mut world, 1), [(1, 1, 1)]);
+    }
 }

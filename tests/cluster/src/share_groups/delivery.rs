@@ -1,4 +1,4 @@
-//! Locks, attempts and dead letters, across failovers and planned transfers.
+//! Locks and attempts, across failovers and planned transfers.
 
 use std::time::Duration;
 
@@ -10,23 +10,15 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         FindCoordinatorRequest, ShareAcknowledgeRequest, ShareFetchRequest,
-        share_acknowledge::{
-            ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_REJECT as REJECT, ACKNOWLEDGE_RELEASE as RELEASE,
-        },
+        share_acknowledge::{ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_RELEASE as RELEASE, AcknowledgementBatch},
     },
-    records::{Batches, Record},
 };
 
 use super::{NAME, Session, acquired, alter_request, coordinate, queue, start_and_lag, write};
 use crate::{
-    client::{self, GROUP, batch_of_bytes, only_data, only_part},
-    dynamic_configs, mirrors, transactions,
-    world::World,
+    client::{self, GROUP, batch_of_bytes, only_part},
+    mirrors, transactions,
 };
-
-const LETTERS: &str = "dlq.story";
-const WITH_LETTERS: [(&str, &str); 2] =
-    [("errors.deadletterqueue.topic.name", LETTERS), ("errors.deadletterqueue.copy.record.enable", "true")];
 
 #[test]
 fn failover_redelivers_what_was_in_flight_and_costs_no_attempt() {
@@ -219,60 +211,33 @@ fn broker_settles_markers_and_aborted_records() {
     assert_eq!(start_and_lag(&mut world), (7, 2));
 }
 
-/// Creates the dead letter topic, and waits until all letters are in it.
-fn letters(world: &mut World, bytes_max: &str) -> Vec<Record> {
-    let node = world.run_until_led(GroupId::METADATA);
-    let factor = i16::try_from(world.nodes.len()).unwrap();
-    assert_eq!(world.create_topics(node, &[LETTERS], 1, factor).topics[0].error_code, ErrorCode::None);
-    for (key, value) in [("max.message.bytes", bytes_max), ("errors.deadletterqueue.group.enable", "true")] {
-        assert_eq!(dynamic_configs::alter(world, (2, LETTERS), key, Some(value)), ErrorCode::None);
-    }
-    let leader = world.run_until_led(GROUP);
-    world.run_until("no letter is pending", |world| world.metric(leader, "kauri_pending_dead_letters") == 0);
-    let (leader, mut request) = (world.run_until_led(GroupId(3)), client::fetch_request(0, 0, 0));
-    request.topics[0].topic = LETTERS.into();
-    let connection = world.connect(leader);
-    let bytes = only_data(world.call(connection, &request, 12)).records.unwrap().to_bytes();
-    Batches::new(bytes).flat_map(|batch| batch.unwrap().records(usize::MAX).unwrap()).map(Result::unwrap).collect()
-}
-
-/// The offset that a letter names, and the length of its value.
-fn summary(letter: &Record) -> (i64, Option<usize>) {
-    let offset = letter.headers.iter().find(|header| header.key == "__dlq.errors.offset").unwrap().value.unwrap();
-    (str::from_utf8(&offset).unwrap().parse().unwrap(), letter.value.as_ref().map(|value| value.len()))
-}
-
 #[test]
-fn dead_letters_wait_for_their_topic_across_a_failover() {
-    let mut world = queue(3, &[WITH_LETTERS[0], WITH_LETTERS[1], ("share.delivery.count.limit", "2")], &[3]);
+fn fetch_of_no_bytes_only_acknowledges() {
+    let mut world = queue(1, &[], &[2, 2, 2]);
     let mut session = Session::new(&mut world);
-    session.fetch(&mut world, 500);
-    session.acknowledge(&mut world, &[(0, 0, REJECT), (1, 1, ACCEPT), (2, 2, RELEASE)]);
-    assert_eq!(session.fetch(&mut world, 500), [(2, 2, 2)]);
-    world.close(session.connection);
-    world.run_for(Duration::from_secs(10));
-    let leader = world.leader(GROUP).unwrap();
-    assert_eq!((start_and_lag(&mut world), world.metric(leader, "kauri_pending_dead_letters")), ((0, 2), 2));
-    world.kill(leader);
-    world.run_until_led(GROUP);
-    world.start(leader);
-    world.run_until_formed();
-    assert_eq!(letters(&mut world, "100000").iter().map(summary).collect::<Vec<_>>(), [(0, Some(3)), (2, Some(3))]);
-    assert_eq!(start_and_lag(&mut world), (3, 0));
+    assert_eq!(session.fetch(&mut world, 2), [(0, 1, 1)]);
+    let mut request = ShareFetchRequest { max_bytes: 0, ..session.next_fetch(500, 0) };
+    let accept = AcknowledgementBatch { first_offset: 0, last_offset: 1, acknowledge_types: vec![ACCEPT] };
+    request.topics[0].partitions[0].acknowledgement_batches = vec![accept];
+    assert_eq!(acquired(&world.call(session.connection, &request, 2)), []);
+    assert_eq!(start_and_lag(&mut world), (2, 4));
+    let request = ShareFetchRequest { max_bytes: 1, ..session.next_fetch(500, 0) };
+    assert_eq!(acquired(&world.call(session.connection, &request, 2)), [(2, 3, 1)]);
 }
 
 #[test]
-fn deleted_and_oversized_records_get_letters_with_only_the_error_headers() {
-    let mut world = queue(1, &WITH_LETTERS, &[1]);
-    let (connection, mut session) = (world.connect(NodeId(1)), Session::new(&mut world));
-    for bytes in [5_000, 500] {
-        world.produce(connection, batch_of_bytes(bytes, 7));
+fn idle_members_take_turns() {
+    let mut world = queue(1, &[], &[]);
+    let mut sessions = [Session::new(&mut world), Session::new(&mut world)];
+    for session in &mut sessions {
+        world.send(session.connection, &session.next_fetch(1, 20_000), 2);
+        world.settle();
     }
-    assert_eq!(session.fetch(&mut world, 500), [(0, 2, 1)]);
-    assert_eq!(world.delete_records(connection, 1), Ok(1));
-    assert_eq!(session.acknowledge(&mut world, &[(0, 2, REJECT)]), ErrorCode::None);
-    assert_eq!(start_and_lag(&mut world), (1, 2));
-    let letters = letters(&mut world, "2000");
-    assert_eq!(letters.iter().map(summary).collect::<Vec<_>>(), [(0, None), (1, None), (2, Some(500))]);
-    assert!(letters.iter().all(|letter| letter.headers.len() == 6));
+    for offset in 0..4 {
+        world.settle();
+        write(&mut world, 1);
+        let session = &mut sessions[offset as usize % 2];
+        assert_eq!(acquired(&world.wait::<ShareFetchRequest>(session.connection)), [(offset, offset, 1)]);
+        world.send(session.connection, &session.next_fetch(1, 20_000), 2);
+    }
 }

@@ -1,8 +1,11 @@
 //! Share groups: locks, failovers, drains, dead letters, administration and limits.
 
 mod administration;
+mod dead_letters;
 mod delivery;
+mod failing_records;
 mod pieces;
+mod recovery;
 
 use std::time::Duration;
 
@@ -27,7 +30,7 @@ use kauri_protocol::{
 
 use super::{
     client::{GROUP, TOPIC, batch},
-    dynamic_configs,
+    dynamic_configs, logins,
     world::World,
 };
 
@@ -60,6 +63,17 @@ fn queue(nodes: i32, configs: &[(&str, &str)], batches: &[usize]) -> World {
     let mut world = prepared(World::formed_with(nodes, small), configs);
     assert_eq!(alter(&mut world, NAME, 0), ErrorCode::None);
     batches.iter().for_each(|count| write(&mut world, *count));
+    world
+}
+
+/// As [`prepared`], on one node with security, and with a group that starts at offset 0.
+fn secured_queue() -> World {
+    let secured = World::secured(1, |config| {
+        logins::secure(config);
+        small(config);
+    });
+    let mut world = prepared(secured, &[]);
+    assert_eq!(alter(&mut world, NAME, 0), ErrorCode::None);
     world
 }
 

@@ -7,13 +7,9 @@ use kauri_core::{
     partition::share::{Ranges, Span},
     rng::Stream,
 };
-use kauri_protocol::messages::ShareGroupDescribeRequest;
 
 use super::{NAME, coordinate, heartbeat_request, prepared, small};
-use crate::{
-    client::{TOPIC, more_partitions_request},
-    world::World,
-};
+use crate::world::World;
 
 #[test]
 fn ranges_behave_as_a_map_of_single_offsets() {
@@ -38,33 +34,30 @@ fn ranges_behave_as_a_map_of_single_offsets() {
     }
 }
 
-#[test]
-fn assignment_is_even_and_sticky() {
+/// The partitions that each member gets of two topics with `partitions` each, by topic.
+fn assignments(members: usize, partitions: i32) -> Vec<Vec<Vec<i32>>> {
     let mut world = prepared(World::formed_with(1, small), &[]);
-    coordinate(&mut world, &more_partitions_request(&[(TOPIC, 5)]));
-    let mut before = BTreeSet::new();
-    for (changed, epoch) in (0..12).map(|member| (member, 0)).chain((0..11).map(|member| (member, -1))) {
-        coordinate(&mut world, &heartbeat_request(NAME, &changed.to_string(), epoch));
-        let describe = ShareGroupDescribeRequest { group_ids: vec![NAME.into()], ..Default::default() };
-        let members = coordinate(&mut world, &describe).groups.remove(0).members;
-        let (mut seats, mut loads) = (BTreeSet::new(), BTreeSet::new());
-        for member in &members {
-            let beat = coordinate(&mut world, &heartbeat_request(NAME, &member.member_id, member.member_epoch));
-            let partitions = &beat.assignment.unwrap().topic_partitions[0].partitions;
-            loads.insert(partitions.len());
-            seats.extend(partitions.iter().map(|partition| (*partition, member.member_id.to_string())));
+    world.create_topics(NodeId(1), &["a", "b"], partitions, 1);
+    let mut beat = |member: usize, epoch| {
+        let mut request = heartbeat_request(NAME, &member.to_string(), epoch);
+        request.subscribed_topic_names = Some(vec!["a".into(), "b".into()]);
+        coordinate(&mut world, &request)
+    };
+    let epochs: Vec<i32> = (0..members).map(|member| beat(member, 0).member_epoch).collect();
+    let assigned = (0..).zip(epochs).map(|(member, epoch)| beat(member, epoch).assignment.unwrap().topic_partitions);
+    assigned.map(|topics| topics.into_iter().map(|topic| topic.partitions).collect()).collect()
+}
+
+#[test]
+fn members_share_every_topic_evenly_within_a_bound() {
+    for (members, partitions, sharing) in [(2, 6, 2), (3, 3, 3), (40, 1, 40), (40, 3, 32), (20, 64, 16)] {
+        let all = assignments(members, partitions);
+        for topic in 0..2 {
+            let loads: BTreeSet<usize> = all.iter().map(|member| member[topic].len()).collect();
+            assert!(loads.last().unwrap() - loads.first().unwrap() <= 1, "{all:?}");
+            for partition in 0..partitions {
+                assert_eq!(all.iter().filter(|member| member[topic].contains(&partition)).count(), sharing, "{all:?}");
+            }
         }
-        let sharing = members.len().div_ceil(5);
-        assert!(
-            (0..5).all(|partition| seats.iter().filter(|seat| seat.0 == partition).count() == sharing),
-            "{seats:?}"
-        );
-        assert!(loads.last().unwrap() - loads.first().unwrap() <= 1, "{seats:?}");
-        if before.len() == seats.len() {
-            let moved = before.symmetric_difference(&seats).count() / 2;
-            let of_changed = before.union(&seats).filter(|seat| seat.1 == changed.to_string()).count();
-            assert_eq!(moved, of_changed, "only the seats of the member that came or went move: {before:?} {seats:?}");
-        }
-        before = seats;
     }
 }

@@ -1,6 +1,9 @@
 //! The leader's record locks for one share group in one partition.
 //!
-//! Invariant: each unfinished record before `fresh` is in exactly one of four states: available, locked, settling or
+//! A *suspect* is a record that has one attempt left, and whose last delivery ended without an acknowledgement. It may
+//! have crashed its consumer, so a session holds one suspect at a time.
+//!
+//! Invariant: each unfinished record before `fresh` is in exactly one state: available, suspect, locked, settling or
 //! delayed. A record leaves the settling state only when its [`Change`] is applied. Nothing here is replicated: the
 //! next leader starts from the [`ShareState`], so it delivers locked records again and counts no attempt for them.
 
@@ -12,7 +15,11 @@ use kauri_base::{
 };
 use kauri_protocol::ErrorCode;
 
-use super::{Cause, Change, Changes, Letter, Ranges, ShareState, Span, StateEpoch, state::Progress};
+use super::{
+    Cause, Change, Changes, Letter, Lockable, Ranges, ShareState, Span, StateEpoch,
+    delays::Delays,
+    state::{LOCK_RANGES, Progress},
+};
 use crate::metadata::group_config::GroupConfig;
 
 /// The share session that holds a lock. Unique within one process.
@@ -34,7 +41,7 @@ pub enum Acknowledgement {
 pub struct Settings {
     pub lock_duration: Duration,
     pub deliveries_max: u16,
-    pub unfinished_max: u64,
+    pub locks_max: u64,
     pub allows_renew: bool,
     pub has_dead_letters: bool,
 }
@@ -48,15 +55,24 @@ pub struct Demand {
     pub is_exact: bool,
     /// Whether the fetch has acquired anything yet.
     pub has_records: bool,
+    /// The suspect that the session holds, in any partition.
+    pub suspect: Option<Offset>,
 }
 
-/// How many records may be delivered for the first time.
+/// How many records may be locked.
 #[derive(Clone, Copy, Debug)]
 pub struct Room {
     /// By the group's limit of locks. The rest of a batch may exceed it, so that the batch is not sent twice.
     soft: u64,
     /// By the size of the replicated state.
-    hard: u64,
+    hard: Lockable,
+}
+
+/// The earlier deliveries of a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Failures {
+    count: u16,
+    is_suspect: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,18 +82,30 @@ struct Lock {
     deliveries: u16,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Locks {
     epoch: StateEpoch,
     /// No record from here on was handed out or settled.
     fresh: Offset,
     /// With the number of earlier deliveries.
     available: Ranges<u16>,
+    suspects: Ranges<u16>,
     locked: Ranges<Lock>,
-    settling: Ranges<()>,
-    delayed: Ranges<(u16, Monotonic)>,
-    /// No lock or delay ends before this time.
-    next_due: Option<Monotonic>,
+    /// With whether they become suspects.
+    settling: Ranges<bool>,
+    delayed: Delays<Failures>,
+    /// No lock ends before this time.
+    next_expiry: Option<Monotonic>,
+    /// Isolated deliveries take a fetch each, so they alternate with those of fresh records.
+    prefers_fresh: bool,
+}
+
+impl Room {
+    fn take(&mut self, records: u64) {
+        for left in [&mut self.soft, &mut self.hard.fresh, &mut self.hard.again] {
+            *left = left.saturating_sub(records);
+        }
+    }
 }
 
 impl Settings {
@@ -85,7 +113,7 @@ impl Settings {
         Self {
             lock_duration: config.lock_duration(),
             deliveries_max: config.delivery_count_limit(),
-            unfinished_max: config.record_locks_max() as u64,
+            locks_max: config.record_locks_max() as u64,
             allows_renew: config.allows_renew(),
             has_dead_letters: config.dead_letter_topic().is_some(),
         }
@@ -106,23 +134,29 @@ impl Settings {
     /// The most records of a batch that are delivered together after `failures`, if that is limited. Halving the number
     /// separates a record that crashes its consumers from its neighbours, before they run out of attempts too.
     fn isolation(&self, failures: u16, batch_records: u64) -> Option<u64> {
-        let halvings = failures.checked_sub(self.deliveries_max.div_ceil(2).max(2))? + 1;
-        let is_last = failures.saturating_add(1) >= self.deliveries_max;
-        Some(if is_last { 1 } else { (batch_records >> halvings.min(63)).max(1) })
+        if self.has_one_attempt_left(failures) {
+            return Some(1);
+        }
+        let halvings = failures.checked_sub(self.deliveries_max.div_ceil(2))? + 1;
+        Some((batch_records >> halvings.min(63)).max(1))
+    }
+
+    fn has_one_attempt_left(&self, failures: u16) -> bool {
+        failures.saturating_add(1) >= self.deliveries_max
     }
 }
 
 impl Locks {
-    /// `backoff` gives the delay after a number of failed deliveries.
-    pub fn new(state: &ShareState, now: Monotonic, backoff: impl Fn(u16) -> Duration) -> Self {
-        let (available, locked, settling, delayed, next_due) = Default::default();
-        let mut locks =
-            Self { epoch: state.epoch(), fresh: state.start(), available, locked, settling, delayed, next_due };
+    pub fn new(state: &ShareState, now: Monotonic, config: GroupConfig<'_>) -> Self {
+        let settings = Settings::of(config);
+        let mut locks = Self { epoch: state.epoch(), fresh: state.start(), ..Self::default() };
         for (span, progress) in state.progress().iter() {
             // An earlier leader had locked the records between two ranges.
             locks.available.set(Span::new(locks.fresh, span.start), 0);
-            if let Progress::Failed(deliveries) = progress {
-                locks.offer(span, deliveries, now, backoff(deliveries));
+            if let Progress::Failed(count) = progress {
+                // Only that leader knew how the delivery ended.
+                let failures = Failures { count, is_suspect: settings.has_one_attempt_left(count) };
+                locks.offer(span, failures, now, config.backoff(count));
             }
             locks.fresh = span.end;
         }
@@ -138,34 +172,47 @@ impl Locks {
         self.locked.offsets() + self.settling.offsets()
     }
 
+    /// What counts against the limit of the partition's state, in locks. It includes the memory of delays.
+    pub fn charge(&self) -> u64 {
+        self.in_flight() + (self.delayed.ranges() / LOCK_RANGES) as u64
+    }
+
+    pub fn is_locked_by(&self, holder: Holder, offset: Offset) -> bool {
+        self.locked.within(Span::ALL.since(offset).take(1)).any(|(_, lock)| lock.holder == holder)
+    }
+
     /// When to call [`Self::expire`].
     pub fn next_due(&self) -> Option<Monotonic> {
-        self.next_due
+        earliest(self.next_expiry, self.delayed.next_due())
     }
 
     /// Stops offering deleted records. Their locks stay, so that rejecting one still makes a dead letter.
     pub fn follow_start(&mut self, start: Offset) {
         self.fresh = self.fresh.max(start);
         self.available.remove(Span::ALL.before(start));
-        self.delayed.remove(Span::ALL.before(start));
+        self.suspects.remove(Span::ALL.before(start));
+        self.delayed.remove_before(start);
     }
 
-    /// `lockable` is from [`ShareStates::lockable`](super::ShareStates::lockable).
-    pub fn room(&self, settings: &Settings, lockable: u64) -> Room {
-        let unfinished = self.in_flight() + self.available.offsets() + self.delayed.offsets();
-        Room { soft: settings.unfinished_max.saturating_sub(unfinished).min(lockable), hard: lockable }
+    pub fn room(&self, settings: &Settings, lockable: Lockable) -> Room {
+        Room { soft: settings.locks_max.saturating_sub(self.in_flight()), hard: lockable }
     }
 
-    /// The first offset in `span` that can be acquired, and about how many can be from there on.
-    pub fn next(&self, span: Span, room: Room) -> Option<(Offset, u64)> {
-        let fresh = self.fresh_part(span).take(room.soft);
-        let first = self.available.within(span).next().map_or(fresh, |(available, _)| available);
-        (!first.is_empty()).then(|| (first.start, self.available.offsets() + fresh.len()))
+    /// The offset in `span` that is acquired next, and about how many can be from there on.
+    pub fn next(&self, span: Span, demand: &Demand, room: Room) -> Option<(Offset, u64)> {
+        let fresh = self.fresh_part(span).take(room.hard.fresh);
+        let again = self.next_redelivery(span, demand, room).filter(|_| fresh.is_empty() || !self.prefers_fresh);
+        let (first, records) = match again {
+            Some((part, failures)) if failures.is_suspect => (part.start, 1),
+            Some((part, _)) => (part.start, self.available.offsets() + fresh.len()),
+            None => (fresh.start, fresh.len()),
+        };
+        Some((first, records.min(room.soft))).filter(|(_, records)| *records > 0)
     }
 
     /// The records before `end` that wait for delivery, regardless of limits.
     pub fn backlog(&self, end: Offset) -> u64 {
-        self.available.offsets() + Span::new(self.fresh, end).len()
+        self.available.offsets() + self.suspects.offsets() + Span::new(self.fresh, end).len()
     }
 
     /// Locks what can be acquired in `span`, a part of a batch of `batch_records`. Adds it to `acquired` with its
@@ -177,36 +224,42 @@ impl Locks {
         (demand, room): (&mut Demand, &mut Room),
         acquired: &mut Ranges<u16>,
     ) -> bool {
-        let limit = |demand: &Demand| if demand.is_exact { demand.records } else { u64::MAX };
+        let ends_batch = !demand.is_exact && room.soft > 0;
+        let limit = |demand: &Demand, room: &Room| if ends_batch { u64::MAX } else { demand.records.min(room.soft) };
         let until = now + settings.lock_duration;
-        let mut lock = |locks: &mut Self, demand: &mut Demand, part: Span, failures: u16| {
+        let mut lock = |locks: &mut Self, demand: &mut Demand, room: &mut Room, part: Span, failures: u16| {
             let deliveries = failures.saturating_add(1);
             locks.locked.set(part, Lock { holder: demand.holder, until, deliveries });
-            locks.next_due = earliest(locks.next_due, Some(until));
+            locks.next_expiry = earliest(locks.next_expiry, Some(until));
             acquired.set(part, deliveries);
+            room.take(part.len());
             (demand.records, demand.has_records) = (demand.records.saturating_sub(part.len()), true);
         };
-        while limit(demand) > 0 {
-            let Some((part, failures)) = self.available.within(span).next() else { break };
-            let isolation = settings.isolation(failures, batch_records);
+        while limit(demand, room) > 0 {
+            let Some((part, failures)) = self.next_redelivery(span, demand, *room) else { break };
+            let isolation =
+                if failures.is_suspect { Some(1) } else { settings.isolation(failures.count, batch_records) };
             if isolation.is_some() && demand.has_records {
                 return false;
             }
-            let part = part.take(limit(demand).min(isolation.unwrap_or(u64::MAX)));
-            self.available.remove(part);
-            lock(self, demand, part, failures);
+            let part = part.take(limit(demand, room).min(isolation.unwrap_or(u64::MAX)));
+            if failures.is_suspect {
+                self.suspects.remove(part);
+                demand.suspect = Some(part.start);
+            } else {
+                self.available.remove(part);
+            }
+            lock(self, demand, room, part, failures.count);
             if isolation.is_some() {
-                demand.records = 0;
+                (demand.records, self.prefers_fresh) = (0, true);
                 return false;
             }
         }
         let fresh = self.fresh_part(span);
-        let allowed = if demand.is_exact || room.soft == 0 { room.soft } else { room.hard };
-        let part = fresh.take(limit(demand).min(allowed));
+        let part = fresh.take(limit(demand, room).min(room.hard.fresh));
         if !part.is_empty() {
-            self.fresh = part.end;
-            *room = Room { soft: room.soft.saturating_sub(part.len()), hard: room.hard - part.len() };
-            lock(self, demand, part, 0);
+            (self.fresh, self.prefers_fresh) = (part.end, false);
+            lock(self, demand, room, part, 0);
         }
         demand.records > 0 && part.len() == fresh.len()
     }
@@ -214,10 +267,11 @@ impl Locks {
     /// Settles the offsets in `span` that wait for delivery, because they hold nothing for consumers.
     pub fn skip(&mut self, span: Span, changes: &mut Changes) {
         let fresh = self.fresh_part(span);
-        for part in self.available.within(span).map(|(part, _)| part).chain([fresh]) {
+        for part in self.available.within(span).chain(self.suspects.within(span)).map(|(part, _)| part).chain([fresh]) {
             push(changes, part, Change::Done);
         }
         self.available.remove(span);
+        self.suspects.remove(span);
         self.fresh = if fresh.is_empty() { self.fresh } else { fresh.end };
     }
 
@@ -249,12 +303,12 @@ impl Locks {
                 Acknowledgement::Renew => {
                     let until = now + settings.lock_duration;
                     self.locked.set(part, Lock { until, ..lock });
-                    self.next_due = earliest(self.next_due, Some(until));
+                    self.next_expiry = earliest(self.next_expiry, Some(until));
                     continue;
                 }
             };
             self.locked.remove(part);
-            self.settling.set(part, ());
+            self.settling.set(part, false);
             push(changes, part, change);
         }
         Ok(())
@@ -267,22 +321,37 @@ impl Locks {
 
     /// Fails the deliveries whose locks have expired, and ends delays. Returns whether records became available.
     pub fn expire(&mut self, (settings, now): (&Settings, Monotonic), changes: &mut Changes) -> bool {
-        self.fail_where(|lock| lock.until <= now, settings, changes);
-        let ready = self.delayed.extract(|(_, until)| until <= now);
-        ready.iter().for_each(|&(span, (failures, _))| self.available.set(span, failures));
-        let locks = self.locked.iter().map(|(_, lock)| lock.until);
-        self.next_due = locks.chain(self.delayed.iter().map(|(_, (_, until))| until)).min();
-        !ready.is_empty()
+        if self.next_expiry.is_some_and(|expiry| expiry <= now) {
+            self.fail_where(|lock| lock.until <= now, settings, changes);
+            self.next_expiry = self.locked.iter().map(|(_, lock)| lock.until).min();
+        }
+        let delayed = self.delayed.ranges();
+        while let Some(due) = self.delayed.pop_due(now) {
+            due.iter().for_each(|(span, failures)| self.offer(span, failures, now, Duration::ZERO));
+        }
+        self.delayed.ranges() < delayed
     }
 
     /// Takes changes of these locks that the partition has applied.
-    pub fn applied(&mut self, changes: &Changes, now: Monotonic, backoff: impl Fn(u16) -> Duration) {
+    pub fn applied(&mut self, changes: &Changes, now: Monotonic, config: GroupConfig<'_>) {
         for &(span, change) in changes.iter().filter(|(_, change)| *change != Change::LetterStored) {
-            self.settling.remove(span);
-            if let Change::Failed(deliveries) = change {
-                self.offer(span, deliveries, now, backoff(deliveries));
+            if let Change::Failed(count) = change {
+                let is_suspect = self.settling.within(span).any(|(_, is_suspect)| is_suspect);
+                self.offer(span, Failures { count, is_suspect }, now, config.backoff(count));
             }
+            self.settling.remove(span);
         }
+    }
+
+    /// The first records in `span` that were handed out before, and that the state has room for.
+    fn next_redelivery(&self, span: Span, demand: &Demand, room: Room) -> Option<(Span, Failures)> {
+        let first = |ranges: &Ranges<u16>, is_suspect| {
+            ranges.within(span).next().map(|(part, count)| (part, Failures { count, is_suspect }))
+        };
+        let suspect = first(&self.suspects, true).filter(|_| demand.suspect.is_none());
+        let (part, failures) = first(&self.available, false).into_iter().chain(suspect).min_by_key(|it| it.0.start)?;
+        let part = part.take(room.hard.again.max(part.before(room.hard.granted).len()));
+        (!part.is_empty()).then_some((part, failures))
     }
 
     /// The part of `span` from `fresh` on. Empty if that would leave records out.
@@ -292,17 +361,18 @@ impl Locks {
 
     fn fail_where(&mut self, matches: impl Fn(Lock) -> bool, settings: &Settings, changes: &mut Changes) {
         for (span, lock) in self.locked.extract(matches) {
-            self.settling.set(span, ());
+            self.settling.set(span, settings.has_one_attempt_left(lock.deliveries));
             push(changes, span, settings.fail(lock.deliveries));
         }
     }
 
-    fn offer(&mut self, span: Span, failures: u16, now: Monotonic, delay: Duration) {
-        if delay.is_zero() {
-            self.available.set(span, failures);
+    fn offer(&mut self, span: Span, failures: Failures, now: Monotonic, delay: Duration) {
+        if !delay.is_zero() {
+            self.delayed.add(span, failures, now, delay);
+        } else if failures.is_suspect {
+            self.suspects.set(span, failures.count);
         } else {
-            self.delayed.set(span, (failures, now + delay));
-            self.next_due = earliest(self.next_due, Some(now + delay));
+            self.available.set(span, failures.count);
         }
     }
 }

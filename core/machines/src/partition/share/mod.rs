@@ -3,6 +3,7 @@
 //! [`ShareStates`] is replicated with the partition. [`Locks`] is the leader's memory of who holds which record. Both
 //! work on ranges of offsets, never on single records. See docs/design/share-groups.md.
 
+mod delays;
 mod locks;
 mod ranges;
 mod state;
@@ -10,6 +11,6 @@ mod state;
 pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Settings};
 pub use ranges::{Ranges, Span};
 pub use state::{
-    Cause, Change, Changes, Letter, ShareAction, ShareCommand, ShareState, ShareStates, Start, StateChange, StateEpoch,
-    StateReply,
+    Cause, Change, Changes, Letter, Lockable, ShareAction, ShareCommand, ShareState, ShareStates, Start, StateChange,
+    StateEpoch, StateReply,
 };

@@ -23,11 +23,14 @@ const BYTES_MAX: usize = 4 << 20;
 /// The encoded size of a range, at most.
 const RANGE_BYTES: usize = 19;
 /// What one locked record can add: its range, the range that it splits off, and a dead letter.
-const LOCK_BYTES: usize = 3 * RANGE_BYTES;
+pub(super) const LOCK_RANGES: usize = 3;
+const LOCK_BYTES: usize = LOCK_RANGES * RANGE_BYTES;
 /// The encoded size of a group's state without its name and ranges, at most.
 const STATE_BYTES: usize = 43;
 /// A group may always have this many ranges and locked records together, so that others cannot starve it.
 const RANGES_GRANTED: u64 = 100;
+/// The locks that first deliveries leave to redeliveries, which make a full state shrink again.
+const REDELIVERY_LOCKS: u64 = 1000;
 
 record! {
     /// Orders the resets and drops of one group in one partition. The group's coordinator chooses it.
@@ -120,6 +123,22 @@ record! {
 }
 
 pub type Changes = Vec<(Span, Change)>;
+
+/// How many more records a group may lock, so that the state stays within its limit however they are settled.
+#[derive(Clone, Copy, Debug)]
+pub struct Lockable {
+    pub(super) fresh: u64,
+    pub(super) again: u64,
+    /// The records before this offset may always be delivered again, so that a full state cannot block itself.
+    pub(super) granted: Offset,
+}
+
+impl Lockable {
+    /// Whether no record may be delivered for the first time.
+    pub fn is_full(self) -> bool {
+        self.fresh == 0
+    }
+}
 
 impl Start {
     pub const EARLIEST: Self = Self::At(Span::ALL.start);
@@ -225,13 +244,19 @@ impl ShareStates {
         }
     }
 
-    /// How many more records a group may lock, so that the state stays within its limit however they are settled. The
-    /// group has locked `own` records, and all groups together `all`.
-    pub fn lockable(&self, state: &ShareState, own: u64, all: u64) -> u64 {
+    /// `own` is the group's [`Locks::charge`](super::Locks::charge), and `all` that of all groups together.
+    pub fn lockable(&self, state: &ShareState, own: u64, all: u64) -> Lockable {
         let locks = |bytes: usize| (bytes / LOCK_BYTES) as u64;
         let free = locks(BYTES_MAX.saturating_sub(self.bytes.total())).saturating_sub(all);
         let share = state.owner.map_or(free, |_| free.saturating_sub(locks(self.bytes.of(state.owner)) + own) / 2);
-        share.max(RANGES_GRANTED.saturating_sub(state.ranges() as u64 + own))
+        let granted = RANGES_GRANTED.saturating_sub(state.ranges() as u64 + own);
+        // The first offsets add few ranges, and the start takes those along. Only letters can stay behind it.
+        let has_old_letters = state.letters.within(Span::ALL.before(state.start)).next().is_some();
+        Lockable {
+            fresh: share.saturating_sub(REDELIVERY_LOCKS).max(granted),
+            again: share.max(granted),
+            granted: Span::ALL.since(state.start).take(if has_old_letters { 0 } else { RANGES_GRANTED }).end,
+        }
     }
 
     /// `log` spans the partition's records.

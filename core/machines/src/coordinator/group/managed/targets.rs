@@ -275,9 +275,10 @@ fn compute(
     if has_same_topics && !managed.is_target_stale() && !has_acls {
         return None;
     }
-    *nanos += topics.values().map(|it| it.partitions as usize).sum::<usize>() * ELEMENT_NANOS;
+    let targets = assign(group, &input);
+    *nanos += targets.iter().map(Partitions::len).sum::<usize>() * ELEMENT_NANOS;
     *nanos += input.pools.iter().map(|pool| pool.members.len()).sum::<usize>() * ELEMENT_NANOS;
-    let targets = managed.members.iter().zip(assign(group, &input));
+    let targets = managed.members.iter().zip(targets);
     let changed = targets.filter(|((_, member), target)| member.target != *target);
     let changes: Vec<_> = changed.map(|((id, _), target)| (id.clone(), target)).collect();
     (managed.is_target_stale() || !has_same_topics || !changes.is_empty()).then(|| SetTarget {

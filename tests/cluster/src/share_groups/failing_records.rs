@@ -1,0 +1,124 @@
+//! Records that fail delay no others, and take none with them.
+
+use std::time::Duration;
+
+use kauri_protocol::{
+    error::ErrorCode,
+    messages::share_acknowledge::{
+        ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_REJECT as REJECT, ACKNOWLEDGE_RELEASE as RELEASE,
+    },
+};
+
+use super::{Session, queue, start_and_lag, write};
+use crate::{client::GROUP, world::World};
+
+const BACKOFF: (&str, &str) = ("kauri.share.backoff.ms", "20000");
+
+/// Acknowledges all that can be acquired now, with `kinds` in turn by offset. Returns the number of records.
+fn work(world: &mut World, kinds: &[i8]) -> i64 {
+    let (mut session, mut count) = (Session::new(world), 0);
+    loop {
+        let mut runs = Vec::new();
+        for (first, last, _) in session.fetch(world, 2_000) {
+            count += last + 1 - first;
+            match kinds {
+                [kind] => runs.push((first, last, *kind)),
+                _ => runs.extend((first..=last).map(|offset| (offset, offset, kinds[offset as usize % kinds.len()]))),
+            }
+        }
+        if runs.is_empty() {
+            return count;
+        }
+        assert_eq!(session.acknowledge(world, &runs), ErrorCode::None);
+    }
+}
+
+#[test]
+fn records_in_backoff_and_pending_letters_stop_no_others() {
+    for kinds in [&[RELEASE][..], &[RELEASE, ACCEPT], &[RELEASE, REJECT, ACCEPT]] {
+        let mut world = queue(3, &[BACKOFF, ("errors.deadletterqueue.topic.name", "dlq.missing")], &[1_000; 9]);
+        assert_eq!(work(&mut world, kinds), 9_000);
+        world.kill(world.leader(GROUP).unwrap());
+        write(&mut world, 10);
+        assert_eq!(work(&mut world, &[ACCEPT]), 10);
+        world.run_for(Duration::from_secs(20));
+        assert_eq!(work(&mut world, &[ACCEPT]), 9_000 / kinds.len() as i64);
+    }
+}
+
+#[test]
+fn redeliveries_obey_the_limit_of_locks() {
+    let mut world = queue(1, &[BACKOFF, ("share.partition.max.record.locks", "100")], &[50; 6]);
+    assert_eq!(work(&mut world, &[RELEASE]), 300);
+    let mut session = Session::new(&mut world);
+    assert_eq!(session.wait_for(&mut world, 500, 30_000), [(0, 99, 2)]);
+    assert_eq!(session.fetch(&mut world, 500), []);
+}
+
+#[test]
+fn redeliveries_cannot_overfill_the_state_and_a_full_state_empties() {
+    let mut world = queue(1, &[BACKOFF], &[2_000; 100]);
+    assert_eq!(work(&mut world, &[RELEASE]), 200_000);
+    world.run_for(Duration::from_secs(20));
+    assert!((140_000..150_000).contains(&work(&mut world, &[RELEASE, ACCEPT])));
+    world.run_for(Duration::from_secs(40));
+    work(&mut world, &[ACCEPT]);
+    assert_eq!(start_and_lag(&mut world), (200_000, 0));
+}
+
+#[test]
+fn many_delays_end_at_most_a_sixteenth_late() {
+    let mut world = queue(1, &[BACKOFF], &[200]);
+    let (mut session, began, step) = (Session::new(&mut world), world.now, Duration::from_millis(10));
+    session.fetch(&mut world, 500);
+    for offset in 0..200 {
+        session.acknowledge(&mut world, &[(offset, offset, RELEASE)]);
+        world.run_for(step);
+    }
+    let mut next = 0;
+    while next < 200 {
+        let (first, last, _) = session.wait_for(&mut world, 500, 30_000)[0];
+        let waited = |offset: i64| world.now.since(began + step * offset as u32).as_millis();
+        assert!(first == next && waited(last) >= 20_000 && waited(first) <= 21_250, "{first} to {last}");
+        next = last + 1;
+    }
+}
+
+/// The worker takes all that it can get before it begins, and record 7 makes it crash or hang.
+#[test]
+fn poison_record_takes_no_other_with_it() {
+    for (limit, hangs) in [("2", false), ("2", true), ("3", false), ("4", true), ("5", false), ("10", false)] {
+        let configs = [("share.delivery.count.limit", limit), ("share.record.lock.duration.ms", "1000")];
+        let mut world = queue(1, &configs, &[10, 10]);
+        let (mut session, mut done) = (Session::new(&mut world), 0);
+        while start_and_lag(&mut world).1 > 0 {
+            let fetches = std::iter::repeat_with(|| session.fetch(&mut world, 500));
+            let held: Vec<_> = fetches.take_while(|runs| !runs.is_empty()).flatten().collect();
+            assert_ne!(held, []);
+            if held.iter().any(|(first, last, _)| (*first..=*last).contains(&7)) {
+                if !hangs {
+                    world.close(session.connection);
+                }
+                world.run_for(Duration::from_secs(1));
+                session = Session::new(&mut world);
+                continue;
+            }
+            for (first, last, _) in held {
+                assert_eq!(session.acknowledge(&mut world, &[(first, last, ACCEPT)]), ErrorCode::None);
+                done += last + 1 - first;
+            }
+        }
+        assert_eq!(done, 19, "with {limit} attempts");
+    }
+}
+
+#[test]
+fn last_attempts_alternate_with_new_records_and_run_concurrently_after_a_release() {
+    let mut world = queue(1, &[("share.delivery.count.limit", "2")], &[100, 10]);
+    let mut session = Session::new(&mut world);
+    session.fetch(&mut world, 100);
+    session.acknowledge(&mut world, &[(0, 99, RELEASE)]);
+    for expected in [(0, 0, 2), (100, 109, 1), (1, 1, 2), (2, 2, 2)] {
+        assert_eq!(session.fetch(&mut world, 500), [expected]);
+    }
+}
