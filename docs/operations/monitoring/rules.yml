@@ -39,6 +39,12 @@ groups:
         for: 10m
         annotations:
           summary: "{{ $value }} partitions led by {{ $labels.instance }} lack a replica: one more failure may stop them"
+      - alert: KauriDeadLettersPending
+        # A pending letter holds its group's start offset back.
+        expr: kauri_share_group_pending_dead_letters > 0 and changes(kauri_share_group_start_offset[2m]) == 0
+        for: 5m
+        annotations:
+          summary: "Dead letters of the share group {{ $labels.group }} are not stored: the log of {{ $labels.instance }} says why"
       - alert: KauriMoveStalled
         # One move is blocked, or no move copies or verifies bytes. The labels are dropped because the controller may change.
         expr: >
