@@ -172,6 +172,10 @@ trait Actor {
 
     /// What the actor does, for the message of a run that does not heal.
     fn doing(&self) -> String;
+
+    fn holds_records(&self) -> bool {
+        false
+    }
 }
 
 struct Process {
@@ -213,6 +217,10 @@ impl Client for Queue {
                 if let RequestResult::Response { version, mut body, .. } = result {
                     if let Err(error) = actor.on_response(shared, now, version, &mut body) {
                         history.refuse(format!("{}: {}: {error}", shared.name, actor.doing()));
+                    }
+                    // The chaos may leave thousands of last attempts, and each takes a fetch.
+                    if shared.is_healing && actor.holds_records() {
+                        *act_at = Some(now);
                     }
                 } else {
                     (shared.is_stale, *act_at) = (true, Some(now + RETRY));

@@ -267,7 +267,7 @@ impl Actor for Worker {
             return self.heartbeat(shared, line);
         }
         if let Some(node) = self.held.keys().next().copied() {
-            return if shared.rng.coin() {
+            return if !shared.is_healing && shared.rng.coin() {
                 self.acknowledge(shared, line, node)
             } else {
                 self.fetch(shared, line, node)
@@ -336,6 +336,10 @@ impl Actor for Worker {
             Step::Find | Step::Heartbeat => self.coordinator = None,
             Step::Fetch { node, .. } | Step::Acknowledge { node, .. } => self.forget_session(node),
         }
+    }
+
+    fn holds_records(&self) -> bool {
+        !self.held.is_empty()
     }
 
     fn doing(&self) -> String {
