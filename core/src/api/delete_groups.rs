@@ -24,6 +24,9 @@ use crate::{
     time::Now,
 };
 
+/// Each command takes a hundred times the memory of a short name. Clients send the other groups again.
+const COMMANDS_MAX: usize = 10_000;
+
 #[derive(Debug)]
 struct Pending {
     response: DeleteGroupsResponse,
@@ -44,6 +47,7 @@ pub(super) fn start(broker: &mut Broker, now: Now, context: &RequestContext, req
     let results = names.zip(0..).map(|(group_id, part)| {
         let error_code = match access(broker, context)
             .group(Operation::Delete, &group_id)
+            .and((open < COMMANDS_MAX).then_some(()).ok_or(ErrorCode::CoordinatorLoadInProgress))
             .and_then(|()| delete(broker, context, &group_id, part))
         {
             Ok(()) => {

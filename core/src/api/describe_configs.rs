@@ -34,6 +34,9 @@ pub(super) const BROKER: i8 = 4;
 pub(super) const BROKER_LOGGER: i8 = 8;
 pub(super) const GROUP: i8 = 32;
 
+/// The groups that one response describes. Any name is a group, and its description takes some 10 kB.
+const GROUPS_MAX: usize = 2000;
+
 /// Waits for a linearizable metadata read to confirm that a topic does not exist.
 #[derive(Debug)]
 struct Pending(DescribeConfigsRequest);
@@ -64,7 +67,7 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, pending: Pendin
 /// Builds the response. Missing topics are reported as unknown only if `is_confirmed`.
 fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRequest, is_confirmed: bool) -> Progress {
     // Deduplicate, so that a small request cannot cause a huge response.
-    let mut seen = BTreeSet::new();
+    let (mut seen, mut groups) = (BTreeSet::new(), 0);
     let resources = request.resources.iter();
     let once = resources.filter(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
     let results = once.map(|resource| {
@@ -73,7 +76,12 @@ fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRe
             resource_name: resource.resource_name.clone(),
             ..Default::default()
         };
-        match describe(broker, context, request, resource) {
+        groups += usize::from(resource.resource_type == GROUP);
+        let described = match resource.resource_type {
+            GROUP if groups > GROUPS_MAX => Err((ErrorCode::InvalidRequest, "too many groups: ask again")),
+            _ => describe(broker, context, request, resource),
+        };
+        match described {
             Ok(configs) => result.configs = configs,
             Err((ErrorCode::UnknownTopicOrPartition, _)) if !is_confirmed => {
                 result.error_code = ErrorCode::RequestTimedOut;
@@ -81,7 +89,7 @@ fn answer(broker: &Broker, context: &RequestContext, request: &DescribeConfigsRe
             }
             Err((code, message)) => {
                 result.error_code = code;
-                result.error_message = Some(Str::from(message));
+                result.error_message = Some(Str::from_static(message));
             }
         }
         result
@@ -140,7 +148,7 @@ fn describe(
     };
     let configs =
         configs.into_iter().filter(|config| wanted(config.name)).map(|config| DescribeConfigsResourceResult {
-            name: Str::from(config.name),
+            name: Str::from_static(config.name),
             synonyms: if request.include_synonyms {
                 synonyms(dynamic, resource.resource_type, &config)
             } else {
@@ -151,7 +159,7 @@ fn describe(
             config_source: config.source as i8,
             is_sensitive: false,
             config_type: if context.version >= 3 { config.kind as i8 } else { 0 },
-            documentation: request.include_documentation.then(|| Str::from(config.documentation)),
+            documentation: request.include_documentation.then(|| Str::from_static(config.documentation)),
         });
     Ok(configs.collect())
 }

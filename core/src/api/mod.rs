@@ -123,7 +123,8 @@ pub(crate) fn start(broker: &mut Broker, now: Now, request: &mut Request) -> Pro
     }
     broker.decompression.begin_request(request.prepared.take());
     let progress = (table::row(request.context.api).handler)(broker, now, request);
-    let work = work::of_request(&request.context, request.body.elements());
+    let work = work::of_request(&request.context, request.body.elements())
+        + work::of_scan(request.context.api, broker.image());
     broker.clients.add_work(work);
     quotas::charge_request(broker, now, &request.context, work);
     progress

@@ -24,7 +24,7 @@ use kauri_protocol::{
     wire::{Str, Uuid},
 };
 
-use super::{Operation, Progress, RequestContext, Resource, access, done, groups, views, wait, waits_for};
+use super::{Operation, Progress, RequestContext, Resource, access, done, groups, views, wait, waits_for, work};
 use crate::{
     broker::Broker,
     coordinator::{
@@ -46,6 +46,8 @@ use crate::{
 pub(super) const CHANGE_WAIT: Duration = Duration::from_secs(15);
 /// The partitions that one request describes, and that a node asks at a time.
 const DESCRIBED_MAX: usize = CLUSTER_PARTITIONS_MAX / 2;
+/// The cost of asking one partition's leader.
+const CALL_NANOS: usize = 1000;
 
 #[derive(Debug)]
 struct Description {
@@ -86,7 +88,9 @@ pub(super) fn describe(
     request: DescribeShareGroupOffsetsRequest,
 ) -> Progress {
     let mut description = Description { response: Default::default(), asked: Vec::new(), open: 0, listed: 0 };
-    for group in request.groups {
+    // Deduplicate, so that a small request cannot cause a huge response.
+    let mut seen = BTreeSet::new();
+    for group in request.groups.into_iter().filter(|group| seen.insert(group.group_id.clone())) {
         let group_id = group.group_id.clone();
         let (topics, error_code) = match description.add(broker, now, context, group) {
             Ok(topics) => (topics, ErrorCode::None),
@@ -116,6 +120,7 @@ impl Description {
         // As in Kafka, a missing group has no offsets.
         let group = share_group(broker, coordinator, &name)?;
         let (mut topics, mut logs) = (Vec::new(), Vec::new());
+        let mut seen = BTreeSet::new();
         for topic in request.topics.unwrap_or_else(|| all_topics(broker, context, group)) {
             let authorized = access(broker, context).topic(Operation::Describe, &topic.topic_name);
             let found = broker.image().topic_by_name(&topic.topic_name).filter(|_| authorized.is_ok());
@@ -124,6 +129,9 @@ impl Description {
                 let index = PartitionIndex(partition_index);
                 let found = found.filter(|topic| group.is_some_and(|group| group.is_initialized((topic.id, index))));
                 if let Some(partition) = found.and_then(|topic| topic.partition(index)) {
+                    if !seen.insert(partition.group) {
+                        continue;
+                    }
                     logs.push((partition.group, (self.response.groups.len(), topics.len(), partitions.len())));
                 }
                 partitions.push(DescribeShareGroupOffsetsResponsePartition {
@@ -140,6 +148,7 @@ impl Description {
         if logs.len() > DESCRIBED_MAX {
             return Err(ErrorCode::InvalidRequest);
         }
+        work::charge(broker, logs.len() * CALL_NANOS);
         for (log, place) in logs {
             let waiter = Waiter { request: context.id, part: self.asked.len() as u32 };
             broker.share_groups.describe(now, (log, name.clone()), waiter);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kauri_protocol::api::ApiKey;
 
-use crate::{broker::Broker, session::RequestContext};
+use crate::{broker::Broker, metadata::MetadataImage, session::RequestContext};
 
 const REQUEST: Duration = Duration::from_micros(2);
 /// The base cost of a request that may scan all topics, groups or users.
@@ -34,6 +34,35 @@ pub(super) fn of_request(context: &RequestContext, elements: usize) -> Duration 
         _ => SEARCH,
     };
     base + Duration::from_nanos(elements as u64 * ELEMENT_NANOS + context.frame_bytes as u64 / RECORD_BYTES_PER_NANO)
+}
+
+/// The cost of the administrative requests that look at all partitions, or copy all topics or all users and ACLs.
+pub(super) fn of_scan(api: ApiKey, image: &MetadataImage) -> Duration {
+    use ApiKey::*;
+    of_partitions(match api {
+        CreateTopics
+        | CreatePartitions
+        | DeleteTopics
+        | AlterConfigs
+        | IncrementalAlterConfigs
+        | AlterMirror
+        | ElectLeaders
+        | AlterPartitionReassignments
+        | ListPartitionReassignments
+        | UnpinPartitions
+        | AlterNodes
+        | UnregisterBroker
+        | DescribeBalance
+        | CheckStop => image.partition_count(),
+        CreateAcls
+        | DeleteAcls
+        | DescribeAcls
+        | AlterUserScramCredentials
+        | ImportUsers
+        | AlterClientQuotas
+        | DescribeClientQuotas => image.security().entries(),
+        _ => 0,
+    })
 }
 
 /// Charges the current request for work that depends on the node's state, and not on the request's size.

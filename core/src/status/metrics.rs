@@ -305,6 +305,7 @@ fn measure_storage(broker: &Broker, now: Now, families: &mut Vec<Family>) {
         ("proposals", broker.replicas.proposed_bytes().total()),
         ("groups", GroupMemory::of(None, &broker.config, broker.image(), &broker.replicas).total()),
         ("replicas", broker.replicas.len() * Resources::REPLICA_BYTES),
+        ("users, ACLs and quotas", broker.image().security().memory_bytes()),
         ("write-ahead log", broker.replicas.wal().queued_bytes()),
     ];
     for (holds, bytes) in uses {

@@ -7,7 +7,7 @@ use kauri_base::{
     config::NodeConfig,
     security::Mode,
 };
-use kauri_protocol::acl::{Operation, Resource};
+use kauri_protocol::acl::Operation;
 
 use crate::metadata::{MetadataImage, security::Subject};
 
@@ -21,10 +21,8 @@ pub struct Viewer {
 impl Viewer {
     pub fn may_describe(&self, config: &NodeConfig, image: &MetadataImage, topic: &str) -> bool {
         let (acls, subject) = (image.security().acls(), Subject { user: &self.user, address: self.address });
-        config.security.as_ref().filter(|config| config.mode == Mode::On).is_none_or(|config| {
-            acls.is_super_user(config, subject)
-                || acls.decide(subject, Operation::Describe, Resource::Topic, topic).is_allowed(config)
-        })
+        let enforced = config.security.as_ref().filter(|config| config.mode == Mode::On);
+        enforced.is_none_or(|config| acls.allows(config, subject, Operation::Describe, topic))
     }
 
     /// Viewers with equal keys may describe the same topics. A large group has few keys, although it has many hosts.

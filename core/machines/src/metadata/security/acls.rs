@@ -182,6 +182,12 @@ impl Acls {
         decision
     }
 
+    /// Whether a logged-in user may do this to a topic.
+    pub fn allows(&self, config: &SecurityConfig, subject: Subject<'_>, operation: Operation, topic: &str) -> bool {
+        self.is_super_user(config, subject)
+            || self.decide(subject, operation, Resource::Topic, topic).is_allowed(config)
+    }
+
     /// Whether a logged-in user may do everything.
     pub fn is_super_user(&self, config: &SecurityConfig, subject: Subject<'_>) -> bool {
         subject.user == ADMIN || config.super_users.iter().any(|user| user == subject.user) || self.is_super(subject)

@@ -10,7 +10,7 @@ use kauri_base::{
     ids::ImageVersion,
     security::SecurityConfig,
 };
-use kauri_protocol::acl::{Operation, Resource};
+use kauri_protocol::acl::Operation;
 
 use super::{SecurityState, Subject};
 
@@ -32,9 +32,7 @@ impl Author {
 
     /// Whether the user may do this to a topic, from the address of its request.
     pub fn may(&self, config: &SecurityConfig, state: &SecurityState, operation: Operation, topic: &str) -> bool {
-        let (subject, acls) = (Subject { user: &self.user, address: self.address }, state.acls());
-        acls.is_super_user(config, subject)
-            || acls.decide(subject, operation, Resource::Topic, topic).is_allowed(config)
+        state.acls().allows(config, Subject { user: &self.user, address: self.address }, operation, topic)
     }
 }
 

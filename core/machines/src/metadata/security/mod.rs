@@ -69,6 +69,16 @@ pub enum Change {
 }
 
 impl SecurityState {
+    /// The number of ACLs, users and entities with quotas.
+    pub fn entries(&self) -> usize {
+        self.acls.len() + self.users.len() + self.quotas.len()
+    }
+
+    /// Their estimated memory.
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.entries() * 1024
+    }
+
     pub fn acls(&self) -> &Acls {
         &self.acls
     }

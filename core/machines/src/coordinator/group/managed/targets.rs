@@ -114,7 +114,7 @@ impl Targets {
                     match self.queues.iter_mut().find(|queue| queue.owner == group.owner) {
                         Some(queue) => queue.groups.push_back(name),
                         None => {
-                            self.queues.push_back(Queue { owner: group.owner, groups: [name].into(), resolver: None })
+                            self.queues.push_back(Queue { owner: group.owner, groups: [name].into(), resolver: None });
                         }
                     }
                 } else {
