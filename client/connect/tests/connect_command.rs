@@ -47,6 +47,7 @@ fn settings_lists_those_of_a_class() {
 fn check_against_server(mut config: serde_json::Value, is_workers_endpoint: bool) -> (String, String) {
     let (listener, (sender, lines)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
     let url = format!("http://{}", listener.local_addr().unwrap());
+    #[expect(clippy::disallowed_methods, reason = "the test runs real processes")]
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let head = BufReader::new(&stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());

@@ -151,7 +151,7 @@ pub(super) fn small(api: ApiKey) -> Vec<Request> {
         match site.type_ {
             Type::String { .. } if site.path == ".group_id" => all.extend(GROUPS.iter().map(set)),
             Type::String { .. } if site.is_nullable && !site.path.ends_with("_id") => {
-                all.extend(["", "x"].iter().map(set))
+                all.extend(["", "x"].iter().map(set));
             }
             Type::Array { .. } if !BUILDERS.contains(&api) => all.push(least.with_number(site, REPEATS)),
             _ => {}

@@ -25,8 +25,8 @@ use self::{
 
 /// The bytes that may be allocated for each byte, and for each nanosecond, that was charged.
 const FACTOR: usize = 4;
-/// Memory that needs no charge: the buffers of the WAL, of checkpoints and of a start.
-const FREE_BYTES: usize = 4 << 20;
+/// Memory that needs no charge: the buffers of the WAL, of checkpoints and of a start, and one compiled expression.
+const FREE_BYTES: usize = 8 << 20;
 /// What a small request may allocate without a charge.
 const FREE_REQUEST_BYTES: usize = 256 << 10;
 /// What the console may hold beside the state that it shows.
@@ -55,20 +55,15 @@ fn no_request_costs_much_more_than_it_is_charged() {
     let (filter, mut cases, mut failed) = (std::env::var("COSTS").unwrap_or_default(), 0, 0);
     for api in script() {
         let mut unchanged = None;
-        println!("== {api} {cases}");
         for extreme in [extremes::simple(api), extremes::combined(api)].concat() {
             if !filter.split(',').any(|text| extreme.label.contains(text)) {
                 continue;
             }
-            let began = std::time::Instant::now();
             let mut run = unchanged.take().unwrap_or_else(|| Run::before(api));
             let has_changed = panic::catch_unwind(panic::AssertUnwindSafe(|| run.case(&extreme)));
             if has_changed.is_err() {
                 Account::Test.enter();
                 run.faults.push("a panic".into());
-            }
-            if began.elapsed().as_millis() > 3000 {
-                println!("SLOW {:?} {}", began.elapsed(), extreme.label);
             }
             run.faults.iter().take(3).for_each(|fault| println!("{}: {fault}", extreme.label));
             (cases, failed) = (cases + 1, failed + usize::from(!run.faults.is_empty()));
@@ -141,7 +136,9 @@ impl Run {
         self.node.borrow_mut().run_for(BACKGROUND_TIME);
         self.read_charges();
         self.check_memory("work in the background", 0);
-        for view in console::look(&self.node, &self.port) {
+        // The console would wait in real time for a topic that is gone.
+        let has_topic = self.node.borrow().image().topic_by_name(ordinary::TOPIC).is_some();
+        for view in has_topic.then(|| console::look(&self.node, &self.port)).into_iter().flatten() {
             let allowed = FACTOR * self.charged_bytes() + FREE_CONSOLE_BYTES;
             self.check(&format!("the console's {} holds", view.path), view.bytes, allowed);
         }

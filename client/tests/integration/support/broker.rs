@@ -368,6 +368,14 @@ impl Brokers {
                 }
                 return self.group.as_mut().expect("the test has a group").answer(node, &request.into());
             }
+            Request::OffsetFetch(mut request) => {
+                for topic in request.groups[0].topics.iter_mut().flatten().filter(|topic| topic.topic_id != Uuid::ZERO)
+                {
+                    topic.name =
+                        self.topics.keys().find(|name| id_of(name) == topic.topic_id).cloned().unwrap_or_default();
+                }
+                return self.group.as_mut().expect("the test has a group").answer(node, &request.into());
+            }
             other => match &mut self.group {
                 Some(group) => return group.answer(node, &other),
                 None => panic!("the client has no use for {:?}", other.api_key()),

@@ -267,7 +267,7 @@ impl Group {
                     ..Default::default()
                 })
                 .collect(),
-            ..Default::default()
+            topic_id: topic.topic_id,
         });
         let error_code = match (is_coordinator, self.loads) {
             (false, _) => ErrorCode::NotCoordinator,
