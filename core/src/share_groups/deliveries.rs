@@ -177,6 +177,10 @@ impl ShareGroups {
         delivery.locks.follow_start(state.start());
         let mut changes = Changes::new();
         let result = work(delivery, state, &mut changes);
+        for span in delivery.locks.take_dropped() {
+            warn!(host.logger_of(key), "records are given up after an unanswered last attempt: name a dead letter topic";
+                "first_offset" => span.start.0, "records" => span.len());
+        }
         self.set_timer(key);
         if !changes.is_empty() {
             let action = ShareAction::Settle { changes, seen: image.version() };

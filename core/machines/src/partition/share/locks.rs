@@ -98,6 +98,8 @@ pub struct Locks {
     next_expiry: Option<Monotonic>,
     /// Isolated deliveries take a fetch each, so they alternate with those of fresh records.
     prefers_fresh: bool,
+    /// See [`Locks::take_dropped`].
+    dropped: Vec<Span>,
 }
 
 impl Room {
@@ -332,6 +334,12 @@ impl Locks {
         self.delayed.ranges() < delayed
     }
 
+    /// The records since the last call whose last attempt ended without an acknowledgement, and that get no dead letter.
+    /// No application has decided to give them up.
+    pub fn take_dropped(&mut self) -> Vec<Span> {
+        std::mem::take(&mut self.dropped)
+    }
+
     /// Takes changes of these locks that the partition has applied.
     pub fn applied(&mut self, changes: &Changes, now: Monotonic, config: GroupConfig<'_>) {
         for &(span, change) in changes.iter().filter(|(_, change)| *change != Change::LetterStored) {
@@ -361,6 +369,7 @@ impl Locks {
 
     fn fail_where(&mut self, matches: impl Fn(Lock) -> bool, settings: &Settings, changes: &mut Changes) {
         for (span, lock) in self.locked.extract(matches) {
+            self.dropped.extend((settings.fail(lock.deliveries) == Change::Done).then_some(span));
             self.settling.set(span, settings.has_one_attempt_left(lock.deliveries));
             push(changes, span, settings.fail(lock.deliveries));
         }
