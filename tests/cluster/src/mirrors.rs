@@ -340,7 +340,7 @@ fn a_gap_of_any_length_takes_one_segment_and_many_gaps_must_wait() {
     let batches = [at(0, 1), at(FAR, 1)];
     let mut end = mirror.import(0, &batches);
     mirror.world.run_for(Duration::from_secs(60));
-    assert_eq!(mirror.segment_files(NODE).len(), 3);
+    assert_eq!(mirror.segment_files(NODE).len(), 6, "three segments with their checksums");
     mirror.restart();
     assert_eq!((mirror.read(0, 1), mirror.read(FAR / 2, 1)), (batches.to_vec(), batches[1..].to_vec()));
 

@@ -280,13 +280,13 @@ mod tests {
             Refusal::InvalidSuccessor(node),
             Refusal::ConfigsFull,
             Refusal::ShareFull,
-            Refusal::NoMemoryForReplicas(1),
             Refusal::TooFewActiveNodes { asked: 3, node },
             Refusal::InvalidGroupConfig("c".to_owned()),
             Refusal::GroupConfigsFull,
             Refusal::OtherSource,
             Refusal::Promoted,
             Refusal::SourceEpochTooHigh,
+            Refusal::NoMemoryForReplicas(1),
         ];
         for (tag, refusal) in refusals.iter().enumerate() {
             let bytes = refusal.to_bytes();
