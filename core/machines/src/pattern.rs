@@ -10,12 +10,13 @@ use regex_lite::{Regex, RegexBuilder};
 
 /// The positions in the longest topic name, rounded up.
 const POSITIONS: usize = 256;
-/// About 10 ms.
-const STEPS_MAX: usize = 2 << 20;
+/// About 20 ms.
+const STEPS_MAX: usize = 4 << 20;
 const STEP_NANOS: usize = 5;
 /// The states that counted repetitions may add to the three of each byte of the expression.
 const STATES_FREE: usize = 4096;
-const STATE_BYTES_MAX: usize = 64;
+/// With the ranges of a class.
+const STATE_BYTES_MAX: usize = 256;
 const COMPILED_STATE_NANOS: usize = 150;
 
 /// A regular expression that matches whole names.
@@ -80,7 +81,7 @@ impl Place {
 
     /// Repeats what began at `start`.
     fn repeat(&mut self, start: Self, least: usize, most: Option<usize>) {
-        let states = (self.size.states - start.size.states + 2) * most.unwrap_or(least).max(1);
+        let states = (self.size.states - start.size.states + most.map_or(2, |_| 1)) * most.unwrap_or(least).max(1);
         let least = start.least + (self.least - start.least) * least;
         let most = most.map_or(usize::MAX, |most| start.most + (self.most - start.most) * most);
         // Capping the spread keeps the numbers small. It never falls, so that an outer repetition can subtract.
@@ -136,8 +137,12 @@ fn translate(text: &str) -> Result<(String, Size), PatternError> {
             (Some('[' | '\\' | '.' | '^' | '$'), None) => {
                 length = atom_length(rest).ok_or(INVALID)?;
                 let is_assertion = ["^", "$", r"\A", r"\z", r"\b", r"\B"].contains(&&rest[..length]);
-                place.pass(1 + length / 4, usize::from(!is_assertion));
-                (out, atom) = (out + &rest[..length], Some(before));
+                place.pass(1 + length / 16, usize::from(!is_assertion));
+                // In RE2, a hyphen after a class such as `\w` is a character.
+                let escape = |text: String, class| text.replace(&format!(r"\{class}-"), &format!(r"\{class}\-"));
+                let text = rest[..length].replace(r"\\", r"\x5c");
+                out += &if text.contains('-') { "dDsSwW".chars().fold(text, escape) } else { text };
+                atom = Some(before);
             }
             _ => {
                 place.pass(1, 1);
@@ -217,6 +222,7 @@ mod tests {
             (r"a|\Q)|b", ")|b", "b"),
             (r"(?P<x>a)(?<y>b)(?i)c{2,}?", "abcC", "Abcc"),
             (r"[](][[:digit:]\]]\x41\x{42}", "(]AB", "?]AB"),
+            (r"[\w-.]+[\\d-f]", "a-b.e", "a-"),
             ("a{,2}<{x}>", "a{,2}<{x}>", "aa"),
             ("(?m)é.$", "éü", "éü\nb"),
         ] {
@@ -233,7 +239,11 @@ mod tests {
         let names = |count| (0..count).map(|n| format!("tenant-{n:04}.order-events")).collect::<Vec<_>>().join("|");
         let list = Pattern::new(&format!(r"(prod|staging)\.({}).*", names(1200))).unwrap();
         assert!(list.is_match("prod.tenant-1199.order-events-2") && list.match_nanos(&"a".repeat(249)) < 1_000_000);
-        assert!(Pattern::new(&format!(".*({})", names(300))).is_ok());
+        for (text, count) in
+            [(r"^.*\.public\.customer_table_100", 300), (r"^t\.[a-z0-9]{1,32}\..*", 100), (r"[a-zA-Z0-9._-]{1,255}", 3)]
+        {
+            assert!(Pattern::new(&vec![format!("({text})"); count].join("|")).is_ok(), "{text}");
+        }
         for text in ["((a?){1000}){1000}", "((){4294967295}){4294967295}", &".*".repeat(16_000)] {
             assert_eq!(Pattern::new(text).err(), Some(TOO_COSTLY));
         }
