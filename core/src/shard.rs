@@ -22,10 +22,11 @@ use crate::{
         Kind::{Counter, Gauge},
         Requests,
     },
-    session::{Reply, RequestContext, Sessions},
+    session::{CloseReason, Reply, RequestContext, Sessions},
     startup::Startup,
     status::{self, AwaitedMarker, Depth, Inspection, MachineState, NotReady, PlacementCounts, Readiness},
     time::{Monotonic, Now, earliest},
+    waits::Event,
 };
 
 /// The state machine of one node, from start-up to exit.
@@ -239,7 +240,12 @@ impl Shard {
                 // The request has finished meanwhile, or its connection is closed.
                 let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
                 broker.response_budget.serve_client(&context.client, self.sessions.unsent());
-                let progress = pending(broker, now, &context, event);
+                // One read of the metadata ends the waits of any number of requests, whose responses may be large.
+                let progress = if matches!(event, Event::MetadataConfirmed) && broker.response_budget.is_exhausted() {
+                    Progress::Done(Reply::Close(CloseReason::TooLarge))
+                } else {
+                    pending(broker, now, &context, event)
+                };
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
             while broker.takes_requests()

@@ -32,8 +32,8 @@ use crate::{
     waits::Event,
 };
 
-/// Bytes of group descriptions in one response.
-const GROUPS_DESCRIBED_BYTES_MAX: usize = 64 << 20;
+/// How many times a description is larger than the encoded members, unless their topics have very short names.
+const DESCRIPTION_FACTOR: usize = 3;
 
 /// Requests a read index to confirm that this node coordinates a group; an
 /// [`Event::Confirmed`](super::Event::Confirmed) follows. Returns the group, and the partition that holds it.
@@ -42,6 +42,11 @@ pub(super) fn confirm(broker: &mut Broker, group: &Str, waiter: Waiter) -> Resul
     let partition = views::coordinated::<GroupsState>(broker, group.as_str())?;
     broker.replicas.confirm(partition, waiter).map_err(|_| ErrorCode::NotCoordinator)?;
     Ok((group, partition))
+}
+
+/// Many requests can wait for a read index at once, and none of them had a response when the next one was admitted.
+pub(super) fn check_response_room(broker: &Broker) -> Result<(), ErrorCode> {
+    if broker.response_budget.is_exhausted() { Err(ErrorCode::CoordinatorLoadInProgress) } else { Ok(()) }
 }
 
 /// One group in the response of an API that describes groups.
@@ -58,8 +63,6 @@ struct Describing<D> {
     /// Each group's description, or its name and coordinator partition while its read index is pending.
     groups: Vec<Result<D, (GroupName, GroupId)>>,
     pending: usize,
-    /// The size of the members described so far.
-    bytes: usize,
     asks_operations: bool,
 }
 
@@ -87,7 +90,7 @@ pub(super) fn describe<D: Described>(
     });
     let groups: Vec<_> = groups.collect();
     let pending = groups.iter().filter(|group| group.is_err()).count();
-    Describing { groups, pending, bytes: 0, asks_operations }.respond_if_complete(context)
+    Describing { groups, pending, asks_operations }.respond_if_complete(context)
 }
 
 impl<D: Described> Describing<D> {
@@ -99,14 +102,14 @@ impl<D: Described> Describing<D> {
             let group = &mut this.groups[part as usize];
             let Err((name, partition)) = &*group else { unreachable!("each group is confirmed once") };
             let (id, known) = (Str::from(name.as_str()), get(broker, *partition, name));
-            this.bytes += known.map_or(0, Group::bytes_beside_offsets);
-            *group = Ok(match result {
-                Err(_) => D::refused(id, ErrorCode::NotCoordinator),
-                // The client can retry with fewer groups.
-                Ok(_) if this.bytes > GROUPS_DESCRIBED_BYTES_MAX => D::refused(id, ErrorCode::InvalidRequest),
-                Ok(_) => {
+            *group = Ok(match result.map_err(|_| ErrorCode::NotCoordinator).and(check_response_room(broker)) {
+                Err(error) => D::refused(id, error),
+                Ok(()) => {
                     let operations = access(broker, context).operations(this.asks_operations, Resource::Group, &id);
-                    D::new(broker, context, id, known, operations)
+                    let bytes = known.map_or(0, Group::bytes_beside_offsets) * DESCRIPTION_FACTOR;
+                    let described = D::new(broker, context, id, known, operations);
+                    broker.response_budget.keep_unexpected(context.id, bytes);
+                    described
                 }
             });
             this.pending -= 1;

@@ -87,11 +87,14 @@ fn resume(broker: &mut Broker, _: Now, context: &RequestContext, mut pending: Pe
     pending.open -= 1;
     let asked = &mut pending.groups[part as usize];
     let (group, partition) = asked.waits.take().expect("each is confirmed once");
-    let confirmed = result.map_err(|_| ErrorCode::NotCoordinator);
-    match confirmed.and_then(|_| asked.check_member(groups::get(broker, partition, &group))) {
+    let confirmed = result.map_err(|_| ErrorCode::NotCoordinator).and(groups::check_response_room(broker));
+    match confirmed.and_then(|()| asked.check_member(groups::get(broker, partition, &group))) {
         Ok(()) => asked.fill(broker, context, &group, partition, pending.require_stable),
         Err(error) => asked.fail(context.version, error),
     }
+    let partitions = asked.response.topics.iter().flat_map(|topic| &topic.partitions);
+    let bytes = partitions.map(|it| size_of_val(it) + it.metadata.as_ref().map_or(0, |text| text.len()));
+    broker.response_budget.keep_unexpected(context.id, bytes.sum());
     respond_if_complete(context, pending)
 }
 

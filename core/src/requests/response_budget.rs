@@ -111,12 +111,23 @@ impl ResponseBudget {
         }
     }
 
+    /// Whether the current user has no room even for a small response.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.room(0).bytes == 0
+    }
+
     /// Counts a finished part of a response while the other parts are pending.
     pub(crate) fn keep(&mut self, request: RequestId, bytes: usize) {
         if bytes > 0 {
             *self.parts.entry(request).or_default() += bytes;
             self.parts_bytes += bytes;
         }
+    }
+
+    /// As [`Self::keep`], for a part that was not expected. It counts twice for its user, which leaves room for others.
+    pub(crate) fn keep_unexpected(&mut self, request: RequestId, bytes: usize) {
+        self.keep(request, bytes);
+        self.expect(request, self.parts.get(&request).copied().unwrap_or(0));
     }
 
     /// Makes a request wait for memory. It holds no records meanwhile.

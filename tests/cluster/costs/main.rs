@@ -11,9 +11,9 @@ mod node;
 mod ordinary;
 mod request;
 
-use std::{cell::RefCell, net::TcpListener, panic, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, net::TcpListener, panic, rc::Rc, time::Duration};
 
-use kauri_core::ids::ConnectionId;
+use kauri_core::{ids::ConnectionId, limits::RESPONSE_RESERVE_BYTES};
 use kauri_protocol::{api::ApiKey, wire::Reader};
 
 use self::{
@@ -31,6 +31,8 @@ const FREE_BYTES: usize = 8 << 20;
 const FREE_REQUEST_BYTES: usize = 256 << 10;
 /// What the console may hold beside the state that it shows.
 const FREE_CONSOLE_BYTES: usize = 16 << 20;
+/// A small request with a response of this size is also sent by many connections at once.
+const CROWD_RESPONSE_BYTES: usize = 128 << 10;
 /// Long enough for targets, dead letters, compaction and a checkpoint.
 const BACKGROUND_TIME: Duration = Duration::from_secs(6);
 
@@ -86,6 +88,8 @@ struct Run {
     extreme_bytes: usize,
     /// The most that the budgets have held since.
     held_bytes: usize,
+    /// The APIs that many connections have sent at once.
+    crowds: BTreeSet<ApiKey>,
     faults: Vec<String>,
 }
 
@@ -95,6 +99,7 @@ struct Sent {
     error: Option<i64>,
     /// What the budgets of requests and responses were charged.
     charged_bytes: usize,
+    response_bytes: usize,
 }
 
 impl Run {
@@ -103,10 +108,11 @@ impl Run {
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut node = Node::new(port.local_addr().unwrap().port());
         let (connection, node) = (node.connect(), Rc::new(RefCell::new(node)));
-        let (known, before, extreme_bytes, held_bytes, faults) = Default::default();
+        let (known, before, extreme_bytes, held_bytes, crowds, faults) = Default::default();
         // Members keep their client id, so a later request can multiply it.
         let client_id = "c".repeat(8000);
-        let mut run = Self { node, port, connection, client_id, known, before, extreme_bytes, held_bytes, faults };
+        let mut run =
+            Self { node, port, connection, client_id, known, before, extreme_bytes, held_bytes, crowds, faults };
         ordinary::set_up().iter().for_each(|request| assert_eq!(run.send(request).error, None, "{}", request.label));
         script().take_while(|earlier| *earlier != api).for_each(|api| _ = run.send(&Request::ordinary(api)));
         run.node.borrow_mut().run_for(Duration::from_millis(100));
@@ -158,13 +164,23 @@ impl Run {
         if request.frames(&self.known, "")[0].len() > FREE_REQUEST_BYTES {
             return;
         }
-        let charged_bytes = self.send(request).charged_bytes;
+        let Sent { charged_bytes, response_bytes, .. } = self.send(request);
         // Periodic work, or the removal of state, may fall into one request. A cost that a client can repeat counts.
         if self.check_memory(&request.label, charged_bytes) > FACTOR * charged_bytes + FREE_REQUEST_BYTES {
             let (nanos, charged_bytes) = (self.read_charges(), self.send(request).charged_bytes);
             let allowed = FACTOR * (self.read_charges() - nanos + charged_bytes) + FREE_REQUEST_BYTES;
             let allocated = self.check_memory(&request.label, charged_bytes);
             self.check(&format!("each {} allocates", request.label), allocated, allowed);
+        }
+        if response_bytes > CROWD_RESPONSE_BYTES && self.crowds.insert(request.api) {
+            let copies = (12 * RESOURCES.response_bytes / response_bytes) as i64 + 1;
+            let sent = self.send(&Request { copies, ..request.clone() });
+            self.check_memory(
+                &format!("{copies} times {}", request.label),
+                sent.charged_bytes + RESPONSE_RESERVE_BYTES,
+            );
+            self.node.borrow_mut().run_for(Duration::from_secs(1));
+            Account::Node.read();
         }
     }
 
@@ -210,6 +226,7 @@ impl Run {
         let request_bytes: usize = frames.iter().map(|(_, frame)| frame.len()).sum();
         let response_bytes: usize = responses.iter().flatten().map(|frame| frame.len()).sum();
         Sent {
+            response_bytes,
             error: responses[0].as_ref().map_or(Some(-1), |response| self.known.learn(node.image(), request, response)),
             charged_bytes: request_bytes * Reader::BUDGET_PER_BYTE + response_bytes.min(RESOURCES.response_bytes),
         }

@@ -8,10 +8,11 @@ use kauri_protocol::{
     error::ErrorCode,
     messages::{
         CreateTopicsRequest, FetchRequest, FindCoordinatorRequest, InitProducerIdRequest, JoinGroupRequest,
-        MetadataRequest, OffsetCommitRequest, ProduceRequest, TxnOffsetCommitRequest,
+        MetadataRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, TxnOffsetCommitRequest,
         create_topics::CreatableTopicConfig,
         join_group::JoinGroupRequestProtocol,
         offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        offset_fetch::OffsetFetchRequestGroup,
         txn_offset_commit::TxnOffsetCommitRequestPartition,
     },
     records::Producer,
@@ -319,4 +320,28 @@ fn queued_batches_are_written_after_the_client_disconnects() {
     fixture.world.close(fixture.eve);
     fixture.world.run_for(Duration::from_secs(1));
     assert_eq!(fixture.world.fetch(fixture.bob, 0).high_watermark, 3000);
+}
+
+#[test]
+fn offset_fetches_that_wait_together_stay_within_the_response_budget() {
+    let mut fixture = Fixture::new();
+    let groups = (0..50).map(|number| OffsetFetchRequestGroup {
+        group_id: number.to_string().into(),
+        topics: None,
+        ..Default::default()
+    });
+    let request = OffsetFetchRequest { groups: groups.collect(), ..Default::default() };
+    for group in &request.groups {
+        assert_eq!(fixture.commit(fixture.eve, &group.group_id, OFFSET_METADATA_BYTES_MAX), ErrorCode::None);
+    }
+    let world = &mut fixture.world;
+    world.run_for(Duration::from_secs(1));
+    for _ in 0..20 {
+        let connection = world.connect_as(NODE, "eve");
+        world.clients.get_mut(&connection).unwrap().stuck = true;
+        world.send(connection, &request, 8);
+    }
+    world.settle();
+    assert!((10 << 20..100 << 20).contains(&world.metric(NODE, "kauri_unsent_bytes")));
+    assert!(world.call(fixture.bob, &request, 8).groups.iter().all(|group| group.error_code == ErrorCode::None));
 }
