@@ -170,7 +170,7 @@ fn resolve(batches: &Batches, log_start: Offset, goal: i64, total: &mut usize) -
     for batch in RecordBatches::new(bytes) {
         let Ok(batch) = batch else { return Break(ReadOutcome::Failed(ErrorCode::CorruptMessage)) };
         let (header, records) = (batch.header(), batch.records(RECORDS_BYTES_MAX));
-        let searched_bytes = header.batch_bytes.max(records.as_ref().map_or(RECORDS_BYTES_MAX, |it| it.bytes()));
+        let searched_bytes = header.batch_bytes.max(records.as_ref().map_or(RECORDS_BYTES_MAX, |it| it.body_bytes()));
         *total += searched_bytes;
         let found = |offset, timestamp| {
             let (timestamp, leader_epoch) = (Wall(timestamp), LeaderEpoch(header.partition_leader_epoch));

@@ -86,12 +86,6 @@ enum Timestamps {
 }
 
 impl RecordIter {
-    /// The uncompressed size of all records of the batch.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        self.body.len()
-    }
-
     pub(super) fn new(header: &BatchHeader, body: Bytes) -> Self {
         let timestamps = match header.attributes.timestamp_type() {
             TimestampType::CreateTime => Timestamps::Base(header.base_timestamp),
