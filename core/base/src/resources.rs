@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_budgets_leave_half_of_the_memory_to_connections_and_partitions() {
+    fn the_budgets_leave_half_of_the_memory_to_connections_groups_and_partitions() {
         for memory_bytes in (10..20).map(|power| MIB << power) {
             let it = Resources::of(Machine { memory_bytes, ..Machine::REFERENCE });
             let caches = it.entry_cache_bytes + it.tail_bytes + it.segment_index_bytes;

@@ -182,7 +182,7 @@ impl Acls {
         decision
     }
 
-    /// Whether a logged-in user may do this to a topic.
+    /// Whether a logged-in user may perform `operation` on `topic`.
     pub fn allows(&self, config: &SecurityConfig, subject: Subject<'_>, operation: Operation, topic: &str) -> bool {
         self.is_super_user(config, subject)
             || self.decide(subject, operation, Resource::Topic, topic).is_allowed(config)

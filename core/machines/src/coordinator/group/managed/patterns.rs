@@ -1,8 +1,8 @@
 //! Subscriptions by regular expression: which topics match, and which of those a member may describe.
 //!
 //! Clients choose the expressions, and matching blocks the node's thread. Invariant: a [`Resolver`] works in steps of
-//! bounded cost, on one image of the metadata. Between steps it holds no compiled expression, and one bit for each topic
-//! in a result.
+//! bounded cost, on one image of the metadata. It keeps no compiled expression between steps, and stores its results
+//! as bit sets.
 
 use core::net::IpAddr;
 use std::{
@@ -22,7 +22,7 @@ use crate::{
 /// The cost of looking up a topic and its ACLs.
 const TOPIC_NANOS: usize = 300;
 
-/// One bit for each topic of the image, in the order of their names.
+/// A bit set over the topics of the image, sorted by name.
 pub(super) type Matches = Arc<[u8]>;
 type MatchesByViewer = BTreeMap<Option<(Box<str>, Option<IpAddr>)>, Matches>;
 
@@ -108,7 +108,7 @@ impl Scan {
     }
 }
 
-/// The matching ones among the ids of all topics, in the order of their names.
+/// The ids of the matching topics. `all` lists every topic of the image, sorted by name.
 pub(super) fn select(all: &[TopicId], matches: &Matches) -> impl Iterator<Item = TopicId> {
     all.iter().zip(unpack(matches)).filter_map(|(id, is_match)| is_match.then_some(*id))
 }
