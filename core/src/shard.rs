@@ -22,7 +22,7 @@ use crate::{
         Kind::{Counter, Gauge},
         Requests,
     },
-    session::{CloseReason, Reply, RequestContext, Sessions},
+    session::{Reply, RequestContext, Sessions},
     startup::Startup,
     status::{self, AwaitedMarker, Depth, Inspection, MachineState, NotReady, PlacementCounts, Readiness},
     time::{Monotonic, Now, earliest},
@@ -47,6 +47,8 @@ pub struct Shard {
 struct Started {
     context: RequestContext,
     pending: Pending,
+    /// Its [`Event::MetadataConfirmed`] is held back until the response budget has room.
+    is_deferred: bool,
 }
 
 /// The grace period at start-up, during which clients are kept waiting rather than disconnected.
@@ -238,14 +240,23 @@ impl Shard {
                 moved = true;
                 broker.response_budget.wake_starved(&mut broker.waits, &broker.storage, self.sessions.unsent());
                 // The request has finished meanwhile, or its connection is closed.
-                let Some(Started { context, pending }) = self.requests.remove(&request) else { continue };
+                let Some(Started { context, pending, is_deferred }) = self.requests.remove(&request) else { continue };
                 broker.response_budget.serve_client(&context.client, self.sessions.unsent());
                 // One read of the metadata ends the waits of any number of requests, whose responses may be large.
-                let progress = if matches!(event, Event::MetadataConfirmed) && broker.response_budget.is_exhausted() {
-                    Progress::Done(Reply::Close(CloseReason::TooLarge))
-                } else {
-                    pending(broker, now, &context, event)
-                };
+                let is_confirmed =
+                    matches!(event, Event::MetadataConfirmed) || is_deferred && matches!(event, Event::Woken);
+                if is_confirmed && broker.response_budget.is_exhausted() {
+                    broker.response_budget.starve(request);
+                    self.requests.insert(request, Started { context, pending, is_deferred: true });
+                    continue;
+                }
+                if is_deferred && !is_confirmed {
+                    // The handler does not expect the event that ends the wait for room.
+                    broker.response_budget.remove(request);
+                    broker.waits.discard_events(request);
+                }
+                let progress =
+                    pending(broker, now, &context, if is_confirmed { Event::MetadataConfirmed } else { event });
                 self.requests.extend(settle(&mut self.sessions, &mut self.measured, broker, now, context, progress));
             }
             while broker.takes_requests()
@@ -479,7 +490,7 @@ fn settle(
 ) -> Option<(RequestId, Started)> {
     sessions.add_work(now, &context.client, broker.clients.take_work());
     let reply = match progress {
-        Progress::Waiting(pending) => return Some((context.id, Started { context, pending })),
+        Progress::Waiting(pending) => return Some((context.id, Started { context, pending, is_deferred: false })),
         Progress::Done(reply) => reply,
         Progress::Login(reply, login) => {
             sessions.set_login(context.id.connection, login);
