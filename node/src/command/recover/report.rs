@@ -155,7 +155,11 @@ fn write_next(plan: &Plan, paths: &[&Path], out: &mut String) -> std::fmt::Resul
             list(&both)
         )?;
     }
-    Ok(())
+    writeln!(
+        out,
+        "Before consumers start, check `kauri group list`. A consumer group or share group that is missing there was lost, \
+         and with a reset policy of `latest` it SKIPS its backlog: set its offsets first."
+    )
 }
 
 fn write_members(plan: &Plan, group: &GroupPlan, paths: &[&Path], out: &mut String) -> std::fmt::Result {
