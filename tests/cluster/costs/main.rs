@@ -11,7 +11,7 @@ mod node;
 mod ordinary;
 mod request;
 
-use std::{cell::RefCell, collections::BTreeSet, net::TcpListener, panic, rc::Rc, time::Duration};
+use std::{cell::RefCell, collections::BTreeSet, net::TcpListener, panic, rc::Rc, sync::Mutex, thread, time::Duration};
 
 use kauri_core::{ids::ConnectionId, limits::RESPONSE_RESERVE_BYTES};
 use kauri_protocol::{api::ApiKey, wire::Reader};
@@ -35,6 +35,8 @@ const FREE_CONSOLE_BYTES: usize = 16 << 20;
 const CROWD_RESPONSE_BYTES: usize = 128 << 10;
 /// Long enough for targets, dead letters, compaction and a checkpoint.
 const BACKGROUND_TIME: Duration = Duration::from_secs(6);
+/// Few, because a case may take a gigabyte.
+const THREADS: usize = 2;
 
 /// Without this, the other test could pass because its requests are refused before they cost anything.
 #[test]
@@ -54,26 +56,36 @@ fn the_ordinary_request_of_every_api_succeeds() {
 
 #[test]
 fn no_request_costs_much_more_than_it_is_charged() {
-    let (filter, mut cases, mut failed) = (std::env::var("COSTS").unwrap_or_default(), 0, 0);
-    for api in script() {
-        let mut unchanged = None;
-        for extreme in [extremes::simple(api), extremes::combined(api)].concat() {
-            if !filter.split(',').any(|text| extreme.label.contains(text)) {
-                continue;
-            }
-            let mut run = unchanged.take().unwrap_or_else(|| Run::before(api));
-            let has_changed = panic::catch_unwind(panic::AssertUnwindSafe(|| run.case(&extreme)));
-            if has_changed.is_err() {
-                Account::Test.enter();
-                run.faults.push("a panic".into());
-            }
-            run.faults.iter().take(3).for_each(|fault| println!("{}: {fault}", extreme.label));
-            (cases, failed) = (cases + 1, failed + usize::from(!run.faults.is_empty()));
-            unchanged = (matches!(has_changed, Ok(false)) && run.faults.is_empty()).then_some(run);
-        }
-    }
+    let (apis, filter) = (Mutex::new(Vec::from_iter(script()).into_iter()), std::env::var("COSTS").unwrap_or_default());
+    let next_api = || apis.lock().unwrap().next();
+    let work = || Vec::from_iter(std::iter::from_fn(next_api).flat_map(|api| run_cases(api, &filter)));
+    let results: Vec<bool> = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..THREADS).map(|_| scope.spawn(work)));
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    let (cases, failed) = (results.len(), results.iter().filter(|has_passed| !**has_passed).count());
     println!("{cases} cases");
     assert!(cases > 0 && failed == 0, "{failed} of {cases} cases cost too much");
+}
+
+/// Returns for each case whether it has passed.
+fn run_cases(api: ApiKey, filter: &str) -> Vec<bool> {
+    let (mut unchanged, mut results) = (None, Vec::new());
+    for extreme in [extremes::simple(api), extremes::combined(api)].concat() {
+        if !filter.split(',').any(|text| extreme.label.contains(text)) {
+            continue;
+        }
+        let mut run = unchanged.take().unwrap_or_else(|| Run::before(api));
+        let has_changed = panic::catch_unwind(panic::AssertUnwindSafe(|| run.case(&extreme)));
+        if has_changed.is_err() {
+            Account::Test.enter();
+            run.faults.push("a panic".into());
+        }
+        run.faults.iter().take(3).for_each(|fault| println!("{}: {fault}", extreme.label));
+        results.push(run.faults.is_empty());
+        unchanged = (matches!(has_changed, Ok(false)) && run.faults.is_empty()).then_some(run);
+    }
+    results
 }
 
 struct Run {
