@@ -441,6 +441,7 @@ impl Broker {
             EntryRequest => self.repair.on_entry_request(host!(self, repair), from, bytes)?,
             EntryResponse => self.repair.on_entry_response(host!(self, repair), from, bytes)?,
             Transactions => self.coordinators.on_messages(from, bytes)?,
+            ShareClaims => self.share_groups.on_claim_message(now, from, bytes)?,
             ShareGroups => self.share_groups.on_messages(from, bytes)?,
             FollowerReports => self.follower_fetch.on_reports(&mut self.replicas, now, from, bytes)?,
             CompactedRequest => self.with_storage(|storage, host| storage.on_copy_request(host, now, from, bytes))?,

@@ -132,7 +132,6 @@ impl Settlement {
         may_renew: bool,
         partitions: impl Iterator<Item = Acknowledged>,
     ) -> Self {
-        let holder = broker.share_groups.sessions().get(member).expect("the caller checked the epoch").holder();
         let mut settlement = Self::default();
         for ((place, batches), part) in partitions.zip(0..) {
             let waits = find(broker, context, place).and_then(|partition| {
@@ -145,7 +144,7 @@ impl Settlement {
                 broker.share_groups.acknowledge(
                     host!(broker, share_groups),
                     now,
-                    (&key, holder),
+                    (&key, member),
                     &acknowledgements,
                     waiter,
                 )

@@ -36,7 +36,7 @@ use crate::{
     limits::{FETCH_BYTES_MAX, SEGMENT_CHUNK_BYTES, USER_TURN},
     log::segment::{Batches, Read},
     metadata::security::QuotaKey,
-    partition::share::{Demand, Holder, Ranges, Settings, Span},
+    partition::share::{Demand, Holder, Ranges, Selection, Settings, Span},
     share_groups::{BatchCursor, Key, Member, Place},
     storage::ReadStart,
     time::{Monotonic, Now},
@@ -155,7 +155,7 @@ pub(super) fn start(
         member,
         settlement,
         phase: Phase::Settling,
-        demand: Demand { holder, records, is_exact, has_records: false, suspect: None },
+        demand: Demand { holder, records, is_exact, has_records: false, selection: Selection::None },
         places: if records == 0 || request.max_bytes <= 0 { Vec::new() } else { places },
         lists_all: epoch == OPEN_SESSION_EPOCH,
         parts: BTreeMap::new(),
@@ -249,7 +249,6 @@ impl Pending {
         self.work += work;
         (self.phase, self.pass) = (Phase::Polling, Pass::default());
         self.parts.clear();
-        self.demand.suspect = broker.share_groups.suspect_of(&self.member);
         if !std::mem::replace(&mut self.is_watching, true) {
             for (topic, index) in &self.places {
                 let partition = broker.image().partition(*topic, *index).map_or(GroupId::METADATA, |it| it.group);
@@ -318,12 +317,18 @@ impl Pending {
         }
         let upper = if is_committed { view.last_stable_offset } else { view.high_watermark };
         let (key, span) = ((partition, self.member.0.clone()), Span::new(self.pass.after, upper));
+        self.demand.selection = broker.share_groups.selection(host!(broker, share_groups), now, &self.member);
         let next =
             broker.share_groups.change(host!(broker, share_groups), now, (&key, settings), |delivery, room, _| {
-                let (from, records) = delivery.locks.next(span, &self.demand, room).filter(|_| delivery.may_read())?;
-                Some((from, delivery.bytes_of(records.min(self.demand.records))))
+                let next = delivery.locks.next(span, self.demand.selection, room).filter(|_| delivery.may_read());
+                let read = next.map(|(from, records)| (from, delivery.bytes_of(records.min(self.demand.records))));
+                (read, !self.demand.has_records && delivery.locks.next(span, Selection::Suspect, room).is_some())
             });
-        let Some((from, wanted)) = next.ok_or(ErrorCode::NotLeaderOrFollower)? else { return Ok(None) };
+        let (read, has_suspect) = next.ok_or(ErrorCode::NotLeaderOrFollower)?;
+        if has_suspect && broker.share_groups.claim(host!(broker, share_groups), now, &self.member, &key) {
+            return self.plan_read(broker, now, context, (settings, is_committed));
+        }
+        let Some((from, wanted)) = read else { return Ok(None) };
         let room = views::response_room(broker);
         if !room.at_least_one && !self.demand.has_records {
             broker.response_budget.starve(context.id);
@@ -409,8 +414,13 @@ impl Pending {
         batches: Batches,
         aborted: &[AbortedTransaction],
     ) {
-        // While the disk was read, access or the session may have ended, or a leader transfer begun.
-        let (place, had_suspect) = (self.places[self.pass.place], self.demand.suspect.is_some());
+        // While the disk was read, access or the session may have ended, or a leader transfer or a claim begun.
+        let place = self.places[self.pass.place];
+        let selection = broker.share_groups.selection(host!(broker, share_groups), now, &self.member);
+        if selection != self.demand.selection {
+            self.pass.is_outdated = true;
+            return self.next_place();
+        }
         if let Err(error) = share_acknowledge::find(broker, context, place) {
             return self.fail(error);
         }
@@ -468,10 +478,6 @@ impl Pending {
             delivery.locks.skip(Span::new(next, end), changes);
             end > read.from
         });
-        if !had_suspect && let Some(offset) = self.demand.suspect {
-            let session = broker.share_groups.sessions_mut().of_fetch(&self.member, context.id);
-            session.expect("it was just found").suspect = Some((key.0, offset));
-        }
         if bytes > 0 {
             (self.bytes, self.held_bytes) = (self.bytes + bytes, self.held_bytes + held_bytes);
             broker.response_budget.keep(context.id, held_bytes);

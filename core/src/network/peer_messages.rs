@@ -45,6 +45,7 @@ peer_messages! {
     Verification = 44,
     Transactions = 48,
     ShareGroups = 52,
+    ShareClaims = 53,
     FollowerReports = 56,
     Verdict = 60,
 }

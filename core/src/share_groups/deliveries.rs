@@ -5,13 +5,11 @@
 use kauri_protocol::ErrorCode;
 use slog::warn;
 
-use super::{Caller, Host, Key, ShareGroups};
+use super::{Caller, Host, Key, Member, ShareGroups};
 use crate::{
     ids::{GroupId, RequestId, Waiter},
     metadata::MetadataImage,
-    partition::share::{
-        Acknowledgement, Changes, Holder, Locks, Room, Settings, ShareAction, ShareCommand, ShareState, Span,
-    },
+    partition::share::{Acknowledgement, Changes, Locks, Room, Settings, ShareAction, ShareCommand, ShareState, Span},
     time::{Monotonic, Now},
     waits::Waits,
 };
@@ -79,10 +77,13 @@ impl ShareGroups {
         &mut self,
         host: &mut Host<'_>,
         now: Now,
-        (key, holder): (&Key, Holder),
+        (key, member): (&Key, &Member),
         acknowledgements: &[(Span, Acknowledgement)],
         waiter: Waiter,
     ) -> Result<bool, ErrorCode> {
+        let session = self.sessions.get(member).ok_or(ErrorCode::ShareSessionNotFound)?;
+        let holder = session.holder();
+        self.claims.set_timer(session.hash, now.monotonic);
         let result = self.change_as(host, now, key, Caller::Client(waiter), |delivery, state, settings, changes| {
             delivery.locks.acknowledge(
                 (holder, state.start()),
@@ -117,6 +118,10 @@ impl ShareGroups {
     /// The records of a group that are locked, or whose acknowledgements are not applied yet.
     pub(crate) fn locked(&self, (partition, group): &Key) -> u64 {
         self.deliveries.get(partition).and_then(|groups| groups.get(group)).map_or(0, |it| it.locks.in_flight())
+    }
+
+    pub(super) fn has_suspects(&mut self, key: &Key) -> bool {
+        self.delivery(key).is_some_and(|delivery| delivery.locks.has_suspects())
     }
 
     /// As [`Self::locked`], for all groups of a partition.

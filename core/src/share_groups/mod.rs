@@ -6,6 +6,7 @@
 
 mod batches;
 mod calls;
+mod claims;
 mod dead_letters;
 mod deliveries;
 mod envelope;
@@ -27,6 +28,7 @@ pub(crate) use self::{
 };
 use self::{
     calls::{Confirmations, Purpose, Reply, Request},
+    claims::Claims,
     dead_letters::DeadLetters,
     sessions::Sessions,
     warnings::Warnings,
@@ -57,6 +59,7 @@ pub(crate) type Key = (GroupId, GroupName);
 
 pub(crate) struct ShareGroups {
     sessions: Sessions,
+    claims: Claims,
     deliveries: BTreeMap<GroupId, BTreeMap<GroupName, Delivery>>,
     /// When locks or delays end. An outdated timer finds nothing to do.
     timers: BTreeSet<(Monotonic, Key)>,
@@ -149,6 +152,7 @@ impl ShareGroups {
     pub(crate) fn new(node: NodeId, incarnation: u64) -> Self {
         Self {
             sessions: Sessions::default(),
+            claims: Claims::new(incarnation),
             deliveries: BTreeMap::new(),
             timers: BTreeSet::new(),
             readers: BTreeMap::new(),
@@ -173,6 +177,7 @@ impl ShareGroups {
             self.close_session(host, now, &member, None);
         }
         self.expire_locks(host, now);
+        self.advance_claims(host, now.monotonic);
         for (waiter, outcome) in std::mem::take(&mut self.finished_reads) {
             match self.reads.remove(&waiter.request.sequence).expect("a read ends once") {
                 Reading::Start { partition, command, node, call } => {
@@ -194,21 +199,24 @@ impl ShareGroups {
         !(self.unproposed.is_empty() && self.finished_reads.is_empty() && self.confirmations.is_empty())
             || self.sessions.has_disconnected()
             || self.calls.has_received()
+            || self.claims.next_deadline().is_some_and(|due| due <= now)
             || self.dead_letters.next_deadline().is_some_and(|due| due <= now)
             || self.calls.next_deadline().is_some_and(|due| due <= now)
             || self.drains.keys().any(|partition| self.in_flight(*partition) == 0)
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
-        if self.has_work(Monotonic(0)) || self.calls.has_unsent() {
+        if self.has_work(Monotonic(0)) || self.calls.has_unsent() || self.claims.has_unsent() {
             return Some(Monotonic(0));
         }
         let (timer, drain) = (self.timers.first().map(|(at, _)| *at), self.drains.values().map(|(_, at)| *at).min());
-        earliest(earliest(timer, drain), earliest(self.calls.next_deadline(), self.dead_letters.next_deadline()))
+        let deadlines = [self.calls.next_deadline(), self.claims.next_deadline(), self.dead_letters.next_deadline()];
+        deadlines.into_iter().fold(earliest(timer, drain), earliest)
     }
 
     /// Sends the queued messages. Called once per turn, so that all messages to a node share frames.
     pub(crate) fn flush_messages(&mut self, network: &mut Network, now: Now) {
+        self.claims.flush(network, now);
         for (node, bytes) in self.calls.take_frames() {
             network.send(now, node, PeerMessage::ShareGroups, bytes);
         }

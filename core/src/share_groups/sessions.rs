@@ -3,15 +3,20 @@
 //! Invariant: a member holds locks only while it has a session, and a session ends with the connection of its latest
 //! fetch. Sessions and their partitions are bounded by the users' shares.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kauri_protocol::ErrorCode;
+use siphasher::sip::SipHasher24;
 
 use super::{Caller, Host, ShareGroups};
 use crate::{
+    codec::Codec,
     config::NodeConfig,
     coordinator::group::names::{GroupName, MemberId},
-    ids::{ConnectionId, GroupId, Offset, PartitionIndex, RequestId, TopicId, UserId, Waiter},
+    ids::{ConnectionId, GroupId, PartitionIndex, RequestId, TopicId, UserId, Waiter},
     partition::share::Holder,
     shares::Shares,
     time::Now,
@@ -20,12 +25,16 @@ use crate::{
 /// A member of a share group.
 pub(crate) type Member = (GroupName, MemberId);
 
+/// Stands for a [`Member`] between nodes, because its names may be long.
+pub(super) type MemberHash = u64;
+
 /// A partition as clients name it.
 pub(crate) type Place = (TopicId, PartitionIndex);
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     by_member: BTreeMap<Member, Session>,
+    by_hash: BTreeMap<MemberHash, Member>,
     by_connection: BTreeMap<ConnectionId, BTreeSet<Member>>,
     /// Closed connections that may still have sessions.
     disconnected: Vec<ConnectionId>,
@@ -38,6 +47,7 @@ pub(crate) struct Sessions {
 pub(crate) struct Session {
     owner: Option<UserId>,
     holder: Holder,
+    pub(super) hash: MemberHash,
     /// The epoch of the next request.
     epoch: i32,
     /// The latest fetch. An earlier one that still waits must acquire nothing.
@@ -48,8 +58,8 @@ pub(crate) struct Session {
     /// The first partition that gave its last fetch records. The next fetch begins behind it, so that each partition
     /// comes first in turn: only there can it deliver an oversized batch, or records that keep failing.
     pub(crate) served: Option<Place>,
-    /// The last record that it acquired as a suspect of a crash. It gets no other while it holds that one.
-    pub(crate) suspect: Option<(GroupId, Offset)>,
+    /// The timeout of the last claim on it that was not granted in time.
+    pub(super) failed_claim: Duration,
     /// Whether its last response had an error for a partition.
     pub(crate) has_failed: bool,
 }
@@ -57,6 +67,10 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn holder(&self) -> Holder {
         self.holder
+    }
+
+    pub(super) fn fetch(&self) -> RequestId {
+        self.fetch
     }
 
     /// The partitions in the order in which a fetch visits them.
@@ -91,8 +105,11 @@ impl Sessions {
         }
         self.counts.resize(owner, 0, 1);
         self.last_holder += 1;
-        let (holder, (places, locked, served, has_failed)) = (Holder(self.last_holder), Default::default());
-        let session = Session { owner, holder, epoch: 1, fetch, places, locked, served, suspect: None, has_failed };
+        let (holder, hash) = (Holder(self.last_holder), SipHasher24::new().hash(&member.to_bytes()));
+        let (places, locked, served, failed_claim, has_failed) = Default::default();
+        let session =
+            Session { owner, holder, hash, epoch: 1, fetch, places, locked, served, failed_claim, has_failed };
+        self.by_hash.insert(hash, member.clone());
         self.by_member.insert(member.clone(), session);
         self.by_connection.entry(fetch.connection).or_default().insert(member.clone());
         Ok(())
@@ -139,6 +156,11 @@ impl Sessions {
         self.by_member.get(member)
     }
 
+    pub(super) fn by_hash(&mut self, hash: MemberHash) -> Option<(&Member, &mut Session)> {
+        let member = self.by_hash.get(&hash)?;
+        Some((member, self.by_member.get_mut(member)?))
+    }
+
     /// The session, unless it was closed or has a later fetch.
     pub(crate) fn of_fetch(&mut self, member: &Member, fetch: RequestId) -> Option<&mut Session> {
         self.by_member.get_mut(member).filter(|session| session.fetch == fetch)
@@ -166,6 +188,7 @@ impl Sessions {
 
     fn remove(&mut self, member: &Member) -> Option<Session> {
         let session = self.by_member.remove(member)?;
+        self.by_hash.remove(&session.hash);
         self.counts.resize(session.owner, 1, 0);
         self.places.resize(session.owner, session.places.len(), 0);
         self.unlink(session.fetch.connection, member);
@@ -190,11 +213,17 @@ impl ShareGroups {
         &mut self.sessions
     }
 
-    /// The suspect that a member still holds.
-    pub(crate) fn suspect_of(&self, member: &Member) -> Option<Offset> {
-        let session = self.sessions.get(member)?;
-        let (partition, offset) = session.suspect?;
-        self.deliveries.get(&partition)?.get(&member.0)?.locks.is_locked_by(session.holder, offset).then_some(offset)
+    pub(super) fn holds_records(&mut self, member: MemberHash) -> bool {
+        let Some(((group, _), session)) = self.sessions.by_hash(member) else { return false };
+        // Forgetting the partitions without locks keeps repeated calls cheap.
+        while let Some(partition) = session.locked.first() {
+            let delivery = self.deliveries.get(partition).and_then(|groups| groups.get(group));
+            if delivery.is_some_and(|delivery| delivery.locks.has_locks_of(session.holder)) {
+                return true;
+            }
+            session.locked.pop_first();
+        }
+        false
     }
 
     /// Ends a session and releases its records. Returns how many `Event::Settled` the waiter gets.
@@ -205,7 +234,8 @@ impl ShareGroups {
         member: &Member,
         waiter: Option<Waiter>,
     ) -> usize {
-        let Some(Session { holder, locked, fetch, .. }) = self.sessions.remove(member) else { return 0 };
+        let Some(Session { holder, hash, locked, fetch, .. }) = self.sessions.remove(member) else { return 0 };
+        self.claims.set_timer(hash, now.monotonic);
         // End the fetch that still waits in this session.
         host.waits.wake_request(fetch);
         let caller = waiter.map_or(Caller::Nobody, Caller::Client);

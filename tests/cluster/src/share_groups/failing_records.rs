@@ -2,15 +2,24 @@
 
 use std::time::Duration;
 
+use kauri_core::ids::NodeId;
 use kauri_protocol::{
     error::ErrorCode,
-    messages::share_acknowledge::{
-        ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_REJECT as REJECT, ACKNOWLEDGE_RELEASE as RELEASE,
+    messages::{
+        ShareFetchRequest,
+        create_topics::CreatableReplicaAssignment,
+        share_acknowledge::{
+            ACKNOWLEDGE_ACCEPT as ACCEPT, ACKNOWLEDGE_REJECT as REJECT, ACKNOWLEDGE_RELEASE as RELEASE,
+        },
     },
+    wire::Uuid,
 };
 
-use super::{Session, queue, start_and_lag, write};
-use crate::{client::GROUP, world::World};
+use super::{NAME, Run, Session, acquired, alter_request, coordinate, queue, start_and_lag, write};
+use crate::{
+    client::{GROUP, batch, create_request, produce_request},
+    world::World,
+};
 
 const BACKOFF: (&str, &str) = ("kauri.share.backoff.ms", "20000");
 
@@ -110,6 +119,80 @@ fn poison_record_takes_no_other_with_it() {
         }
         assert_eq!(done, 19, "with {limit} attempts");
     }
+}
+
+/// Like Java's consumer, the worker fetches from all nodes at once. Each node leads a topic with two poison records.
+#[test]
+fn poison_records_take_none_of_other_nodes_with_them() {
+    for limit in [2, 3, 5] {
+        let (mut world, topics) = spread_queue(limit);
+        let (mut sessions, mut done, mut crashes, began) = (Vec::new(), 0, 0, world.now);
+        while world.now.since(began) < Duration::from_secs(60) && done < 3 * 18 {
+            if sessions.is_empty() {
+                sessions = worker(&mut world, &topics, crashes);
+            }
+            let held = fetch_from_all(&mut world, &mut sessions);
+            if held.iter().flatten().any(|(first, last, _)| [7, 15].iter().any(|it| (first..=last).contains(&it))) {
+                sessions.drain(..).for_each(|session| world.close(session.connection));
+                crashes += 1;
+            }
+            for (session, runs) in sessions.iter_mut().zip(held) {
+                for (first, last, _) in runs {
+                    assert_eq!(session.acknowledge(&mut world, &[(first, last, ACCEPT)]), ErrorCode::None);
+                    done += last + 1 - first;
+                }
+            }
+        }
+        assert_eq!(done, 3 * 18, "with {limit} attempts");
+    }
+}
+
+#[test]
+fn a_claim_ends_if_the_member_stays_busy_or_the_claiming_node_dies() {
+    for dies in [false, true] {
+        let (mut world, topics) = spread_queue(2);
+        let mut crashed = worker(&mut world, &topics, 0).remove(0);
+        crashed.fetch(&mut world, 500);
+        world.close(crashed.connection);
+        let mut sessions = worker(&mut world, &topics, 1);
+        assert_eq!(sessions[1].fetch(&mut world, 5), [(0, 4, 1)]);
+        assert_eq!(fetch_from_all(&mut world, &mut sessions[..1]), [[]]);
+        assert_eq!(sessions[2].fetch(&mut world, 5), []);
+        if dies {
+            world.kill(topics[0].1);
+        }
+        assert_eq!(sessions[2].wait_for(&mut world, 5, if dies { 6_000 } else { 1_100 }), [(0, 4, 1)]);
+    }
+}
+
+/// Three nodes, each the leader of one topic with four batches of five records.
+fn spread_queue(attempts: u16) -> (World, Vec<(Uuid, NodeId)>) {
+    let mut world = queue(3, &[("share.delivery.count.limit", &attempts.to_string())], &[]);
+    let topics = [("a", NodeId(1)), ("b", NodeId(2)), ("c", NodeId(3))].map(|(name, leader)| {
+        let (connection, mut create) = (world.connect(leader), create_request(&[name], -1, -1));
+        create.topics[0].assignments =
+            vec![CreatableReplicaAssignment { partition_index: 0, broker_ids: vec![leader.0] }];
+        let topic = world.call(connection, &create, 7).topics.remove(0);
+        let (mut reset, mut produce) = (alter_request(NAME, 0), produce_request(-1, batch(&["job"; 5])));
+        (reset.topics[0].topic_name, produce.topic_data[0].name) = (name.into(), name.into());
+        coordinate(&mut world, &reset);
+        (0..4).for_each(|_| _ = world.call(connection, &produce, 9));
+        (topic.topic_id, leader)
+    });
+    (world, topics.into())
+}
+
+fn worker(world: &mut World, topics: &[(Uuid, NodeId)], number: u32) -> Vec<Session> {
+    let session =
+        |&(topic, node)| Session { connection: world.connect(node), topic, member: number.to_string(), epoch: 0 };
+    topics.iter().map(session).collect()
+}
+
+fn fetch_from_all(world: &mut World, sessions: &mut [Session]) -> Vec<Vec<Run<i16>>> {
+    for session in &mut *sessions {
+        world.send(session.connection, &session.next_fetch(5, 50), 2);
+    }
+    sessions.iter().map(|session| acquired(&world.wait::<ShareFetchRequest>(session.connection))).collect()
 }
 
 #[test]

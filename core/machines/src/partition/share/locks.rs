@@ -1,7 +1,7 @@
 //! The leader's record locks for one share group in one partition.
 //!
 //! A *suspect* is a record that has one attempt left, and whose last delivery ended without an acknowledgement. It may
-//! have crashed its consumer, so a session holds one suspect at a time.
+//! have crashed its consumer, so it goes only to a fetch with [`Selection::Suspect`].
 //!
 //! Invariant: each unfinished record before `fresh` is in exactly one state: available, suspect, locked, settling or
 //! delayed. A record leaves the settling state only when its [`Change`] is applied. Nothing here is replicated: the
@@ -55,8 +55,17 @@ pub struct Demand {
     pub is_exact: bool,
     /// Whether the fetch has acquired anything yet.
     pub has_records: bool,
-    /// The suspect that the session holds, in any partition.
-    pub suspect: Option<Offset>,
+    pub selection: Selection,
+}
+
+/// The records that a fetch may acquire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection {
+    None,
+    /// All but suspects.
+    Ordinary,
+    /// One suspect.
+    Suspect,
 }
 
 /// How many records may be locked.
@@ -103,6 +112,10 @@ pub struct Locks {
 }
 
 impl Room {
+    fn fresh_for(&self, selection: Selection) -> u64 {
+        if selection == Selection::Ordinary { self.hard.fresh } else { 0 }
+    }
+
     fn take(&mut self, records: u64) {
         for left in [&mut self.soft, &mut self.hard.fresh, &mut self.hard.again] {
             *left = left.saturating_sub(records);
@@ -179,8 +192,12 @@ impl Locks {
         self.in_flight() + (self.delayed.ranges() / LOCK_RANGES) as u64
     }
 
-    pub fn is_locked_by(&self, holder: Holder, offset: Offset) -> bool {
-        self.locked.within(Span::ALL.since(offset).take(1)).any(|(_, lock)| lock.holder == holder)
+    pub fn has_locks_of(&self, holder: Holder) -> bool {
+        self.locked.iter().any(|(_, lock)| lock.holder == holder)
+    }
+
+    pub fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
     }
 
     /// When to call [`Self::expire`].
@@ -201,9 +218,9 @@ impl Locks {
     }
 
     /// The offset in `span` that is acquired next, and about how many can be from there on.
-    pub fn next(&self, span: Span, demand: &Demand, room: Room) -> Option<(Offset, u64)> {
-        let fresh = self.fresh_part(span).take(room.hard.fresh);
-        let again = self.next_redelivery(span, demand, room).filter(|_| fresh.is_empty() || !self.prefers_fresh);
+    pub fn next(&self, span: Span, selection: Selection, room: Room) -> Option<(Offset, u64)> {
+        let fresh = self.fresh_part(span).take(room.fresh_for(selection));
+        let again = self.next_redelivery(span, selection, room).filter(|_| fresh.is_empty() || !self.prefers_fresh);
         let (first, records) = match again {
             Some((part, failures)) if failures.is_suspect => (part.start, 1),
             Some((part, _)) => (part.start, self.available.offsets() + fresh.len()),
@@ -238,7 +255,7 @@ impl Locks {
             (demand.records, demand.has_records) = (demand.records.saturating_sub(part.len()), true);
         };
         while limit(demand, room) > 0 {
-            let Some((part, failures)) = self.next_redelivery(span, demand, *room) else { break };
+            let Some((part, failures)) = self.next_redelivery(span, demand.selection, *room) else { break };
             let isolation =
                 if failures.is_suspect { Some(1) } else { settings.isolation(failures.count, batch_records) };
             if isolation.is_some() && demand.has_records {
@@ -247,7 +264,6 @@ impl Locks {
             let part = part.take(limit(demand, room).min(isolation.unwrap_or(u64::MAX)));
             if failures.is_suspect {
                 self.suspects.remove(part);
-                demand.suspect = Some(part.start);
             } else {
                 self.available.remove(part);
             }
@@ -258,7 +274,7 @@ impl Locks {
             }
         }
         let fresh = self.fresh_part(span);
-        let part = fresh.take(limit(demand, room).min(room.hard.fresh));
+        let part = fresh.take(limit(demand, room).min(room.fresh_for(demand.selection)));
         if !part.is_empty() {
             (self.fresh, self.prefers_fresh) = (part.end, false);
             lock(self, demand, room, part, 0);
@@ -352,14 +368,15 @@ impl Locks {
     }
 
     /// The first records in `span` that were handed out before, and that the state has room for.
-    fn next_redelivery(&self, span: Span, demand: &Demand, room: Room) -> Option<(Span, Failures)> {
-        let first = |ranges: &Ranges<u16>, is_suspect| {
-            ranges.within(span).next().map(|(part, count)| (part, Failures { count, is_suspect }))
+    fn next_redelivery(&self, span: Span, selection: Selection, room: Room) -> Option<(Span, Failures)> {
+        let (ranges, is_suspect) = match selection {
+            Selection::None => return None,
+            Selection::Ordinary => (&self.available, false),
+            Selection::Suspect => (&self.suspects, true),
         };
-        let suspect = first(&self.suspects, true).filter(|_| demand.suspect.is_none());
-        let (part, failures) = first(&self.available, false).into_iter().chain(suspect).min_by_key(|it| it.0.start)?;
+        let (part, count) = ranges.within(span).next()?;
         let part = part.take(room.hard.again.max(part.before(room.hard.granted).len()));
-        (!part.is_empty()).then_some((part, failures))
+        (!part.is_empty()).then_some((part, Failures { count, is_suspect }))
     }
 
     /// The part of `span` from `fresh` on. Empty if that would leave records out.

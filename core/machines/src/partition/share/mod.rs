@@ -8,7 +8,7 @@ mod locks;
 mod ranges;
 mod state;
 
-pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Settings};
+pub use locks::{Acknowledgement, Demand, Holder, Locks, Room, Selection, Settings};
 pub use ranges::{Ranges, Span};
 pub use state::{
     Cause, Change, Changes, Letter, Lockable, ShareAction, ShareCommand, ShareState, ShareStates, Start, StateChange,
