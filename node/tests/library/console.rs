@@ -2,7 +2,7 @@
 //!
 //! The console runs on the test's thread, whose allocations are counted. The node has threads of its own.
 
-#[path = "../../core/protocol/tests/integration/counting.rs"]
+#[path = "../../../core/protocol/tests/integration/counting.rs"]
 mod counting;
 
 use std::net::SocketAddr;
