@@ -54,7 +54,7 @@ pub(crate) struct Start {
     pub(crate) ids: OperationIds,
 }
 
-/// The node's components, lowest layer first. The public ones have methods for tests/cluster.
+/// The node's components, lowest layer first. The public ones have methods for tests/simulated/cluster.
 pub struct Broker {
     /// The effective configuration: `static_config` with the dynamic overrides.
     pub config: NodeConfig,

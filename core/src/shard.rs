@@ -460,7 +460,7 @@ impl Shard {
         }
     }
 
-    /// The running broker, for tests/cluster.
+    /// The running broker, for tests/simulated/cluster.
     #[cfg(feature = "simulation")]
     pub fn broker_mut(&mut self) -> Option<&mut Broker> {
         match &mut self.phase {
@@ -469,7 +469,7 @@ impl Shard {
         }
     }
 
-    /// The running broker, for tests/cluster.
+    /// The running broker, for tests/simulated/cluster.
     #[cfg(feature = "simulation")]
     pub fn broker(&self) -> Option<&Broker> {
         match &self.phase {

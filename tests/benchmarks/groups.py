@@ -21,7 +21,7 @@ from confluent_kafka import Consumer, Producer, ShareConsumer
 import disk
 from clusters import KAFKA, KAURI, Kafka, Kauri, wait_until
 
-RAW_REQUESTS = pathlib.Path(__file__).parent.parent / "groups"
+RAW_REQUESTS = pathlib.Path(__file__).parent.parent / "system/groups"
 sys.path.append(str(RAW_REQUESTS))
 import wire
 

@@ -3,9 +3,9 @@
 It takes about half an hour, and needs a quiet Linux machine with 8 GB of memory and 40 GB free in TMPDIR.
 
 Examples:
-  tests/race
-  tests/race --baseline ../before/target/release/kauri v0.1.0 --against none --output /tmp/comparison
-  tests/race --quick --against kafka --output /tmp/trial
+  tests/benchmarks/race
+  tests/benchmarks/race --baseline ../before/target/release/kauri v0.1.0 --against none --output /tmp/comparison
+  tests/benchmarks/race --quick --against kafka --output /tmp/trial
 """
 
 import argparse
@@ -32,7 +32,7 @@ WARM_SECONDS_MAX = 600
 
 
 def parse():
-    parser = argparse.ArgumentParser("tests/race", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser("tests/benchmarks/race", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--against", nargs="+", choices=["kafka", "nats", "none"], default=["kafka", "nats"])
     parser.add_argument("--baseline", nargs=2, metavar=("KAURI", "COMMIT"), help="another build of Kauri to compare with, and its commit")
     parser.add_argument("--runs", type=int, choices=range(1, 10), default=3, metavar="N", help="of each workload (3)")
@@ -40,7 +40,7 @@ def parse():
     parser.add_argument("--output", type=pathlib.Path, default="docs/reference", metavar="DIR", help="for the page and its files (docs/reference)")
     parser.add_argument("--resume", action="store_true", help="keep the parts that an interrupted race has finished")
     parser.add_argument("--page-only", action="store_true", help="write the page again from benchmarks/results.json")
-    # For tests/race.
+    # For tests/benchmarks/race.
     parser.add_argument("--kauri", type=pathlib.Path, help=argparse.SUPPRESS)
     parser.add_argument("--commit", help=argparse.SUPPRESS)
     parser.add_argument("--tools", type=pathlib.Path, help=argparse.SUPPRESS)

@@ -135,8 +135,8 @@ def write(results, directory):
     lines = [
         "# Benchmarks",
         "",
-        f"`tests/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
-        "To repeat it: `tests/race`.",
+        f"`tests/benchmarks/race` wrote this page on {results['date']}, from [one race](benchmarks/results.json) of {results['minutes']:.0f} minutes. "
+        "To repeat it: `tests/benchmarks/race`.",
         *(["It was interrupted between two of its parts (three nodes, one node, NATS) and resumed."] if results.get("resumed") else []),
         *(["**It ran with `--quick`: the runs are too short to compare anything.**"] if results["quick"] else []),
         "",

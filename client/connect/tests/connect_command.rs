@@ -1,4 +1,4 @@
-//! The commands of `kauri-connect` that need no cluster. tests/connectors runs the others.
+//! The commands of `kauri-connect` that need no cluster. tests/system/connectors runs the others.
 #![cfg(feature = "file")]
 
 use std::{

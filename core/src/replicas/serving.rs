@@ -148,7 +148,7 @@ impl Replicas {
         self.schedule.mark(GroupId::METADATA);
     }
 
-    /// Proposes a metadata command, for tests/cluster.
+    /// Proposes a metadata command, for tests/simulated/cluster.
     #[cfg(feature = "simulation")]
     pub fn propose_in_test(&mut self, command: MetadataCommand) {
         self.propose_metadata(command, ProposalOrigin::Nobody);

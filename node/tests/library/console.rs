@@ -1,4 +1,4 @@
-//! The memory of the console's views, whatever clients have claimed. tests/console checks what they show.
+//! The memory of the console's views, whatever clients have claimed. tests/system/console checks what they show.
 //!
 //! The console runs on the test's thread, whose allocations are counted. The node has threads of its own.
 

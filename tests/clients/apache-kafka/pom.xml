@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Names Apache Kafka's broker and what it needs at run time; tests/apache-kafka/fetch fetches them from Maven Central. -->
+<!-- Names Apache Kafka's broker and what it needs at run time; tests/clients/apache-kafka/fetch fetches them from Maven Central. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>kauri</groupId>

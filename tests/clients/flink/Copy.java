@@ -1,4 +1,4 @@
-// Copy BOOTSTRAP INPUT OUTPUT ID: Flink with an EXACTLY_ONCE sink, as a copier of ../clients/README.md. A new process starts
+// Copy BOOTSTRAP INPUT OUTPUT ID: Flink with an EXACTLY_ONCE sink, as a copier of ../README.md. A new process starts
 // from the last checkpoint, and commits the transactions that the old one prepared.
 
 import java.nio.file.Files;

@@ -1,4 +1,4 @@
-// Count BOOTSTRAP INPUT OUTPUT ID: Kafka Streams, exactly once, as a copier of ../clients/README.md. It repartitions the
+// Count BOOTSTRAP INPUT OUTPUT ID: Kafka Streams, exactly once, as a copier of ../README.md. It repartitions the
 // numbers by their remainder modulo 7, counts them in a store, and writes each number with its count.
 
 import java.util.Map;

@@ -4,11 +4,11 @@ use std::{env, fs, io, path::Path};
 
 /// The module, its page, and the first line of its code blocks.
 const PAGES: [(&str, &str, &str); 5] = [
-    ("readme", "../../README.md", "rust\n"),
-    ("readme_streams", "../../README.md", "rust,streams\n"),
-    ("sdk_readme", "../../client/README.md", "rust\n"),
-    ("streams", "../../docs/guide/streams.md", "rust\n"),
-    ("testing_your_service", "../../docs/guide/testing-your-service.md", "rust\n"),
+    ("readme", "../../../README.md", "rust\n"),
+    ("readme_streams", "../../../README.md", "rust,streams\n"),
+    ("sdk_readme", "../../../client/README.md", "rust\n"),
+    ("streams", "../../../docs/guide/streams.md", "rust\n"),
+    ("testing_your_service", "../../../docs/guide/testing-your-service.md", "rust\n"),
 ];
 
 fn main() -> io::Result<()> {

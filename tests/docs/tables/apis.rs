@@ -8,7 +8,7 @@ const HEAD: &str = "# APIs
 
 What Apache Kafka 4.4 speaks, and what Kauri does. Of each API that Kauri has, it serves every version that Kafka serves to clients. Clients ask for the versions and take the highest that both sides have. A request with any other key closes the connection, as in Kafka.
 
-This page is made from [`core/protocol/src/api.rs`](../../core/protocol/src/api.rs) and [`tests/src/tables/apis.rs`](../../tests/src/tables/apis.rs) by `cargo run -p kauri-tests -- docs`.
+This page is made from [`core/protocol/src/api.rs`](../../core/protocol/src/api.rs) and [`tests/docs/tables/apis.rs`](../../tests/docs/tables/apis.rs) by `cargo run -p kauri-tests -- docs`.
 
 | key | API | Kafka | Kauri | |
 |---|---|---|---|---|

@@ -49,7 +49,7 @@ impl File {
 
 pub(super) fn root() -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.parent().expect("the package lies in the repository").to_owned()
+    package.ancestors().nth(2).expect("the package lies in the repository").to_owned()
 }
 
 /// Every file, in the order of their paths.

@@ -11,6 +11,8 @@ pub mod polling;
 pub mod process;
 pub mod rate;
 pub mod scenario;
+#[path = "../../docs/tables/mod.rs"]
 pub mod tables;
 #[cfg(test)]
+#[path = "../../docs/tidy/mod.rs"]
 mod tidy;

@@ -36,8 +36,8 @@ fn main() {
     let Arguments { full, command } = Arguments::parse();
     match command {
         Command::Docs => {
-            let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the package is in the repository");
-            tables::write(root).expect("the pages can be written");
+            let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+            tables::write(&root).expect("the pages can be written");
         }
         Command::Scenario(scenario) => scenario.run(if full { Extent::Full } else { Extent::Quick }),
     }

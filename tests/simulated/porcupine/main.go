@@ -1,6 +1,6 @@
 // Checks with Porcupine that each partition of a history behaves as one linearizable, append-only log.
 //
-//	kauri-sim history 7 --json | go -C tests/porcupine run .
+//	kauri-sim history 7 --json | go -C tests/simulated/porcupine run .
 //
 // It shares no code with the simulator's checks. Exit code 0: linearizable. 1: not. 2: bad input, or out of time.
 package main

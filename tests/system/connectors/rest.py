@@ -127,7 +127,7 @@ def both_respond_alike(cluster, directory):
                 # Otherwise a sink commits once a minute.
                 settings.write("offset.flush.interval.ms=500\n")
             jars = command.index("-cp") + 1
-            subprocess.run(["javac", "-cp", command[jars], "-d", self.directory, ROOT / "tests/connectors/Plain.java"], check=True)
+            subprocess.run(["javac", "-cp", command[jars], "-d", self.directory, ROOT / "tests/system/connectors/Plain.java"], check=True)
             command[jars] += f":{self.directory}"
             services.mkdir(parents=True)
             for kind in "Source", "Sink":

@@ -5,7 +5,7 @@
 
 const { commit, consume, createTopic, dev, launch, newPage, pause, producer } = require("./harness");
 
-const IMAGES = `${__dirname}/../../docs/images`;
+const IMAGES = `${__dirname}/../../../docs/images`;
 const LOAD_SECONDS = 48;
 const PRODUCTS = ["manuka honey", "flat white", "merino socks", "feijoa jam"];
 

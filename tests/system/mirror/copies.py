@@ -1,6 +1,6 @@
 """copies.py kafka|kauri CLIENT=COMMAND...: mirrors every kind of batch while all sides are killed, and reads the copy.
 
-The commands are those of consumer group members (../clients/README.md). `copies.py capture FILE` instead writes the
+The commands are those of consumer group members (../../clients/README.md). `copies.py capture FILE` instead writes the
 fetch response of Apache Kafka that the Rust tests use.
 """
 

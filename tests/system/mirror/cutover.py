@@ -35,7 +35,7 @@ def start_members(cluster):
 
 def start_streams(cluster):
     """It begins without local state, so it must restore its store from the changelog."""
-    return Program(*java("streams", "Count", cluster.bootstrap, "numbers", "counts", "0"), KAURI_STATE=str(WORK / cluster.name))
+    return Program(*java("kafka-streams", "Count", cluster.bootstrap, "numbers", "counts", "0"), KAURI_STATE=str(WORK / cluster.name))
 
 
 class Numbers:

@@ -8,7 +8,7 @@ import sys
 import confluent_kafka
 from harness import ROOT, until
 
-sys.path.append(str(ROOT / "tests/groups"))
+sys.path.append(str(ROOT / "tests/system/groups"))
 import wire  # noqa: E402
 
 # The bits of a batch's attributes.

@@ -288,7 +288,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// `tests/mirror/copies.py capture` wrote the response of Apache Kafka 4.4, and named the aborted batches.
+    /// `capture` in tests/system/mirror wrote the response of Apache Kafka 4.4, and named the aborted batches.
     #[test]
     fn a_response_of_kafka_keeps_all_bytes_but_those_of_aborted_batches() {
         let captured = Bytes::from_static(include_bytes!("kafka-fetch.bin"));

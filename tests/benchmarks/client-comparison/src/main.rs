@@ -1,6 +1,6 @@
 //! Runs one workload with one client in its own process, and prints the measurements as a JSON object.
 //!
-//! `tests/client-comparison/run` starts the brokers, repeats the workloads and prints the tables.
+//! `tests/benchmarks/client-comparison/run` starts the brokers, repeats the workloads and prints the tables.
 
 mod clients;
 mod workloads;

@@ -31,7 +31,7 @@ pub struct ApacheKafka {
 }
 
 impl ApacheKafka {
-    /// Starts the brokers and waits until they know each other. `jars` is the directory that `tests/apache-kafka/fetch`
+    /// Starts the brokers and waits until they know each other. `jars` is the directory that `tests/clients/apache-kafka/fetch`
     /// has filled, and `properties` are further lines for each broker.
     pub fn start(jars: &Path, nodes: usize, properties: &str) -> Self {
         let addresses: Vec<String> = free_ports(2 * nodes).iter().map(|port| format!("127.0.0.1:{port}")).collect();

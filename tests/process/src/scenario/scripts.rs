@@ -74,7 +74,10 @@ pub(super) fn full_disk() {
 pub(super) fn disk_balance() {
     let setup = Setup { tmpfs_bytes: Some(5 << 30), ..Setup::with(SMALL_WAL) };
     let run_step = |cluster: &Cluster, step| {
-        run(Command::new("tests/disk-balance").arg(step).arg(binary()).args(disks(cluster)), &cluster.bootstrap());
+        run(
+            Command::new("tests/process/disk-balance").arg(step).arg(binary()).args(disks(cluster)),
+            &cluster.bootstrap(),
+        );
     };
     let mut cluster = Cluster::start_as(3, &setup);
     run_step(&cluster, "fill");

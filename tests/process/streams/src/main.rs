@@ -1,6 +1,6 @@
 //! Runs instances of kauri-streams as real processes: under `kill -9`, and beside Kafka Streams.
 //!
-//! A failed check panics. tests/checks runs these as `tests/soak streams`.
+//! A failed check panics. `tests/soak streams` runs these.
 #![expect(clippy::disallowed_methods, reason = "processes are watched in real time")]
 
 mod benchmark;

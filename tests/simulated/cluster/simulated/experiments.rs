@@ -9,7 +9,7 @@ use kauri_sim::{
     time::Span,
 };
 
-const DETECTOR: &str = include_str!("../../../sim/experiments/detector.plan");
+const DETECTOR: &str = include_str!("../../../../sim/experiments/detector.plan");
 
 /// The cluster and clients of the detector experiment for 20 s, with other settings and faults.
 fn text(settings: &str, faults: &str) -> String {
@@ -192,7 +192,7 @@ fn heartbeats_follow_the_election_timeout() {
 
 #[test]
 fn clients_alone_notice_lost_records_but_not_what_happens_inside() {
-    let plan: Plan = include_str!("../../../sim/experiments/disks-that-forget.plan").parse().unwrap();
+    let plan: Plan = include_str!("../../../../sim/experiments/disks-that-forget.plan").parse().unwrap();
     let failure = |checks| cluster::run_quietly(&Plan { checks, ..plan.clone() }).failure.expect("records are lost");
     let (inside, outside) = (failure(Checks::All), failure(Checks::Client));
     assert!(inside.at.is_some() && inside.checker != outside.checker, "{inside}");

@@ -15,7 +15,7 @@ use slog::{Logger, o};
 
 #[test]
 fn regression_plans_pass() {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../sim/regressions");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../sim/regressions");
     let mut files: Vec<_> =
         fs::read_dir(directory).expect("it is there").map(|file| file.expect("it can be listed").path()).collect();
     files.sort();

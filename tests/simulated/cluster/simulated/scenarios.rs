@@ -13,7 +13,7 @@ use kauri_sim::{
 };
 
 fn scenario(name: &str) -> (Outcome, Events) {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../sim/scenarios").join(name);
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../sim/scenarios").join(name);
     let text = std::fs::read_to_string(file).expect("it can be read");
     let plan: Plan = text.parse().unwrap_or_else(|error| panic!("{name}: {error}"));
     let (outcome, events) = cluster::record(&plan, &[Kind::Replica, Kind::Client]);

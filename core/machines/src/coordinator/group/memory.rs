@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{coordinator::LocalReplicas, metadata::MetadataImage};
 
-/// Bytes of memory, as tests/cluster/costs checks them. A B-tree allocates room for eleven entries at once.
+/// Bytes of memory, as tests/simulated/cluster/costs checks them. A B-tree allocates room for eleven entries at once.
 const PER_ENCODED_BYTE: usize = 3;
 const GROUP_BYTES: usize = 1 << 10;
 const FIRST_MEMBER_BYTES: usize = 4 << 10;
