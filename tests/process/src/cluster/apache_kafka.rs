@@ -9,6 +9,7 @@ use std::{
     process::Command,
 };
 
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{READY_TIMEOUT, free_ports};
@@ -31,8 +32,9 @@ pub struct ApacheKafka {
 }
 
 impl ApacheKafka {
-    /// Starts the brokers and waits until they know each other. `jars` is the directory that `tests/clients/apache-kafka/fetch`
-    /// has filled, and `properties` are further lines for each broker.
+    /// Starts the brokers and waits until they know each other. `jars` is the directory that
+    /// `tests/clients/apache-kafka/fetch` has filled. `properties` are further lines for each broker, which override
+    /// the defaults. In them, `{listeners}` is replaced by the broker's default listeners.
     pub fn start(jars: &Path, nodes: usize, properties: &str) -> Self {
         let addresses: Vec<String> = free_ports(2 * nodes).iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let (clients, controllers) = addresses.split_at(nodes);
@@ -41,9 +43,11 @@ impl ApacheKafka {
         let mut cluster = Self { jars: jars.to_owned(), addresses: clients.to_vec(), processes: Vec::new(), directory };
         let (voters, majority) = (voters.join(","), nodes / 2 + 1);
         for (id, (client, controller)) in (1..).zip(clients.iter().zip(controllers)) {
+            let listeners = format!("PLAINTEXT://{client},CONTROLLER://{controller}");
+            let properties = properties.replace("{listeners}", &listeners);
             let text = format!(
                 "process.roles=broker,controller\nnode.id={id}\ncontroller.quorum.voters={voters}\n\
-                 listeners=PLAINTEXT://{client},CONTROLLER://{controller}\ncontroller.listener.names=CONTROLLER\n\
+                 listeners={listeners}\ncontroller.listener.names=CONTROLLER\n\
                  log.dirs={}\ndefault.replication.factor={nodes}\nmin.insync.replicas={majority}\n\
                  offsets.topic.replication.factor={nodes}\ntransaction.state.log.replication.factor={nodes}\n\
                  transaction.state.log.min.isr={majority}\nshare.coordinator.state.topic.replication.factor={nodes}\n\
@@ -67,6 +71,19 @@ impl ApacheKafka {
     /// The client addresses, separated by commas.
     pub fn bootstrap(&self) -> String {
         self.addresses.join(",")
+    }
+
+    /// An array with the `pid`, `address`, `data_directory` and `log` of each broker. A killed broker's `pid` is null.
+    pub fn describe(&self) -> Value {
+        let brokers = (1..).zip(&self.addresses).zip(&self.processes).map(|((id, address), process)| {
+            json!({
+                "pid": process.as_ref().map(Process::id),
+                "address": address,
+                "data_directory": self.file(id, "data"),
+                "log": self.file(id, "log"),
+            })
+        });
+        brokers.collect()
     }
 
     /// kill -9.

@@ -37,7 +37,8 @@ const ATTEMPTS: usize = 5;
 /// Options for the nodes of a cluster.
 #[derive(Debug, Default)]
 pub struct Setup {
-    /// Further lines for each node's configuration file. `{node}` is replaced by the node's id.
+    /// Further lines for each node's configuration file. `{node}` is replaced by the node's id, and `{port}` by its
+    /// client port. A line that sets `listeners` replaces the default listener.
     pub configuration: String,
     /// The advertised addresses, in order of node id. If empty, nodes advertise their listeners.
     pub advertised: Vec<String>,

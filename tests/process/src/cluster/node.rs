@@ -42,9 +42,12 @@ impl Node {
         let address = format!("127.0.0.1:{client_port}");
         let metrics = format!("127.0.1.1:{client_port}");
         let mut text = format!(
-            "node = {id}\ndata_dir = {data_directory:?}\nlisten = \"{address}\"\nmetrics_listen = \"{metrics}\"\n{}\n",
-            setup.configuration.replace("{node}", &id.to_string())
+            "node = {id}\ndata_dir = {data_directory:?}\nmetrics_listen = \"{metrics}\"\n{}\n",
+            setup.configuration.replace("{node}", &id.to_string()).replace("{port}", &client_port.to_string())
         );
+        if !setup.configuration.lines().any(|line| line.starts_with("listeners")) {
+            text += &format!("listen = \"{address}\"\n");
+        }
         if let Some(advertised) = setup.advertised.get(id as usize - 1) {
             text += &format!("advertised = \"{advertised}\"\n");
         }

@@ -31,20 +31,47 @@ pub(super) fn with(nodes: usize, apache_kafka: Option<&Path>, words: &[String]) 
 }
 
 /// Starts a cluster for the parent process, and keeps it until standard input closes.
+///
+/// Panics in the end if a node has exited by itself.
 pub(super) fn serve(nodes: usize, setup: &Setup) {
     let mut cluster = Cluster::start_unchecked(nodes, setup);
-    let nodes = cluster.nodes.iter().map(|node| {
-        json!({
-            "pid": node.pid(),
-            "address": node.address,
-            "peer_address": node.peer_address,
-            "metrics": node.metrics,
-            "log": node.log,
-        })
-    });
-    println!("{}", nodes.collect::<Value>());
-    io::copy(&mut io::stdin(), &mut io::sink()).expect("standard input can be read");
-    cluster.assert_all_running();
+    let describe = |cluster: &mut Cluster| {
+        let nodes = cluster.nodes.iter_mut().map(|node| {
+            json!({
+                "pid": node.is_running().then(|| node.pid()),
+                "address": node.address,
+                "peer_address": node.peer_address,
+                "metrics": node.metrics,
+                "data_directory": node.data_directory,
+                "log": node.log,
+            })
+        });
+        nodes.collect()
+    };
+    serve_commands(&mut cluster, describe, |it, id| it.node(id).kill(), |it, id| it.node(id).start());
+    for node in &mut cluster.nodes {
+        assert_eq!(node.ended(), None, "node {} exited by itself", node.id);
+    }
+}
+
+/// Like [`serve`], with brokers of Apache Kafka.
+pub(super) fn serve_apache_kafka(jars: &Path, nodes: usize, properties: &str) {
+    let mut brokers = ApacheKafka::start(jars, nodes, properties);
+    serve_commands(&mut brokers, |it| it.describe(), ApacheKafka::kill, ApacheKafka::restart);
+}
+
+/// Executes the lines of standard input. Prints the nodes at first, and after each line.
+fn serve_commands<C>(cluster: &mut C, describe: fn(&mut C) -> Value, kill: fn(&mut C, i32), start: fn(&mut C, i32)) {
+    println!("{}", describe(cluster));
+    for line in io::stdin().lines() {
+        let line = line.expect("standard input can be read");
+        match line.split_once(' ').map(|(verb, id)| (verb, id.parse())) {
+            Some(("kill", Ok(id))) => kill(cluster, id),
+            Some(("start", Ok(id))) => start(cluster, id),
+            _ => panic!("expected `kill ID` or `start ID`, found `{line}`"),
+        }
+        println!("{}", describe(cluster));
+    }
 }
 
 pub(super) fn reassign_tools(jars: &Path) {
