@@ -1,4 +1,5 @@
-//! Replays what Kafka Streams has computed; tests/clients/kafka-streams/Oracle.java has the same topologies and writes the file.
+//! Replays what Kafka Streams has computed. tests/clients/kafka-streams/Oracle.java has the same topologies, and
+//! writes the file.
 //!
 //! oracle.txt is the output of `Oracle 0 1 100`. STREAMS_ORACLE names another file.
 

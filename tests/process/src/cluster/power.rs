@@ -116,7 +116,8 @@ fn binary() -> PathBuf {
         Some(path) => PathBuf::from(path),
         None => super::beside_this_program(
             "powerfs",
-            "build it with `cargo build --release --manifest-path tests/process/powerfs/Cargo.toml` and name it in KAURI_POWERFS",
+            "build it with `cargo build --release --manifest-path tests/process/powerfs/Cargo.toml` \
+             and name it in KAURI_POWERFS",
         ),
     }
 }
