@@ -4,6 +4,7 @@ A cluster owns its processes and its temporary directory, and leaves neither beh
 """
 
 import contextlib
+import functools
 import os
 import pathlib
 import shutil
@@ -11,14 +12,13 @@ import signal
 import socket
 import subprocess
 import tempfile
-import time
+
+from harness import Failure, cpu_seconds, peak_bytes, until
 
 NODES = range(3)
 KAURI, BASELINE, KAFKA, NATS, NATS_FSYNC = "Kauri", "Kauri baseline", "Kafka", "NATS", "NATS with fsync"
 
-
-class Failure(Exception):
-    """A program failed, or a cluster did not get ready."""
+wait_until = functools.partial(until, seconds=180)
 
 
 def run(*command):
@@ -28,14 +28,6 @@ def run(*command):
     if done.returncode != 0:
         raise Failure(f"{' '.join(command)} exited with {done.returncode}:\n{done.stderr[-2000:]}")
     return done.stdout
-
-
-def wait_until(what, condition):
-    deadline = time.monotonic() + 180
-    while not condition():
-        if time.monotonic() > deadline:
-            raise Failure(f"waited 180 s until {what}")
-        time.sleep(0.1)
 
 
 class Cluster:
@@ -88,13 +80,9 @@ class Cluster:
         with socket.socket() as probe:
             return probe.connect_ex((host, int(port))) == 0
 
-    def proc(self, name):
-        return [pathlib.Path(f"/proc/{process.pid}/{name}").read_text() for process in self.processes.values()]
-
     def cpu_seconds(self):
         """User and system time of all nodes. The kernel's own write-back threads are not included."""
-        ticks = sum(int(field) for stat in self.proc("stat") for field in stat.rpartition(")")[2].split()[11:13])
-        return ticks / os.sysconf("SC_CLK_TCK")
+        return sum(cpu_seconds(process.pid) for process in self.processes.values())
 
     def threads(self):
         """For each thread of each node: its name, its seconds on a processor, and how often it has gone to sleep."""
@@ -106,7 +94,7 @@ class Cluster:
 
     def peak_megabytes(self):
         """The largest resident size that any node has had."""
-        return max(int(status.split("VmHWM:")[1].split()[0]) for status in self.proc("status")) * 1024 / 1e6
+        return max(peak_bytes(process.pid) for process in self.processes.values()) / 1e6
 
     def device_bytes(self):
         """Bytes written to the block device so far, dirty pages included. None without such a device."""

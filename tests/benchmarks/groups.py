@@ -1,4 +1,4 @@
-"""groups.py KAURI TOOLS [--quick]: consumer groups and share groups on Kauri and on Apache Kafka, in turns.
+"""groups.py [--quick]: consumer groups and share groups on Kauri and on Apache Kafka, in turns.
 
 `tests/soak group-speed` runs it. --quick only shows that it works: it leaves out Kafka, and uses small sizes.
 """
@@ -20,12 +20,8 @@ from confluent_kafka import Consumer, Producer, ShareConsumer
 
 import disk
 from clusters import KAFKA, KAURI, Kafka, Kauri, wait_until
+from harness import TOOLS, wire
 
-RAW_REQUESTS = pathlib.Path(__file__).parent.parent / "system/groups"
-sys.path.append(str(RAW_REQUESTS))
-import wire
-
-kauri, tools = map(pathlib.Path, sys.argv[1:3])
 IS_QUICK = "--quick" in sys.argv
 PARTITIONS, WORKERS = 6, 3
 GROUPS, RUNS, RECORDS = (1, 1, 100_000) if IS_QUICK else (5, 3, 1_000_000)
@@ -36,7 +32,7 @@ polls = collections.defaultdict(list)
 
 class Java:
     def __init__(self):
-        command = ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{tools}/jars/*:{tools}/java", "GroupSpeed"]
+        command = ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{TOOLS}/jars/*:{TOOLS}/java", "GroupSpeed"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
         threading.Thread(target=self.listen, daemon=True).start()
 
@@ -151,8 +147,8 @@ def main():
     print(f"three nodes and the clients on one machine; an fsync takes {statistics.median(disk.sync_latencies(1, 200, 4096)):.2f} ms")
     java = Java()
     clients = [java, Librdkafka()]
-    with Kauri(KAURI, kauri) as ours:
-        with contextlib.nullcontext() if IS_QUICK else Kafka(KAFKA, tools / "apache-kafka") as theirs:
+    with Kauri(KAURI, "kauri") as ours:
+        with contextlib.nullcontext() if IS_QUICK else Kafka(KAFKA, TOOLS / "apache-kafka") as theirs:
             clusters = [it for it in [ours, theirs] if it]
             for cluster in clusters:
                 # The first group warms the brokers and clients up, and creates the internal topics.
@@ -169,7 +165,7 @@ def main():
                 print(f"  {cluster.name}: median {statistics.median(rates):.0f} records/s of {all_rates};", end=" ")
                 print(f"the largest broker had {cluster.peak_megabytes():.0f} MB", flush=True)
         print(f"a large consumer group on {KAURI}", flush=True)
-        crowd = [sys.executable, RAW_REQUESTS / "crowd.py", *["100", "10"] * IS_QUICK]
+        crowd = [sys.executable, pathlib.Path(__file__).with_name("large_group.py"), *["100", "10"] * IS_QUICK]
         subprocess.run(crowd, env=os.environ | {"KAURI_BOOTSTRAP": ours.bootstrap}, check=True)
 
 

@@ -1,4 +1,4 @@
-"""crowd.py [MEMBERS [TOPICS [PARTITIONS]]]: measures how long a large consumer group takes to settle.
+"""large_group.py [MEMBERS [TOPICS [PARTITIONS]]]: measures how long a large consumer group takes to settle.
 
 The cluster is in KAURI_BOOTSTRAP. All members join at once, each on its own connection, and obey the heartbeat
 intervals. Meanwhile another process times ApiVersions at the coordinator: no turn was longer than its slowest response.
@@ -11,7 +11,7 @@ import selectors
 import sys
 import time
 
-from wire import TRY_AGAIN, Cluster, Connection
+from harness.wire import TRY_AGAIN, Cluster, Connection
 
 API = "ConsumerGroupHeartbeat"
 SETTLE_SECONDS_MAX = 60
@@ -48,7 +48,7 @@ def probe(address, slowest):
     while True:
         began = time.monotonic()
         connection.send("ApiVersions", 0)
-        connection.read(int.from_bytes(connection.read(4), "big"))
+        connection.read_response()
         slowest.value = max(slowest.value, time.monotonic() - began)
         time.sleep(0.002)
 

@@ -1,22 +1,27 @@
 """Measures a mirror from one warm Kafka broker into three Kauri nodes: its throughput, its lag and its memory."""
 
-import argparse
 import bisect
 import collections
 import json
-import pathlib
 import statistics
-import sys
 import time
 
-from harness import RECORD_BYTES, Kafka, Kauri, Mirror, Program, bench, clusters, goal, until
-from logs import LATEST, wire
+import clusters
+from goals import RECORD_BYTES, bench, goal
+from harness import TOOLS, peak_bytes, until, wire
+from harness.clusters import Commands
+from harness.mirror import Mirror, MirrorKafka, MirrorKauri
+from harness.programs import Program
+from harness.wire import LATEST
 
 PARTITIONS = 6
 
 
-class WarmKafka(Kafka):
-    JVM = clusters.Kafka.JVM
+class WarmKafka(Commands, clusters.Kafka):
+    """Has the JVM options of production, unlike the launcher's brokers."""
+
+    def settings(self, node):
+        return super().settings(node) | MirrorKafka.PROPERTIES | {"offsets.topic.replication.factor": 1}
 
 
 class Ends:
@@ -53,9 +58,9 @@ def copy(source, here, topic, pause):
     while ends.read() != wanted:
         assert running.process.poll() is None and time.monotonic() < began + 600, running
         time.sleep(pause)
-    seconds, status = time.monotonic() - began, pathlib.Path(f"/proc/{running.process.pid}/status").read_text()
+    seconds, megabytes = time.monotonic() - began, peak_bytes(running.process.pid) / 1e6
     running.stop()
-    return seconds, int(status.split("VmHWM:")[1].split()[0]) * 1024 / 1e6
+    return seconds, megabytes
 
 
 def throughput(source, here, records, runs):
@@ -110,17 +115,13 @@ def memory(source, here, records, partitions):
     return goal(result, "at most a node's", megabytes <= node)
 
 
-parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--quick", action="store_true", help="small sizes, only to see that it works")
-parser.add_argument("--no-throughput", action="store_true", help="only the lag and the memory")
-options = parser.parse_args()
-is_quick = options.quick
-count = (16 << 20 if is_quick else 2 << 30) // RECORD_BYTES
-with WarmKafka() as kafka:
-    with Kauri() as kauri:
-        met = [] if options.no_throughput else [throughput(kafka, kauri, count, 1 if is_quick else 3)]
-        met.append(lag(kafka, kauri, *((2, 3) if is_quick else (20, 30))))
-    # New nodes, so that their peak is that of this copy.
-    with Kauri() as kauri:
-        met.append(memory(kafka, kauri, count, 50 if is_quick else 1000))
-sys.exit(not is_quick and not all(met))
+def test_mirror_speed(full):
+    count = (2 << 30 if full else 16 << 20) // RECORD_BYTES
+    with WarmKafka("Kafka", TOOLS / "apache-kafka", range(1)) as kafka:
+        with MirrorKauri() as kauri:
+            met = [throughput(kafka, kauri, count, 3 if full else 1)]
+            met.append(lag(kafka, kauri, *((20, 30) if full else (2, 3))))
+        # New nodes, so that their peak is that of this copy.
+        with MirrorKauri() as kauri:
+            met.append(memory(kafka, kauri, count, 1000 if full else 50))
+    assert all(met) or not full, "a goal was missed"

@@ -1,14 +1,14 @@
 """Measures a restore from a directory into three nodes, beside `kauri bench produce`: its throughput and its memory."""
 
-import argparse
 import json
 import os
 import statistics
 import subprocess
-import sys
 import time
 
-from harness import RECORD_BYTES, WORK, Kauri, bench, goal
+from goals import RECORD_BYTES, bench, goal
+from harness.mirror import MirrorKauri
+from harness.programs import WORK
 
 LOCATION = WORK / "backups"
 
@@ -30,7 +30,7 @@ def measure(cluster, *words):
 
 def back_up(records, partitions):
     """Makes a backup of the records in six partitions, and a second one that also has many small partitions."""
-    with Kauri() as cluster:
+    with MirrorKauri() as cluster:
         produce(cluster, "large", records)
         seconds, megabytes, made = measure(cluster, "backup", "create", LOCATION)
         assert sum(made["topics"][0]["ends"]) == records
@@ -70,14 +70,12 @@ def everything(cluster, partitions):
     return goal(result, "at most a node's memory", megabytes <= node)
 
 
-parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("--quick", action="store_true", help="small sizes, only to see that it works")
-is_quick = parser.parse_args().quick
-count, width = ((256 << 20) // RECORD_BYTES, 50) if is_quick else ((2 << 30) // RECORD_BYTES, 1000)
-back_up(count, width)
-with Kauri() as kauri:
-    met = throughput(kauri, count, 1 if is_quick else 3)
-# New nodes, so that their peak is that of this restore.
-with Kauri() as kauri:
-    met.append(everything(kauri, width))
-sys.exit(not is_quick and not all(met))
+def test_restore_speed(full):
+    count, width = ((2 << 30) // RECORD_BYTES, 1000) if full else ((256 << 20) // RECORD_BYTES, 50)
+    back_up(count, width)
+    with MirrorKauri() as kauri:
+        met = throughput(kauri, count, 3 if full else 1)
+    # New nodes, so that their peak is that of this restore.
+    with MirrorKauri() as kauri:
+        met.append(everything(kauri, width))
+    assert all(met) or not full, "a goal was missed"

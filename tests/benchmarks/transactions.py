@@ -1,24 +1,22 @@
-"""transactions.py KAURI TOOLS: what transactions cost on Kauri and on Apache Kafka, in turns. `tests/soak transaction-speed` runs it."""
+"""What transactions cost on Kauri and on Apache Kafka, in turns. `tests/soak transaction-speed` runs it."""
 
-import pathlib
 import statistics
-import sys
 
 import disk
 from clusters import KAFKA, KAURI, Kafka, Kauri, run
+from harness import TOOLS
 from workloads import Workloads
 
 RUNS = 3
-kauri, tools = map(pathlib.Path, sys.argv[1:])
-work = Workloads(kauri, tools)
+work = Workloads("kauri", TOOLS)
 print(f"three nodes and the Java client on one machine; an fsync takes {statistics.median(disk.sync_latencies(1, 200, 4096)):.2f} ms")
-with Kauri(KAURI, kauri) as ours, Kafka(KAFKA, tools / "apache-kafka") as theirs:
+with Kauri(KAURI, "kauri") as ours, Kafka(KAFKA, TOOLS / "apache-kafka") as theirs:
     results = {ours: [], theirs: []}
     # The first run warms the brokers up.
     for number in range(1 + RUNS):
         for cluster, runs in results.items():
             with work.topic(cluster) as topic:
-                output = run("java", "-cp", f"{tools}/jars/*:{tools}/java", "TransactionSpeed", cluster.bootstrap, topic)
+                output = run("java", "-cp", f"{TOOLS}/jars/*:{TOOLS}/java", "TransactionSpeed", cluster.bootstrap, topic)
             runs += [[float(word) for word in output.split()]] if number else []
     for cluster, runs in results.items():
         print(f"{cluster.name}: {cluster.version()}")

@@ -1,4 +1,4 @@
-"""Real servers for the tests of Kauri Connect, each on a free loopback port with a temporary directory.
+"""Databases and object stores, each on a free loopback port with a temporary directory.
 
 Use them in `with`. A server owns its process and its directory, and leaves neither behind. `kill` is `kill -9`, and
 `start` then brings it back with the same data and port. `need postgresql` and `need connect-servers` of .ci/tools
@@ -9,46 +9,21 @@ import glob
 import json
 import os
 import pathlib
-import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 import urllib.error
 import urllib.request
 
-ROOT = pathlib.Path(__file__).resolve().parents[3]
-sys.path.insert(0, str(ROOT / "tests/benchmarks"))
-import clusters  # noqa: E402
+import psycopg
+import pymysql
 
-TOOLS = pathlib.Path(os.environ.get("CI_TOOLS", ROOT / "target/ci"))
+from harness import PASSWORD, TOOLS, cpu_seconds, free_port, peak_bytes, until
+from harness.programs import run
+
 PROGRAMS = TOOLS / "connect-servers"
-# Of every server that has a login. No topic, response or log may contain it.
-PASSWORD = "s3cret-of-the-test"
-
-
-def until(what, condition, seconds=120):
-    """Polls until `condition` returns something true, and returns that."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"waited {seconds} s until {what}"
-        time.sleep(0.1)
-    return result
-
-
-def free_port():
-    """A port below the range from which the kernel serves outgoing connections, so that it stays free over a restart."""
-    while True:
-        port = 10000 + int.from_bytes(os.urandom(2), "big") % 20000
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                pass
 
 
 def http(method, url, body=None):
@@ -63,11 +38,6 @@ def http(method, url, body=None):
         return None, None
     text = response.read()
     return response.status, json.loads(text) if text[:1] in (b"{", b"[") else text.decode()
-
-
-def kauri(nodes=1):
-    """A cluster of the `kauri` in the path, with `bootstrap`, `stop(node, signal)` and `start(node)`."""
-    return clusters.Kauri("Kauri", "kauri", range(nodes))
 
 
 def as_user(user):
@@ -99,18 +69,16 @@ class Server:
         if self.process:
             self.kill()
             if failure:
-                print(f"--- the end of the log of {type(self).__name__}\n{self.log()[-3000:]}", file=sys.stderr)
+                print(self.log_tail(), file=sys.stderr)
         shutil.rmtree(self.directory)
 
     def set_up(self):
         """Runs once, after the first start."""
 
     def start(self):
-        # The SDK and the nodes would read the KAURI_ variables of the test scripts.
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith("KAURI_")}
         with open(self.directory / "log", "ab") as log:
             self.process = subprocess.Popen(
-                self.command, stdout=log, stderr=log, env=inherited | self.environment, cwd=self.directory
+                self.command, stdout=log, stderr=log, env=os.environ | self.environment, cwd=self.directory
             )
 
         def ready():
@@ -135,12 +103,14 @@ class Server:
     def log(self):
         return (self.directory / "log").read_text(errors="replace")
 
+    def log_tail(self):
+        return f"--- the end of the log of {type(self).__name__}\n{self.log()[-3000:]}"
+
     def cpu_seconds(self):
-        fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.process.pid)
 
     def peak_mebibytes(self):
-        return int(pathlib.Path(f"/proc/{self.process.pid}/status").read_text().split("VmHWM:")[1].split()[0]) / 1024
+        return peak_bytes(self.process.pid) / 2**20
 
 
 def is_running(pid):
@@ -168,20 +138,16 @@ class Postgres(Database):
         programs, data = max(glob.glob("/usr/lib/postgresql/*/bin")), self.directory / "data"
         self.url = f"postgres://cdc@127.0.0.1:{self.port}/shop"
         initdb = [f"{programs}/initdb", "--no-sync", "--encoding=UTF8", "--locale=C", "--username=postgres"]
-        clusters.run(*as_user("nobody"), *initdb, "--auth-local=trust", "--auth-host=scram-sha-256", data)
+        run(*as_user("nobody"), *initdb, "--auth-local=trust", "--auth-host=scram-sha-256", data)
         settings = [f"--{name}={value}" for name, value in self.settings.items()]
         listen = ["-h", "127.0.0.1", "-p", self.port, "-k", self.directory]
         return [*as_user("nobody"), f"{programs}/postgres", "-D", data, *listen, *settings]
 
     def connect(self, user="cdc", database="shop", **options):
-        import psycopg
-
         place = {"host": str(self.directory), "port": self.port}
         return psycopg.connect(**place, user=user, dbname=database, autocommit=True, **options)
 
     def ready(self):
-        import psycopg
-
         try:
             return self.sql("SELECT 1", user="postgres", database="postgres")
         except psycopg.OperationalError:
@@ -196,18 +162,14 @@ class MySql(Database):
     def prepare(self):
         self.url = f"mysql://cdc@127.0.0.1:{self.port}/shop"
         mysqld = [PROGRAMS / "bin/mysqld", "--no-defaults", "--user=root", f"--datadir={self.directory}/data"]
-        clusters.run(*mysqld, "--initialize-insecure")
+        run(*mysqld, "--initialize-insecure")
         listen = ["--bind-address=127.0.0.1", f"--port={self.port}", f"--socket={self.directory}/socket", "--mysqlx=OFF"]
         return [*mysqld, *listen, "--gtid-mode=ON", "--enforce-gtid-consistency=ON", "--binlog-row-metadata=FULL"]
 
     def connect(self, database="shop"):
-        import pymysql
-
         return pymysql.connect(unix_socket=f"{self.directory}/socket", user="root", database=database, autocommit=True)
 
     def ready(self):
-        import pymysql
-
         try:
             return self.sql("SELECT 1", database=None)
         except pymysql.OperationalError:
@@ -265,7 +227,7 @@ class OpenSearch(Server):
         shutil.copytree(PROGRAMS / "libexec/opensearch", home)
         for name in "plugins", "logs":
             (home / name).mkdir(exist_ok=True)
-        clusters.run("chmod", "-R", "a+rwX", home)
+        run("chmod", "-R", "a+rwX", home)
         self.environment = {
             "OPENSEARCH_JAVA_HOME": str(PROGRAMS / "lib/jvm"),
             "OPENSEARCH_JAVA_OPTS": "-Xms512m -Xmx512m -XX:TieredStopAtLevel=1",
@@ -291,68 +253,3 @@ class OpenSearch(Server):
             found |= {hit["_id"]: hit["_source"] for hit in page["hits"]["hits"]}
             status, page = http("POST", f"{self.url}/_search/scroll", {"scroll": "1m", "scroll_id": page["_scroll_id"]})
         return found
-
-
-class Worker(Server):
-    """`kauri-connect` with these arguments; CONNECT names the program. `${env:CONNECT_PASSWORD}` gives PASSWORD."""
-
-    def __init__(self, cluster, *arguments):
-        self.arguments = arguments
-        self.environment = {"KAURI_SDK_BOOTSTRAP": cluster.bootstrap, "CONNECT_PASSWORD": PASSWORD, "CONNECT_WRONG": "not-the-secret"}
-
-    def prepare(self):
-        self.url = f"http://127.0.0.1:{self.port}"
-        program = os.environ.get("CONNECT", ROOT / "target/debug/kauri-connect")
-        return [program, *self.arguments, "--listen", f"127.0.0.1:{self.port}"]
-
-    def __exit__(self, failure, *rest):
-        log = self.log() if self.process else ""
-        super().__exit__(failure, *rest)
-        assert PASSWORD not in log, "the worker has logged a password"
-
-    def ready(self):
-        return self.rest("GET", "/connectors")[0] == 200
-
-    def rest(self, method, path, body=None):
-        return http(method, self.url + path, body)
-
-    def create(self, name, config):
-        status, response = self.rest("PUT", f"/connectors/{name}/config", config)
-        assert status in (200, 201), f"{name} was refused with {status}: {response}"
-
-    def tasks(self, name):
-        status, response = self.rest("GET", f"/connectors/{name}/status")
-        return response["tasks"] if status == 200 else []
-
-
-def documented(name, **changes):
-    """The configuration of the connector with this name in the guide. `_` in the name of a change stands for a dot."""
-    blocks = re.findall(r"^```json\n(.*?)^```", (ROOT / "docs/guide/connect.md").read_text(), re.M | re.S)
-    (config,) = [block["config"] for block in map(json.loads, blocks) if block.get("name") == name]
-    return config | {key.replace("_", "."): str(value) for key, value in changes.items()}
-
-
-class Topics:
-    """Reads the committed records of topics from their start. They need not exist yet."""
-
-    def __init__(self, cluster, *names):
-        import confluent_kafka
-
-        settings = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "isolation.level": "read_committed"}
-        self.consumer = confluent_kafka.Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "test", "log_level": 2, **settings})
-        until(f"{names} exist", lambda: set(names) <= set(self.consumer.list_topics().topics))
-        topics = self.consumer.list_topics().topics
-        self.consumer.assign([confluent_kafka.TopicPartition(name, one, -2) for name in names for one in topics[name].partitions])
-
-    def poll(self, count=10000):
-        """The next records that arrive within a moment, as messages of confluent-kafka."""
-        return [message for message in self.consumer.consume(count, 0.2) if not message.error()]
-
-    def take(self, count, seconds=120):
-        """The next `count` records, as pairs of key and value in JSON."""
-        taken, deadline = [], time.monotonic() + seconds
-        while len(taken) < count:
-            assert time.monotonic() < deadline, f"{len(taken)} of {count} records arrived in {seconds} s: {taken[-3:]}"
-            for message in self.poll(min(count - len(taken), 10000)):
-                taken.append(tuple(None if part is None else json.loads(part) for part in (message.key(), message.value())))
-        return taken

@@ -1,24 +1,32 @@
-"""Raw requests, encoded from the schemas in Apache Kafka's own jar. Fields have the names of those schemas."""
+"""Raw requests.
+
+`Connection.request` takes bytes. Everything else encodes by the schemas in Apache Kafka's own jar (`need kafka`), and
+fields have the names of those schemas.
+"""
 
 import functools
 import json
-import os
-import pathlib
 import re
 import socket
 import struct
-import time
 import types
 import zipfile
+
+import harness
+from harness import TOOLS
 
 NUMBERS = {"bool": "?", "int8": "b", "int16": "h", "uint16": "H", "int32": "i", "int64": "q", "float64": "d"}
 # COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS
 TRY_AGAIN = (14, 15, 16, 51)
+PRODUCE, FETCH, METADATA, SASL_HANDSHAKE, API_VERSIONS, SASL_AUTHENTICATE = 0, 1, 3, 17, 18, 36
+EARLIEST, LATEST = -2, -1
+
+until = functools.partial(harness.until, seconds=40, interval=0.05)
 
 
 @functools.cache
 def schema(name):
-    jar = next(pathlib.Path(os.environ["CI_TOOLS"], "apache-kafka").glob("kafka-clients-*.jar"))
+    jar = next((TOOLS / "apache-kafka").glob("kafka-clients-*.jar"))
     text = zipfile.ZipFile(jar).read(f"common/message/{name}.json").decode()
     return json.loads(re.sub(r"(?m)^\s*//.*$", "", text))
 
@@ -113,16 +121,40 @@ class Codec:
         return values
 
 
+def string(name):
+    return struct.pack(">h", len(name)) + name.encode()
+
+
+def array(elements):
+    return struct.pack(">i", len(elements)) + b"".join(elements)
+
+
+def frame(key, version, body=b""):
+    request = struct.pack(">hhi", key, version, 0) + string("raw") + body
+    return struct.pack(">i", len(request)) + request
+
+
 class Connection:
-    def __init__(self, address):
-        self.socket = socket.create_connection(address, timeout=60)
+    """A connection to (host, port). With an SSLContext it uses TLS, and expects the certificate of `name` or of the host."""
+
+    def __init__(self, address, context=None, name=None, timeout=60):
+        self.socket = socket.create_connection(address, timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if context:
+            self.socket = context.wrap_socket(self.socket, server_hostname=name or address[0])
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.socket.close()
+
+    def send_bytes(self, key, version, body=b""):
+        self.socket.sendall(frame(key, version, body))
 
     def send(self, api, version, **fields):
         codec = Codec(api + "Request", version)
-        header = struct.pack(">hhih", codec.schema["apiKey"], version, 0, 3) + b"raw" + b"\0" * codec.is_flexible
-        frame = header + codec.encode(fields)
-        self.socket.sendall(struct.pack(">i", len(frame)) + frame)
+        self.send_bytes(codec.schema["apiKey"], version, b"\0" * codec.is_flexible + codec.encode(fields))
 
     def read(self, count):
         data = b""
@@ -132,23 +164,21 @@ class Connection:
                 raise ConnectionError("the broker closed the connection")
         return data
 
+    def read_response(self):
+        """The bytes after the correlation id."""
+        return self.read(*struct.unpack(">i", self.read(4)))[4:]
+
+    def request(self, key, version, body=b""):
+        self.send_bytes(key, version, body)
+        return self.read_response()
+
     def receive(self, api, version):
         codec = Codec(api + "Response", version)
-        return codec.decode(self.read(*struct.unpack(">i", self.read(4)))[4 + codec.is_flexible :])
+        return codec.decode(self.read_response()[codec.is_flexible :])
 
     def call(self, api, version, **fields):
         self.send(api, version, **fields)
         return self.receive(api, version)
-
-
-def until(what, ask, seconds=40):
-    """Polls until `ask` returns something true, and returns that."""
-    deadline = time.monotonic() + seconds
-    while not (answer := ask()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {seconds} s for {what}")
-        time.sleep(0.05)
-    return answer
 
 
 class Cluster:

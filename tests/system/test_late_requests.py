@@ -1,19 +1,19 @@
-"""Replays the late requests of docs/design/transactions.md on the cluster in KAURI_BOOTSTRAP. Exits with 1 if one does harm.
+"""Replays the late requests of docs/design/transactions.md. None may do harm.
 
 A late request goes once over a connection of its own, as the copy that a client gave up on does. The producer speaks
 transaction version 1 in the oldest versions of its APIs, and retries as Kafka's clients do.
 """
 
-import socket
 import struct
-import sys
 import time
 
+import pytest
 from confluent_kafka import Consumer, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
-from scenario import BOOTSTRAP, topic_name
+from harness import until
+from harness.wire import Connection, string
 
 PRODUCE, FIND_COORDINATOR, INIT_PRODUCER_ID, ADD_PARTITIONS, ADD_OFFSETS, END_TXN, TXN_OFFSET_COMMIT = 0, 10, 22, 24, 25, 26, 28
 # COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, NOT_ENOUGH_REPLICAS, CONCURRENT_TRANSACTIONS
@@ -21,27 +21,15 @@ RETRIABLE = (14, 15, 16, 19, 51)
 TIMEOUT_SECONDS = 3
 
 
-def string(text):
-    return struct.pack(">h", len(text)) + text.encode()
-
-
-def exchange(connection, key, version, body):
-    frame = struct.pack(">hhi", key, version, 0) + string("late") + body
-    connection.sendall(struct.pack(">i", len(frame)) + frame)
-    (size,) = struct.unpack(">i", connection.recv(4, socket.MSG_WAITALL))
-    return connection.recv(size, socket.MSG_WAITALL)[4:]
-
-
 class Producer:
     """A transactional id, a topic and a group of one name. A request is (address, key, version, body, place of the error)."""
 
-    def __init__(self, timeout_seconds=60):
-        self.name, self.connections = topic_name("late"), {}
-        admin = AdminClient({"bootstrap.servers": BOOTSTRAP})
+    def __init__(self, bootstrap, timeout_seconds=60):
+        self.bootstrap, self.name, self.connections = bootstrap, f"late-{time.time_ns()}", {}
+        admin = AdminClient({"bootstrap.servers": self.bootstrap})
         admin.create_topics([NewTopic(self.name, 1, 3)])[self.name].result()
         # Apache Kafka responds before its brokers know the topic.
-        while not (cluster := admin.list_topics(self.name)).topics[self.name].partitions:
-            time.sleep(0.1)
+        cluster = until("the topic is known", lambda: (it := admin.list_topics(self.name)).topics[self.name].partitions and it)
         leader = cluster.brokers[cluster.topics[self.name].partitions[0].leader]
         self.leader = (leader.host, leader.port)
         self.group_coordinator, self.coordinator = self.find(0), self.find(1)
@@ -58,21 +46,21 @@ class Producer:
     def call(self, *requests):
         for address, key, version, body, place in requests:
             if address not in self.connections:
-                self.connections[address] = socket.create_connection(address)
-            deadline = time.monotonic() + 30
-            while True:
-                told = exchange(self.connections[address], key, version, body)
+                self.connections[address] = Connection(address)
+
+            def attempt():
+                told = self.connections[address].request(key, version, body)
                 (error,) = struct.unpack_from(">h", told, place)
-                if error not in RETRIABLE or time.monotonic() > deadline:
-                    break
-                time.sleep(0.02)
+                return error not in RETRIABLE and (error, told)
+
+            error, told = until(f"a final response of API {key}", attempt, 30, 0.02)
             assert error == 0, f"the producer got error {error} for API {key}"
         return told
 
     def late(self, request):
         address, key, version, body, _ = request
-        with socket.create_connection(address) as connection:
-            exchange(connection, key, version, body)
+        with Connection(address) as connection:
+            connection.request(key, version, body)
 
     def add_partition(self):
         return self.coordinator, ADD_PARTITIONS, 1, string(self.name) + self.identity + self.partition, -2
@@ -97,7 +85,7 @@ class Producer:
     def expect(self, values, offset=None):
         # This request succeeds only after the last transaction's markers.
         self.call(self.add_partition())
-        consumer = Consumer({"bootstrap.servers": BOOTSTRAP, "group.id": self.name, "enable.partition.eof": True, "enable.auto.commit": False})
+        consumer = Consumer({"bootstrap.servers": self.bootstrap, "group.id": self.name, "enable.partition.eof": True, "enable.auto.commit": False})
         consumer.assign([TopicPartition(self.name, 0, 0)])
         found = []
         while not (message := consumer.poll(30)).error():
@@ -109,16 +97,16 @@ class Producer:
         assert offset in (None, committed), f"offset {committed} is committed instead of {offset}"
 
 
-def late_end(commit):
-    it = Producer()
+def late_end(bootstrap, commit):
+    it = Producer(bootstrap)
     it.call(it.add_partition(), it.produce(0, "a"), it.end(commit), it.add_partition(), it.produce(1, "b"))
     it.late(it.end(commit))
     it.call(it.add_partition(), it.produce(2, "c"), it.end(not commit))
     it.expect(["a"] if commit else ["b", "c"])
 
 
-def late_add_partitions():
-    it = Producer(TIMEOUT_SECONDS)
+def late_add_partitions(bootstrap):
+    it = Producer(bootstrap, TIMEOUT_SECONDS)
     it.call(it.add_partition(), it.produce(0, "a"), it.end(True))
     # For the markers, and then for the timeout of a transaction that the late request may have opened.
     time.sleep(1)
@@ -128,35 +116,42 @@ def late_add_partitions():
     it.expect(["a", "b"])
 
 
-def late_produce():
-    it = Producer()
+def late_produce(bootstrap):
+    it = Producer(bootstrap)
     it.call(it.add_partition(), it.produce(0, "a"), it.end(False), it.add_partition())
     it.late(it.produce(1, "of the aborted transaction"))
     it.call(it.produce(1, "b"), it.end(True))
     it.expect(["b"])
 
 
-def late_offsets():
-    it = Producer()
+def late_offsets(bootstrap):
+    it = Producer(bootstrap)
     it.call(it.add_offsets(), it.offset(100), it.end(False), it.add_offsets(), it.offset(7))
     it.late(it.offset(100))
     it.call(it.end(True))
     it.expect([], offset=7)
 
 
-cases = {
-    "EndTxn(commit)": lambda: late_end(True),
-    "EndTxn(abort)": lambda: late_end(False),
+CASES = {
+    "EndTxn(commit)": lambda bootstrap: late_end(bootstrap, True),
+    "EndTxn(abort)": lambda bootstrap: late_end(bootstrap, False),
     "AddPartitionsToTxn": late_add_partitions,
     "Produce": late_produce,
     "TxnOffsetCommit": late_offsets,
 }
-harmful = 0
-for name, case in cases.items():
-    try:
-        case()
-        print(f"a late {name} does no harm")
-    except AssertionError as error:
-        harmful += 1
-        print(f"a late {name} DOES HARM: {error}")
-sys.exit(harmful > 0)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_late_request_does_no_harm(kauri, name):
+    CASES[name](kauri.bootstrap)
+
+
+def test_control_finds_harm_on_apache_kafka(kafka):
+    harmful = []
+    for name, case in CASES.items():
+        try:
+            case(kafka.bootstrap)
+        except AssertionError as error:
+            harmful.append(name)
+            print(f"a late {name} does harm: {error}")
+    assert harmful, "no case harms Apache Kafka, so the cases may test nothing"

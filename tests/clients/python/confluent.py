@@ -5,7 +5,8 @@ import sys
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition, libversion, version
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, eventually, expected, records, topic_name
+from harness import until
+from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, expected, records, topic_name
 
 
 def produce(topic, number, way, compression, acks, idempotent):
@@ -109,7 +110,7 @@ def main():
     reader.close()
     for future in admin.delete_topics([topic]).values():
         future.result(30)
-    eventually("the deletion", lambda: topic not in admin.list_topics(timeout=30).topics)
+    until("the deletion", lambda: topic not in admin.list_topics(timeout=30).topics, 30)
     print("did: create topics, describe topics, list topics, delete topics, describe configs, change configs, describe cluster, delete records")
     print("did: produce, compression, acks 0 and 1, idempotence, read by partition, read from an offset, offsets by time, ends")
     print(f"ok confluent-kafka {version()} librdkafka {libversion()[0]}")

@@ -11,6 +11,8 @@ import uuid
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness import until
+
 BOOTSTRAP = os.environ["KAURI_BOOTSTRAP"]
 PARTITIONS = 6
 RECORDS = 600
@@ -48,13 +50,6 @@ class Member(threading.Thread):
         self.join()
 
 
-def wait_until(condition, what, seconds=60):
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, f"in vain for {seconds} s: {what}"
-        time.sleep(0.05)
-
-
 def produce(topic, numbers):
     producer = Producer({"bootstrap.servers": BOOTSTRAP})
     for number in numbers:
@@ -73,13 +68,13 @@ def main():
     for member in members:
         member.start()
     seen = lambda: sorted(int(value) for member in members for value in member.seen)
-    wait_until(lambda: len(set(seen())) == RECORDS, "all records are read")
-    wait_until(lambda: sorted(p for m in members for p in m.assigned) == list(range(PARTITIONS)), "each has its own")
+    until("all records are read", lambda: len(set(seen())) == RECORDS, 60)
+    until("each has its own", lambda: sorted(p for m in members for p in m.assigned) == list(range(PARTITIONS)), 60)
     assert [len(member.assigned) for member in members] == [2, 2, 2], [member.assigned for member in members]
     print(f"3 members shared {RECORDS} records after {time.monotonic() - began:.1f} s")
 
     members[0].stop()
-    wait_until(lambda: sorted(len(member.assigned) for member in members[1:]) == [3, 3], "the others take over")
+    until("the others take over", lambda: sorted(len(member.assigned) for member in members[1:]) == [3, 3], 60)
     described = admin.describe_consumer_groups([group])[group].result()
     assert (described.state.name, len(described.members)) == ("STABLE", 2), described
     for member in members[1:]:
@@ -88,7 +83,7 @@ def main():
     produce(topic, range(RECORDS, 2 * RECORDS))
     late = Member(topic, group)
     late.start()
-    wait_until(lambda: len(set(late.seen)) == RECORDS, "the next member reads the rest")
+    until("the next member reads the rest", lambda: len(set(late.seen)) == RECORDS, 60)
     assert sorted(int(value) for value in late.seen) == list(range(RECORDS, 2 * RECORDS)), "and nothing twice"
     late.stop()
 

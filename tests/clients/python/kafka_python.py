@@ -6,7 +6,8 @@ import kafka
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import NewTopic
 
-from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, eventually, expected, records, topic_name
+from harness import until
+from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, expected, records, topic_name
 
 SERVERS = BOOTSTRAP.split(",")
 
@@ -80,7 +81,7 @@ def main():
     described = admin.describe_topics([topic])[0]
     check(len(described["partitions"]) == PARTITIONS, described)
     admin.delete_topics([topic])
-    eventually("the deletion", lambda: topic not in admin.list_topics())
+    until("the deletion", lambda: topic not in admin.list_topics(), 30)
     admin.close()
     print("did: create topics, describe topics, list topics, delete topics")
     print("did: produce, compression, acks 0 and 1, idempotence, read by partition, read from an offset, offsets by time, ends")

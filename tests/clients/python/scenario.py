@@ -77,12 +77,3 @@ def compare(partition, found):
 def check(holds, sentence):
     if not holds:
         raise SystemExit(f"FAILED: {sentence}")
-
-
-def eventually(what, ask, seconds=30):
-    end = time.monotonic() + seconds
-    while time.monotonic() < end:
-        if ask():
-            return
-        time.sleep(0.05)
-    check(False, f"{what} did not happen within {seconds} s")

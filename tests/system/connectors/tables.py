@@ -5,11 +5,10 @@ import decimal
 import json
 import random
 import subprocess
-import sys
-import time
 import uuid
 
-from servers import PASSWORD, Postgres, until
+from harness import PASSWORD, until
+from harness.servers import Postgres
 
 PLAIN = {"key_converter_schemas_enable": "false", "value_converter_schemas_enable": "false"}
 
@@ -219,12 +218,3 @@ def certificate(directory):
     signed = ["-CA", directory / "authority.pem", "-CAkey", directory / "authority.key"]
     request("server", *signed, "-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE")
     return directory / "authority.pem", directory / "server.pem", directory / "server.key"
-
-
-def run(tests, *arguments):
-    """Runs the tests that the command line names, or all."""
-    for test in tests:
-        if test.__name__ in sys.argv[1:] or not sys.argv[1:]:
-            began = time.monotonic()
-            test(*arguments)
-            print(f"{test.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)

@@ -1,4 +1,4 @@
-"""crashes.py [ROUNDS]: three workers copy tables while they, the brokers and the databases are killed with `kill -9`.
+"""Three workers copy tables while they, the brokers and the databases are killed with `kill -9`.
 
 PostgreSQL goes to MySQL, MySQL to PostgreSQL, and both to S3 and OpenSearch. The first kill interrupts both snapshots.
 At the end tables and documents are equal, each offset is in the bucket once, and no change is in a topic twice.
@@ -7,22 +7,26 @@ At the end tables and documents are equal, each offset is in the bucket once, an
 import contextlib
 import json
 import random
-import signal
-import sys
 import threading
 import time
 
 import psycopg
 import pymysql
+import pytest
 
-from s3 import stored
-from servers import Minio, MySql, OpenSearch, Postgres, Topics, Worker, documented, kauri, until
+from harness import until
+from harness.clusters import Kauri
+from harness.servers import Minio, MySql, OpenSearch, Postgres
 from tables import Orders, integer, moment, number, text, until_equal
+from workers import Topics, Worker, documented, stored
+
+pytestmark = pytest.mark.full
 
 SNAPSHOT_ROWS = 10_000
 # Of a second table that no sink reads. They make the snapshot last long enough for a kill.
 FILLER_ROWS = 100_000
 FAILOVER_SECONDS = 15
+ROUNDS = 3
 
 
 def columns(timestamp):
@@ -112,9 +116,9 @@ def kill_worker(victim, survivor, names):
     return seconds
 
 
-def main(stack, rounds):
-    chance = random.Random(rounds)
-    cluster, postgres, mysql, store, search = (stack.enter_context(server) for server in (kauri(3), Postgres(), MySql(), Minio(), OpenSearch()))
+def run_pipelines(stack):
+    chance = random.Random(ROUNDS)
+    cluster, postgres, mysql, store, search = (stack.enter_context(server) for server in (Kauri(), Postgres(), MySql(), Minio(), OpenSearch()))
     workers = [stack.enter_context(Worker(cluster, "distributed", "--group", "pipelines")) for _ in range(3)]
     pipelines = [Pipeline("shop", postgres, mysql, "shop.public.orders", "parquet"), Pipeline("store", mysql, postgres, "store.shop.orders", "json")]
     writers = [Writer(Orders(postgres, columns=columns("timestamp"))), Writer(Orders(mysql, columns=columns("datetime(6)")))]
@@ -147,11 +151,11 @@ def main(stack, rounds):
         newest = [pipeline.source.sql("SELECT max(id) FROM orders")[0][0] for pipeline in pipelines]
         until("new rows arrive", lambda: all(copied(pipeline) > id for pipeline, id in zip(pipelines, newest)), 300)
 
-    for round in range(rounds):
+    for round in range(ROUNDS):
         until_all_move()
         victim = owner(chance.choice(names) if round % 2 else chance.choice(pipelines).name)
         failovers.append(kill_worker(victim, workers[workers.index(victim) - 1], names))
-        cluster.stop(round % 3, signal.SIGKILL)
+        cluster.kill(round % 3)
         until_all_move()
         cluster.start(round % 3)
         for database in postgres, mysql:
@@ -169,6 +173,6 @@ def main(stack, rounds):
     assert max(failovers) < FAILOVER_SECONDS
 
 
-if __name__ == "__main__":
+def test_pipelines_survive_kills():
     with contextlib.ExitStack() as stack:
-        main(stack, int(sys.argv[1]) if sys.argv[1:] else 3)
+        run_pipelines(stack)

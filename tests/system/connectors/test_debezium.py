@@ -1,4 +1,4 @@
-"""debezium.py [postgres|mysql]: our change capture beside Debezium's, on the same database and cluster.
+"""Our change capture beside Debezium's, on the same database and cluster.
 
 Both must give equal keys, `before`, `after` and `op`. Ours must need at most half of Debezium's CPU time and a quarter
 of its memory. Both run at once, exactly once, with JSON without schemas. A snapshot and a first round warm them up.
@@ -8,39 +8,20 @@ import datetime
 import os
 import statistics
 import struct
-import sys
 
-from servers import PASSWORD, TOOLS, MySql, Postgres, Topics, Worker, documented, kauri
+import pytest
+
+from harness import PASSWORD
+from harness.clusters import Kauri
+from harness.servers import MySql, Postgres
 from tables import PLAIN, Orders
+from workers import Debezium, Topics, Worker, documented
+
+pytestmark = pytest.mark.full
 
 SNAPSHOT_ROWS = 5_000
 CHANGES = int(os.environ.get("CHANGES", 100_000))
 ROUNDS = 3
-
-
-class Debezium(Worker):
-    # Those of connect-distributed.sh.
-    JVM = "-Xms256M -Xmx2G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35 -XX:MaxInlineLevel=15"
-
-    def prepare(self):
-        self.url = f"http://127.0.0.1:{self.port}"
-        settings = {
-            "bootstrap.servers": self.environment["KAURI_SDK_BOOTSTRAP"],
-            "group.id": "debezium",
-            "listeners": self.url,
-            "plugin.discovery": "service_load",
-            "exactly.once.source.support": "enabled",
-        }
-        for part in "key", "value":
-            settings |= {f"{part}.converter": "org.apache.kafka.connect.json.JsonConverter", f"{part}.converter.schemas.enable": "false"}
-        for part in "config", "offset", "status":
-            settings |= {f"{part}.storage.topic": f"debezium-{part}", f"{part}.storage.replication.factor": 1}
-        (self.directory / "settings").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        java = ["java", *self.JVM.split(), "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{TOOLS}/debezium/*"]
-        return [*java, "org.apache.kafka.connect.cli.ConnectDistributed", self.directory / "settings"]
-
-    def ready(self):
-        return self.rest("GET", "/health")[0] == 200
 
 
 def debezium_config(cluster, database):
@@ -98,12 +79,17 @@ def compare(topics, count):
             assert one == other, f"ours and Debezium's differ in {differences(one, other)}:\n{one}\n{other}"
 
 
-def measure(database):
-    """Prints the report, and returns whether it meets the targets."""
+@pytest.fixture(params=[Postgres, MySql])
+def database(request):
+    with request.param() as database:
+        yield database
+
+
+def test_equal_records_at_lower_cost(database):
     is_postgres = isinstance(database, Postgres)
     orders = Orders(database)
     orders.change(SNAPSHOT_ROWS, "i")
-    with kauri() as cluster, Worker(cluster, "distributed", "--group", "ours") as ours, Debezium(cluster) as theirs:
+    with Kauri(1) as cluster, Worker(cluster, "distributed", "--group", "ours") as ours, Debezium(cluster) as theirs:
         ours.create("ours", documented("shop" if is_postgres else "store", url=database.url, topic_prefix="ours", **PLAIN))
         theirs.create("theirs", debezium_config(cluster, database))
         topics = [Topics(cluster, f"{prefix}.{'public' if is_postgres else 'shop'}.orders") for prefix in ("ours", "theirs")]
@@ -127,13 +113,4 @@ def measure(database):
     print(f"  CPU seconds of each round, ours and Debezium's: {', '.join(f'{one:.2f} and {other:.2f}' for one, other in seconds)}")
     print(f"  median: {cpu[0]:.2f} and {cpu[1]:.2f} s ({cpu[0] / cpu[1]:.0%})")
     print(f"  peak memory: {memory[0]:.0f} and {memory[1]:.0f} MiB ({memory[0] / memory[1]:.0%})", flush=True)
-    return cpu[0] <= cpu[1] / 2 and memory[0] <= memory[1] / 4
-
-
-if __name__ == "__main__":
-    met = True
-    for name, kind in ("postgres", Postgres), ("mysql", MySql):
-        if name in sys.argv[1:] or not sys.argv[1:]:
-            with kind() as database:
-                met &= measure(database)
-    sys.exit(0 if met else "a target was missed")
+    assert cpu[0] <= cpu[1] / 2 and memory[0] <= memory[1] / 4

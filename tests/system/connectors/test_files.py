@@ -1,11 +1,10 @@
-"""files.py [--full]: a standalone worker sends rotating log files to a web server, with the guide's configurations.
+"""A standalone worker sends rotating log files to a web server, with the guide's configurations.
 
 It also checks what the worker refuses before it starts, what `http-sink` makes of each response, and the worker's
 memory while the web server is down. `--full` has more lines, more kills, and three brokers that are killed too.
 """
 
 import base64
-import http.server
 import json
 import os
 import pathlib
@@ -14,58 +13,22 @@ import signal
 import socket
 import ssl
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 import urllib.request
 
 import confluent_kafka
-from servers import PASSWORD, Topics, Worker, documented, free_port, kauri, until
+import pytest
 
-FULL = "--full" in sys.argv
-
-
-class Receiver:
-    """A web server. `respond(key, body)` returns the status and the headers; `requests` has those that succeeded."""
-
-    def __init__(self, respond=lambda key, body: (200, {}), port=None):
-        self.requests, self.port = [], port or free_port()
-        self.url = f"http://127.0.0.1:{self.port}/ingest"
-        requests = self.requests
-
-        class Handler(http.server.BaseHTTPRequestHandler):
-            protocol_version = "HTTP/1.1"
-
-            def do_POST(self):
-                key, length = self.headers["Idempotency-Key"], int(self.headers["Content-Length"] or 0)
-                body = self.rfile.read(length)
-                if len(body) < length:
-                    return
-                status, headers = respond(key, body) if self.headers["Authorization"] == f"Bearer {PASSWORD}" else (401, {})
-                if status == 200:
-                    requests.append((key, body))
-                # A careless server, which repeats the credentials in its errors.
-                text = b"" if status == 200 else f"no, {self.headers['Authorization']}".encode()
-                self.send_response(status)
-                for name, value in (headers | {"Content-Length": len(text)}).items():
-                    self.send_header(name, str(value))
-                self.end_headers()
-                self.wfile.write(text)
-
-            def log_message(self, *_):
-                pass
-
-        self.server = http.server.ThreadingHTTPServer(("127.0.0.1", self.port), Handler)
-        # Killed workers reset their connections.
-        self.server.handle_error = lambda *_: None
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+from harness import PASSWORD, free_port, until
+from harness.clusters import Kauri
+from workers import Receiver, Topics, documented, messages, metric, standalone
 
 
-def standalone(cluster, directory, *options, **configs):
-    for name, config in configs.items():
-        (directory / f"{name}.json").write_text(json.dumps({"name": name, "config": config}))
-    return Worker(cluster, "standalone", *(directory / f"{name}.json" for name in configs), "--allow-path", directory, *options)
+@pytest.fixture(scope="module")
+def cluster(full):
+    with Kauri(3 if full else 1) as cluster:
+        yield cluster
 
 
 def produce(cluster, topic, values):
@@ -77,18 +40,7 @@ def produce(cluster, topic, values):
     assert producer.flush(120) == 0
 
 
-def messages(cluster, topic, count):
-    reader, found = Topics(cluster, topic), []
-    until(f"{topic} has {count} records", lambda: found.extend(reader.poll()) or len(found) >= count)
-    return found + reader.poll()
-
-
-def metric(worker, name, connector):
-    lines = worker.rest("GET", "/metrics")[1].splitlines()
-    return sum(int(line.split()[-1]) for line in lines if line.startswith(f'kauri_connect_task_{name}{{connector="{connector}"'))
-
-
-def mistakes_are_named_before_anything_starts(cluster, directory):
+def test_mistakes_are_named_before_anything_starts(cluster, directory):
     def run(*options, **configs):
         worker = standalone(cluster, directory, *options, **configs)
         worker.port = free_port()
@@ -104,7 +56,7 @@ def mistakes_are_named_before_anything_starts(cluster, directory):
     assert run("--listen", "0.0.0.0:0", good=good).returncode == 3
 
 
-def the_api_takes_tls_and_a_password(cluster, directory):
+def test_the_api_takes_tls_and_a_password(cluster, directory):
     certificate, key, password = directory / "certificate", directory / "key", directory / "password"
     subject = ["-subj", "/CN=worker", "-addext", "subjectAltName=IP:127.0.0.1"]
     request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", certificate]
@@ -132,7 +84,7 @@ def the_api_takes_tls_and_a_password(cluster, directory):
         assert silent[0].recv(1) == b"", "the oldest connection was not closed"
 
 
-def records_that_expand_need_bounded_memory(cluster, directory):
+def test_records_that_expand_need_bounded_memory(cluster, directory):
     def rows(count):
         """Each row of two bytes gets a field with a name of 10 kB."""
         row = {"type": "struct", "fields": [{"field": "f" * 10_000, "type": "int8", "optional": True}]}
@@ -154,7 +106,7 @@ def records_that_expand_need_bounded_memory(cluster, directory):
         assert sum(lines) == 8 and max(lines) <= 2 and worker.peak_mebibytes() < 128, lines
 
 
-def responses_reject_retry_or_fail(cluster, directory):
+def test_responses_reject_retry_or_fail(cluster, directory):
     throttled = []
 
     def respond(key, body):
@@ -203,8 +155,8 @@ def responses_reject_retry_or_fail(cluster, directory):
         assert worker.process.wait(60) == 0
 
 
-def rotating_files_arrive_under_kills(cluster, directory):
-    kills, lines_per_second = (12, 3000) if FULL else (1, 500)
+def test_rotating_files_arrive_under_kills(cluster, directory, full):
+    kills, lines_per_second = (12, 3000) if full else (1, 500)
     written, is_done, rotations = {str(directory / f"{name}.log"): [] for name in ("cart", "pay", "ship")}, threading.Event(), [0]
 
     def write():
@@ -239,9 +191,9 @@ def rotating_files_arrive_under_kills(cluster, directory):
         for kill in range(kills):
             before, rotated = receive(), rotations[0]
             until("lines arrive and files rotate", lambda: receive() > before and rotations[0] > rotated)
-            if FULL and kill % 2:
-                node = random.choice(cluster.nodes)
-                cluster.stop(node, signal.SIGKILL)
+            if full and kill % 2:
+                node = random.randrange(cluster.size)
+                cluster.kill(node)
                 cluster.start(node)
             worker.kill()
             rotated = rotations[0]
@@ -256,10 +208,11 @@ def rotating_files_arrive_under_kills(cluster, directory):
             assert [it.value().decode() for it in records if it.key().decode() == path] == lines, f"the topic differs from {path}"
             assert [it for it in received if it.startswith(pathlib.Path(path).stem)] == lines, f"the server's lines differ from {path}"
         repeated = sum(body.count(b"\n") for _, body in receiver.requests) - total
-        return f"{total} lines, {rotations[0]} rotations, {kills} kills of the worker; the server got {repeated} lines again"
+        print(f"{total} lines, {rotations[0]} rotations, {kills} kills of the worker; the server got {repeated} lines again")
 
 
-def a_sink_that_is_down_needs_bounded_memory(cluster, directory):
+@pytest.mark.full
+def test_a_sink_that_is_down_needs_bounded_memory(cluster, directory):
     count, port = 500_000, free_port()
     with open(directory / "large.log", "w") as file:
         file.writelines(f"{number:01000}\n" for number in range(count))
@@ -275,15 +228,4 @@ def a_sink_that_is_down_needs_bounded_memory(cluster, directory):
         until("the sink is done", lambda: metric(worker, "records_total", "down") == count, 600)
         assert [int(line[1:-1].lstrip(b"0") or 0) for _, body in receiver.requests for line in body.splitlines()] == list(range(count))
         assert worker.peak_mebibytes() < 256
-        return f"500 MB wait; {while_down:.0f} MiB while it is down, {worker.peak_mebibytes():.0f} MiB after it has caught up"
-
-
-if __name__ == "__main__":
-    parts = [mistakes_are_named_before_anything_starts, the_api_takes_tls_and_a_password, responses_reject_retry_or_fail]
-    parts += [records_that_expand_need_bounded_memory, rotating_files_arrive_under_kills]
-    parts += [a_sink_that_is_down_needs_bounded_memory] * FULL
-    with kauri(3 if FULL else 1) as cluster:
-        for part in parts:
-            with tempfile.TemporaryDirectory() as directory:
-                began, result = time.monotonic(), part(cluster, pathlib.Path(directory))
-                print(f"{part.__name__.replace('_', ' ')}: {result or 'passed'} ({time.monotonic() - began:.0f} s)", flush=True)
+        print(f"500 MB wait; {while_down:.0f} MiB while it is down, {worker.peak_mebibytes():.0f} MiB after it has caught up")

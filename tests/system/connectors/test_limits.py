@@ -1,16 +1,20 @@
-"""limits.py [TEST...]: what the database connectors hold back, in the worker's memory and in PostgreSQL's log."""
+"""What the database connectors hold back, in the worker's memory and in PostgreSQL's log."""
 
 import json
 
-from s3 import send
-from servers import Minio, MySql, Postgres, Topics, Worker, documented, kauri, until
-from tables import run
+import pytest
+
+from harness import until
+from harness.servers import Minio, MySql, Postgres
+from workers import Topics, Worker, documented, send
+
+pytestmark = pytest.mark.full
 
 MEMORY_MAX = 256
 ROWS, ROW_BYTES = 50_000, 10_000
 
 
-def idle_tables_hold_no_log(cluster):
+def test_idle_tables_hold_no_log(cluster):
     with Postgres() as database, Worker(cluster, "distributed", "--group", "idle") as worker:
         database.sql("CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO orders VALUES (1); CREATE TABLE other (body text)")
         worker.create("shop", documented("shop", url=database.url, topic_prefix="idle"))
@@ -69,13 +73,13 @@ def is_within_a_transaction(worker):
     return '"row": 0' not in position and '"rows": {}' not in position
 
 
-def a_large_transaction_of_postgres(cluster):
+def test_a_large_transaction_of_postgres(cluster):
     with Postgres() as database:
         insert = f"INSERT INTO orders SELECT n, repeat(md5(n::text) || '12345678', {ROW_BYTES // 40}) FROM generate_series(1, {ROWS}) n"
         large_transaction(cluster, database, documented("shop", url=database.url), "shop.public.orders", insert)
 
 
-def a_large_transaction_of_mysql(cluster):
+def test_a_large_transaction_of_mysql(cluster):
     with MySql() as database:
         database.sql(f"SET GLOBAL cte_max_recursion_depth = {ROWS}")
         numbers = f"WITH RECURSIVE s (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s WHERE n < {ROWS})"
@@ -83,7 +87,7 @@ def a_large_transaction_of_mysql(cluster):
         large_transaction(cluster, database, documented("store", url=database.url), "store.shop.orders", insert)
 
 
-def a_bucket_that_is_down(cluster):
+def test_a_bucket_that_is_down(cluster):
     send(cluster, "backlog", ["x" * ROW_BYTES] * ROWS)
     with Minio() as store, Worker(cluster, "distributed", "--group", "bucket") as worker:
         worker.create("archive", documented("archive", endpoint=store.url, topics="backlog"))
@@ -94,8 +98,3 @@ def a_bucket_that_is_down(cluster):
         until("more objects", lambda: count() > before + 2)
         print(f"with {ROWS * ROW_BYTES / 1e6:.0f} MB waiting for a bucket that is down, the worker's peak is {worker.peak_mebibytes():.0f} MiB")
         assert worker.peak_mebibytes() < MEMORY_MAX
-
-
-if __name__ == "__main__":
-    with kauri() as cluster:
-        run([idle_tables_hold_no_log, a_large_transaction_of_postgres, a_large_transaction_of_mysql, a_bucket_that_is_down], cluster)

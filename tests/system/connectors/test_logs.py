@@ -1,21 +1,36 @@
-"""logs.py: the guide's pipeline from the logs of several services into OpenSearch and a bucket.
+"""The guide's pipeline from the logs of several services into OpenSearch and a bucket.
 
 Then it checks what `elasticsearch-sink` does with keys: updates, deletes, repeated records and a blocked index.
 """
 
 import gzip
 import json
-import pathlib
-import tempfile
 
 import confluent_kafka
-from files import messages, metric, standalone
-from servers import Minio, OpenSearch, Worker, documented, http, kauri, until
+import pytest
+
+from harness import until
+from harness.servers import Minio, OpenSearch, http
+from workers import Worker, documented, messages, metric, standalone
+
+pytestmark = pytest.mark.full
 
 SERVICES, LINES = ("cart", "pay", "ship"), 20_000
 
 
-def logs_reach_the_index_and_the_bucket(cluster, search, bucket, directory):
+@pytest.fixture(scope="module")
+def search():
+    with OpenSearch() as search:
+        yield search
+
+
+@pytest.fixture(scope="module")
+def bucket():
+    with Minio() as bucket:
+        yield bucket
+
+
+def test_logs_reach_the_index_and_the_bucket(cluster, search, bucket, directory):
     http("PUT", f"{search.url}/logs", {"mappings": {"properties": {"number": {"type": "long"}}}})
     bad, lines = ["panic: no JSON", '{"number": "does not fit the mapping"}', "[1]"], []
 
@@ -53,7 +68,7 @@ def logs_reach_the_index_and_the_bucket(cluster, search, bucket, directory):
     print(f"{len(documents)} documents, {len(bad)} dead letters, {len(lines)} lines in the bucket")
 
 
-def keys_name_documents(cluster, search):
+def test_keys_name_documents(cluster, search):
     producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True})
 
     def send(*pairs):
@@ -84,9 +99,3 @@ def keys_name_documents(cluster, search):
         until("the records are written again", lambda: done() == [6, 1])
         assert stock() == {"a": 2, "c": 1}
     print("updates, deletes and repeated records leave the right documents")
-
-
-if __name__ == "__main__":
-    with kauri() as cluster, OpenSearch() as search, Minio() as bucket, tempfile.TemporaryDirectory() as directory:
-        logs_reach_the_index_and_the_bucket(cluster, search, bucket, pathlib.Path(directory))
-        keys_name_documents(cluster, search)

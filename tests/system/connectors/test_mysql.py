@@ -1,10 +1,28 @@
-"""mysql.py [TEST...]: `mysql-source` and `sql-sink` with a real MySQL, by the configurations of the guide."""
+"""`mysql-source` and `sql-sink` with a real MySQL, by the configurations of the guide."""
 
 import itertools
 import json
 
-from servers import MySql, Topics, Worker, documented, kauri, until
-from tables import PLAIN, Orders, assert_refused, certificate, duration, run, start_again, stop, summary, until_copied, until_failed
+import pytest
+
+from harness import until
+from harness.servers import MySql
+from tables import PLAIN, Orders, assert_refused, certificate, duration, start_again, stop, summary, until_copied, until_failed
+from workers import Topics, Worker, documented
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture(scope="module")
+def database():
+    with MySql() as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def worker(cluster, database):
+    with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
+        yield worker
 
 
 def capture(worker, database, name, **changes):
@@ -24,7 +42,7 @@ def script(database, *statements):
             cursor.execute(statement)
 
 
-def a_table_follows_another(cluster, database, worker):
+def test_a_table_follows_another(cluster, database, worker):
     """Every type, an added column, and a kill of the worker and of the database."""
     orders = Orders(database)
     orders.create("orders_copy")
@@ -48,7 +66,7 @@ def a_table_follows_another(cluster, database, worker):
     assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
 
 
-def rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, database, worker):
+def test_rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, database, worker):
     columns = [(f"clock{digits}", f"time({digits})", duration) for digits in range(7)] + [
         ("huge", "bigint unsigned", lambda r: r.randrange(2**64)),
         ("born", "year", lambda r: r.choice([0, 1901])),
@@ -72,7 +90,7 @@ def rare_values_are_the_same_in_the_snapshot_and_in_the_log(cluster, database, w
     until_copied(database, "rare", "rare_copy")
 
 
-def keys_are_compared_exactly(cluster, database, worker):
+def test_keys_are_compared_exactly(cluster, database, worker):
     """As floats the numbers would be equal, and as UTF-8 the bytes."""
     for table in "exact", "exact_copy":
         database.sql(f"CREATE TABLE {table} (id bigint unsigned, d decimal(30, 9), b varbinary(2), PRIMARY KEY (d, b, id))")
@@ -86,7 +104,7 @@ def keys_are_compared_exactly(cluster, database, worker):
     until_copied(database, "exact", "exact_copy")
 
 
-def every_kind_of_transaction_is_read_once(cluster, database, worker):
+def test_every_kind_of_transaction_is_read_once(cluster, database, worker):
     script(database, "CREATE TABLE kinds (id int PRIMARY KEY, day date)", "INSERT INTO kinds (id) VALUES (0)")
     capture(worker, database, "kinds", **PLAIN)
     topic = Topics(cluster, "kinds.shop.kinds")
@@ -127,7 +145,7 @@ def every_kind_of_transaction_is_read_once(cluster, database, worker):
     until_failed(worker, "kinds", "has purged")
 
 
-def rejected_records_change_no_row(cluster, database, worker):
+def test_rejected_records_change_no_row(cluster, database, worker):
     """MySQL's upsert would overwrite the row that has the same `mail`, and by default cuts what is too long."""
     script(
         database,
@@ -142,7 +160,7 @@ def rejected_records_change_no_row(cluster, database, worker):
     until("the other rows", lambda: database.sql("SELECT * FROM picky_copy ORDER BY id") == [(0, "ann"), (3, "cy")])
 
 
-def mistakes_are_named_before_anything_starts(cluster, database, worker):
+def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
     script(database, "CREATE TABLE fine (id int PRIMARY KEY)", "CREATE TABLE old (id int PRIMARY KEY) ENGINE = MyISAM")
     database.sql("CREATE TABLE greek (id int PRIMARY KEY, name text CHARACTER SET greek)")
     source = documented("store", url=database.url, tables="shop.fine")
@@ -157,7 +175,7 @@ def mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("SET GLOBAL binlog_row_metadata = FULL")
 
 
-def tls_verifies_the_server(cluster, database, worker):
+def test_tls_verifies_the_server(cluster, database, worker):
     authority, chain, key = certificate(database.directory)
     script(database, f"SET GLOBAL ssl_ca = '{authority}', ssl_cert = '{chain}', ssl_key = '{key}'", "ALTER INSTANCE RELOAD TLS")
     script(database, "ALTER USER cdc REQUIRE SSL", "CREATE TABLE private (id int PRIMARY KEY)")
@@ -165,19 +183,3 @@ def tls_verifies_the_server(cluster, database, worker):
     capture(worker, database, "private", tls_ca=f"${{file:{authority}}}", **PLAIN)
     database.sql("INSERT INTO private VALUES (1)")
     assert summary(Topics(cluster, "private.shop.private").take(1)) == [(1, "c")]
-
-
-TESTS = [
-    a_table_follows_another,
-    rare_values_are_the_same_in_the_snapshot_and_in_the_log,
-    keys_are_compared_exactly,
-    every_kind_of_transaction_is_read_once,
-    rejected_records_change_no_row,
-    mistakes_are_named_before_anything_starts,
-    tls_verifies_the_server,
-]
-
-if __name__ == "__main__":
-    with kauri() as cluster, MySql() as database:
-        with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
-            run(TESTS, cluster, database, worker)

@@ -1,13 +1,29 @@
-"""postgres.py [TEST...]: `postgres-source` and `sql-sink` with a real PostgreSQL, by the configurations of the guide."""
+"""`postgres-source` and `sql-sink` with a real PostgreSQL, by the configurations of the guide."""
 
 import shutil
 
 import confluent_kafka.admin
+import pytest
 
-from servers import Postgres, Topics, Worker, documented, kauri, until
-from tables import PLAIN, Orders, assert_refused, certificate, run, start_again, stop, summary, until_copied, until_failed
+from harness import until
+from harness.servers import Postgres
+from tables import PLAIN, Orders, assert_refused, certificate, start_again, stop, summary, until_copied, until_failed
+from workers import Topics, Worker, documented
 
 UNAVAILABLE = "__debezium_unavailable_value"
+
+
+@pytest.fixture(scope="module")
+def database():
+    # The defaults of this server would give other texts for dates, floats and bytes than the source parses.
+    with Postgres(datestyle="German", timezone="Asia/Kolkata", bytea_output="escape", extra_float_digits=0) as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def worker(cluster, database):
+    with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
+        yield worker
 
 
 def capture(worker, database, name, **changes):
@@ -21,7 +37,7 @@ def copy(worker, database, name, **changes):
     worker.create(f"{name}-copy", config)
 
 
-def a_table_follows_another(cluster, database, worker):
+def test_a_table_follows_another(cluster, database, worker):
     """Every type, an added column, and a kill of the worker and of the database."""
     orders = Orders(database)
     orders.create("orders_copy")
@@ -49,7 +65,7 @@ def a_table_follows_another(cluster, database, worker):
     assert last_key["payload"] == {"id": -100}, f"records are missing or repeated: number {expected + 1} is {last_key}"
 
 
-def changes_come_in_the_order_of_commits(cluster, database, worker):
+def test_changes_come_in_the_order_of_commits(cluster, database, worker):
     database.sql("CREATE TABLE race (id int PRIMARY KEY); INSERT INTO race VALUES (0)")
     capture(worker, database, "race", **PLAIN)
     topic = Topics(cluster, "race.public.race")
@@ -75,7 +91,7 @@ def changes_come_in_the_order_of_commits(cluster, database, worker):
     assert sorted(summary(topic.take(3))) == [(1, "r"), (3, "r"), (4, "r")]
 
 
-def large_values_are_left_alone(cluster, database, worker):
+def test_large_values_are_left_alone(cluster, database, worker):
     for table in "toast", "toast_copy":
         database.sql(f"CREATE TABLE {table} (id int PRIMARY KEY, n int, body text NOT NULL, bytes bytea)")
     large = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 1000) n)"
@@ -91,7 +107,7 @@ def large_values_are_left_alone(cluster, database, worker):
     until_failed(worker, "toast-copy", "REPLICA IDENTITY FULL")
 
 
-def partitions_and_odd_names(cluster, database, worker):
+def test_partitions_and_odd_names(cluster, database, worker):
     columns = '(id int, "a ""b" int, price cents, list int[], twice int GENERATED ALWAYS AS (id * 2) STORED, PRIMARY KEY ("a ""b", id))'
     database.sql(f"""CREATE DOMAIN cents AS bigint; CREATE TABLE parts_copy {columns};
         CREATE TABLE parts {columns} PARTITION BY RANGE (id);
@@ -103,7 +119,7 @@ def partitions_and_odd_names(cluster, database, worker):
     until_copied(database, "parts", "parts_copy")
 
 
-def rejected_records_fail_the_task_or_become_dead_letters(cluster, database, worker):
+def test_rejected_records_fail_the_task_or_become_dead_letters(cluster, database, worker):
     database.sql("""CREATE TABLE picky (id int PRIMARY KEY, n bigint); CREATE TABLE picky_copy (id int, n smallint CHECK (n <> 77));
         INSERT INTO picky SELECT n, CASE n WHEN 150 THEN 100000 ELSE n END FROM generate_series(1, 300) n""")
     capture(worker, database, "picky")
@@ -129,7 +145,7 @@ def offset_of(cluster, id):
     return until("the record", lambda: [one.offset() for one in topic.poll() if f'"id":{id}'.encode() in one.key()])[0]
 
 
-def a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
+def test_a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
     database.sql("CREATE TABLE swap (id int PRIMARY KEY); INSERT INTO swap VALUES (1)")
     capture(worker, database, "swap", **PLAIN)
     topic = Topics(cluster, "swap.public.swap")
@@ -147,7 +163,7 @@ def a_replaced_or_unpublished_table_fails_the_task(cluster, database, worker):
     stop(worker, "swap")
 
 
-def a_topic_that_is_created_again_is_applied_from_its_start(cluster, database, worker):
+def test_a_topic_that_is_created_again_is_applied_from_its_start(cluster, database, worker):
     database.sql("CREATE TABLE again (id int PRIMARY KEY); CREATE TABLE again_copy (id int); INSERT INTO again VALUES (1), (2)")
     capture(worker, database, "again")
     copy(worker, database, "again", insert_mode="insert")
@@ -160,7 +176,7 @@ def a_topic_that_is_created_again_is_applied_from_its_start(cluster, database, w
     until_copied(database, "again", "again_copy")
 
 
-def a_deferrable_key_gives_no_tombstone_for_a_row_that_exists(cluster, database, worker):
+def test_a_deferrable_key_gives_no_tombstone_for_a_row_that_exists(cluster, database, worker):
     database.sql("CREATE TABLE shift (id int PRIMARY KEY DEFERRABLE); ALTER TABLE shift REPLICA IDENTITY FULL; INSERT INTO shift VALUES (1), (2)")
     capture(worker, database, "shift", **PLAIN)
     database.sql("UPDATE shift SET id = id + 1")
@@ -168,7 +184,7 @@ def a_deferrable_key_gives_no_tombstone_for_a_row_that_exists(cluster, database,
     stop(worker, "shift")
 
 
-def mistakes_are_named_before_anything_starts(cluster, database, worker):
+def test_mistakes_are_named_before_anything_starts(cluster, database, worker):
     database.sql("CREATE TABLE fine (id int PRIMARY KEY); CREATE TABLE keyless (n int)")
     source = documented("shop", url=database.url, tables="public.fine")
     sink = documented("copy", url=database.url, table="fine")
@@ -185,7 +201,7 @@ def mistakes_are_named_before_anything_starts(cluster, database, worker):
     assert not database.sql("SELECT 1 FROM pg_publication WHERE pubname = 'kauri_refused'")
 
 
-def tls_verifies_the_server(cluster, database, worker):
+def test_tls_verifies_the_server(cluster, database, worker):
     authority, chain, key = certificate(database.directory)
     shutil.chown(key, (database.directory / "data").owner())
     for statement in f"ssl_cert_file = '{chain}'", f"ssl_key_file = '{key}'", "ssl = on":
@@ -198,24 +214,3 @@ def tls_verifies_the_server(cluster, database, worker):
     database.sql("INSERT INTO private VALUES (1)")
     assert summary(Topics(cluster, "private.public.private").take(1)) == [(1, "c")]
     assert database.sql("SELECT count(*) FROM pg_stat_ssl WHERE ssl") == [(2,)]
-
-
-TESTS = [
-    a_table_follows_another,
-    changes_come_in_the_order_of_commits,
-    large_values_are_left_alone,
-    partitions_and_odd_names,
-    rejected_records_fail_the_task_or_become_dead_letters,
-    a_replaced_or_unpublished_table_fails_the_task,
-    a_topic_that_is_created_again_is_applied_from_its_start,
-    a_deferrable_key_gives_no_tombstone_for_a_row_that_exists,
-    mistakes_are_named_before_anything_starts,
-    tls_verifies_the_server,
-]
-
-if __name__ == "__main__":
-    # The defaults of this server would give other texts for dates, floats and bytes than the source parses.
-    odd = {"datestyle": "German", "timezone": "Asia/Kolkata", "bytea_output": "escape", "extra_float_digits": 0}
-    with kauri() as cluster, Postgres(**odd) as database:
-        with Worker(cluster, "distributed", "--group", "test", "--allow-path", database.directory) as worker:
-            run(TESTS, cluster, database, worker)

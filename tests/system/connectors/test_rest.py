@@ -1,21 +1,25 @@
-"""rest.py: one script of requests gives the same status codes and fields with Java's Connect and with ours.
+"""One script of requests gives the same status codes and fields with Java's Connect and with ours.
 
 Each runs its own source and its own sink. Then kafka-connect-py, a client that was written for Java's API,
-drives two of our workers. With `--ours` only that part runs, which needs no Java.
+drives two of our workers.
 """
 
-import pathlib
 import subprocess
-import sys
-import tempfile
 
+import pytest
 from confluent_kafka import TopicPartition
-from files import Receiver
 from kafka_connect import KafkaConnect
-from servers import PASSWORD, ROOT, Topics, Worker, documented, kauri, until
+
+from harness import PASSWORD, ROOT, until
+from workers import Debezium, Receiver, Topics, Worker, documented
 
 # The values of these fields must be equal too. Of all others, the types must be.
 EQUAL = {"state", "type", "error_code", "error_count", "id", "task", "connector", "status", "kafka_offset", "kafka_partition"}
+
+
+@pytest.fixture(autouse=True)
+def log_file(directory):
+    (directory / "a.log").write_text("one\ntwo\nthree\n")
 
 
 def shape(value, field=None):
@@ -117,9 +121,8 @@ def script(worker, source, sink):
     return results
 
 
-def both_respond_alike(cluster, directory):
-    from debezium import Debezium
-
+@pytest.mark.full
+def test_both_respond_alike(cluster, directory):
     class Java(Debezium):
         def prepare(self):
             command, services = super().prepare(), self.directory / "META-INF/services"
@@ -145,7 +148,7 @@ def both_respond_alike(cluster, directory):
     print(f"{len(ours)} requests have equal status codes and fields")
 
 
-def a_client_of_javas_api_works(cluster, directory):
+def test_a_client_of_javas_api_works(cluster, directory):
     options = "distributed", "--group", "pair", "--allow-path", directory
     with Worker(cluster, *options, "--name", "one") as one, Worker(cluster, *options, "--name", "two") as two:
         # Each change goes to one worker, and is read from the other.
@@ -202,12 +205,3 @@ def a_client_of_javas_api_works(cluster, directory):
     assert not any(PASSWORD.encode() in (record.value() or b"") for record in values)
     assert sum(record.key() == b"config/hook" and bool(record.value()) for record in values) == 1, "an equal one was stored"
     print("kafka-connect-py works with two workers")
-
-
-if __name__ == "__main__":
-    with kauri() as cluster, tempfile.TemporaryDirectory() as name:
-        directory = pathlib.Path(name)
-        (directory / "a.log").write_text("one\ntwo\nthree\n")
-        if "--ours" not in sys.argv:
-            both_respond_alike(cluster, directory)
-        a_client_of_javas_api_works(cluster, directory)

@@ -1,30 +1,31 @@
-"""s3.py [TEST...]: `s3-sink` with MinIO, by the configuration of the guide. pyarrow reads what it writes."""
+"""`s3-sink` with MinIO, by the configuration of the guide. pyarrow reads what it writes."""
 
 import base64
 import datetime
 import decimal
-import gzip
-import io
-import json
 
-import confluent_kafka
-import pyarrow.parquet
+import pytest
 
-from servers import Minio, Topics, Worker, documented, kauri, until
-from tables import assert_refused, run, start_again, until_failed
+from harness import until
+from harness.servers import Minio
+from tables import assert_refused, start_again, until_failed
+from workers import Topics, Worker, documented, send, stored
+
+pytestmark = pytest.mark.full
 
 DAY = 86_400_000
 
 
-def stored(store, prefix):
-    """The rows of all objects, by partition and offset. Rows that are there twice stay."""
-    rows = []
-    for name, data in store.objects(prefix).items():
-        if name.endswith(".parquet"):
-            rows += pyarrow.parquet.read_table(io.BytesIO(data)).to_pylist()
-        elif name.endswith(".jsonl.gz"):
-            rows += map(json.loads, gzip.decompress(data).splitlines())
-    return sorted(rows, key=lambda row: (row["partition"], row["offset"]))
+@pytest.fixture(scope="module")
+def store():
+    with Minio() as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def worker(cluster):
+    with Worker(cluster, "distributed", "--group", "test") as worker:
+        yield worker
 
 
 def until_stored(store, prefix, count):
@@ -32,19 +33,12 @@ def until_stored(store, prefix, count):
     return stored(store, prefix)
 
 
-def send(cluster, topic, values, timestamp=0):
-    producer = confluent_kafka.Producer({"bootstrap.servers": cluster.bootstrap})
-    for value in values:
-        producer.produce(topic, None if value is None else json.dumps(value), b"k", partition=0, timestamp=timestamp)
-    assert producer.flush(60) == 0
-
-
 def sink(store, topic, **changes):
     config = documented("lake", endpoint=store.url, topics=topic, linger_ms=200, key_converter="string", **changes)
     return {name: value for name, value in config.items() if name != "key.converter.schemas.enable"}
 
 
-def parquet_keeps_types_and_nesting(cluster, store, worker):
+def test_parquet_keeps_types_and_nesting(cluster, store, worker):
     def field(name, type, /, **more):
         return {"field": name, "type": type, "optional": True, **more}
 
@@ -83,7 +77,7 @@ def parquet_keeps_types_and_nesting(cluster, store, worker):
     assert until("the dead letter", Topics(cluster, "dead").poll)[0].value().count(too_long["price"].encode())
 
 
-def other_batches_write_no_record_again(cluster, store, worker):
+def test_other_batches_write_no_record_again(cluster, store, worker):
     today = int(datetime.datetime.now().timestamp()) * 1000
     send(cluster, "lines", range(100), today - DAY)
     send(cluster, "lines", range(100, 200), today)
@@ -107,7 +101,7 @@ def other_batches_write_no_record_again(cluster, store, worker):
         assert [(row["offset"], row["value"]) for row in stored(store, "changes/lines")] == [(n, n) for n in range(count + 5)]
 
 
-def an_object_of_other_records_is_not_taken_for_ours(cluster, store, worker):
+def test_an_object_of_other_records_is_not_taken_for_ours(cluster, store, worker):
     send(cluster, "taken", [1])
     day = datetime.datetime.now(datetime.timezone.utc).date()
     for date in day, day - datetime.timedelta(1):
@@ -116,19 +110,7 @@ def an_object_of_other_records_is_not_taken_for_ours(cluster, store, worker):
     until_failed(worker, "taken", "holds other records")
 
 
-def mistakes_are_named_before_anything_starts(cluster, store, worker):
+def test_mistakes_are_named_before_anything_starts(cluster, store, worker):
     assert_refused(worker, sink(store, "t", secret_access_key="${env:CONNECT_WRONG}"), "secret.access.key")
     assert_refused(worker, sink(store, "t", access_key_id="nobody"), "access.key.id")
     assert_refused(worker, sink(store, "t", url="s3://absent/x"), "bucket does not exist")
-
-
-TESTS = [
-    parquet_keeps_types_and_nesting,
-    other_batches_write_no_record_again,
-    an_object_of_other_records_is_not_taken_for_ours,
-    mistakes_are_named_before_anything_starts,
-]
-
-if __name__ == "__main__":
-    with kauri() as cluster, Minio() as store, Worker(cluster, "distributed", "--group", "test") as worker:
-        run(TESTS, cluster, store, worker)

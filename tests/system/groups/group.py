@@ -1,35 +1,29 @@
-"""What the stories of facts.py share: a group and a topic of one name, their requests, and the checks."""
+"""The group and the topic of one test, which have the same name, and their requests."""
 
-import os
 import time
 import uuid
 
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
-from wire import TRY_AGAIN, Cluster, Connection, until
+from harness import wire
+from harness.clusters import Kauri
+from harness.wire import TRY_AGAIN, Connection, until
 
 SAME = object()
 
 
-class Story:
-    def __init__(self, title, is_kauri):
-        self.title, self.is_kauri, self.name = title, is_kauri, f"{title}-{uuid.uuid4().hex[:8]}"
-        self.checks, self.differences, self.failures = 0, 0, []
-        self.cluster = Cluster(os.environ["KAURI_BOOTSTRAP"])
+class Group:
+    def __init__(self, title, cluster):
+        self.name, self.is_kauri = f"{title}-{uuid.uuid4().hex[:8]}", isinstance(cluster, Kauri)
+        self.cluster = wire.Cluster(cluster.bootstrap)
 
     def check(self, what, found, expected, kauri=SAME):
-        self.checks += 1
-        self.differences += kauri is not SAME
+        """`kauri` is the value that Kauri gives instead, by a decision in docs/reference/compatibility.md."""
         expected = kauri if self.is_kauri and kauri is not SAME else expected
-        if found != expected:
-            self.failures.append(f"{what}: expected {expected}, found {found}")
+        assert found == expected, f"{what}: expected {expected}, found {found}"
 
-    def eventually(self, what, ask, expected, seconds=40):
-        try:
-            until(what, lambda: ask() == expected, seconds)
-            self.check(what, expected, expected)
-        except TimeoutError:
-            self.check(what, ask(), expected)
+    def eventually(self, what, read, expected):
+        until(what, lambda: read() == expected, details=lambda: f"expected {expected}, found {read()}")
 
     def begin(self, partitions, configs=None):
         """Creates the topic, configures the group, and waits until its coordinator serves."""
@@ -81,11 +75,11 @@ class Story:
 
 
 class Transaction:
-    def __init__(self, story):
-        self.name = story.name
+    def __init__(self, group):
+        self.name = group.name
 
         def start():
-            self.coordinator = Connection(story.cluster.coordinator(self.name, 1))
+            self.coordinator = Connection(group.cluster.coordinator(self.name, 1))
             started = self.coordinator.call("InitProducerId", 4, TransactionalId=self.name, TransactionTimeoutMs=60_000)
             self.id, self.epoch = started.ProducerId, started.ProducerEpoch
             return started.ErrorCode == 0
@@ -100,13 +94,13 @@ class Transaction:
 class Member:
     """Sends the heartbeats of a consumer, or with another `api` those of a share consumer."""
 
-    def __init__(self, story, api="ConsumerGroupHeartbeat", **joining):
-        self.story, self.api, self.id, self.epoch, self.assigned = story, api, str(uuid.uuid4()), 0, {}
-        self.joining = {"RebalanceTimeoutMs": 60_000, "SubscribedTopicNames": [story.name], "TopicPartitions": []} | joining
+    def __init__(self, group, api="ConsumerGroupHeartbeat", **joining):
+        self.group, self.api, self.id, self.epoch, self.assigned = group, api, str(uuid.uuid4()), 0, {}
+        self.joining = {"RebalanceTimeoutMs": 60_000, "SubscribedTopicNames": [group.name], "TopicPartitions": []} | joining
 
     def send(self, **fields):
         """Sends a heartbeat, and keeps nothing of the response."""
-        return self.story.call(self.api, 1, **{"MemberId": self.id, "MemberEpoch": self.epoch} | fields)
+        return self.group.call(self.api, 1, **{"MemberId": self.id, "MemberEpoch": self.epoch} | fields)
 
     def beat(self, **fields):
         response = self.send(**fields)
@@ -126,7 +120,7 @@ class Member:
         return [{"TopicId": topic, "Partitions": partitions} for topic, partitions in self.assigned.items()]
 
     def partitions(self):
-        return self.assigned.get(self.story.topic, [])
+        return self.assigned.get(self.group.topic, [])
 
     def count(self, acknowledges=True):
         """Sends a heartbeat, and returns the number of assigned partitions."""

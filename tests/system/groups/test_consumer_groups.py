@@ -2,12 +2,12 @@
 
 import struct
 
-from story import Member, Transaction, settle
-from wire import TRY_AGAIN, Codec, Connection, until
+from group import Member, Transaction, settle
+from harness.wire import TRY_AGAIN, Codec, Connection, until
 
 
-def configurations(s):
-    configs = s.cluster.group_configs(s.name)
+def test_configurations(group):
+    configs = group.cluster.group_configs(group.name)
     defaults = {
         "consumer.session.timeout.ms": "45000",
         "consumer.heartbeat.interval.ms": "5000",
@@ -23,121 +23,121 @@ def configurations(s):
         "errors.deadletterqueue.copy.record.enable": "false",
     }
     for name, value in defaults.items():
-        s.check(name, (configs[name].Value, configs[name].ConfigSource), (value, 5))
+        group.check(name, (configs[name].Value, configs[name].ConfigSource), (value, 5))
     for kind in ["consumer", "share"]:
-        s.check("assignment interval", configs[f"{kind}.assignment.interval.ms"].Value, "1000", kauri="0")
+        group.check("assignment interval", configs[f"{kind}.assignment.interval.ms"].Value, "1000", kauri="0")
     others = {name for name in configs if not name.startswith(("streams.", "kauri.")) and ".assign" not in name}
-    s.check("no other names", others, set(defaults))
+    group.check("no other names", others, set(defaults))
 
     def error(name, value):
-        return s.cluster.configure(s.name, {name: value})
+        return group.cluster.configure(group.name, {name: value})
 
     refused = [("no.such.name", 1), ("share.delivery.count.limit", 1), ("share.delivery.count.limit", 11)]
     refused += [("consumer.session.timeout.ms", 60_001), ("consumer.heartbeat.interval.ms", 4999)]
     refused += [("share.record.lock.duration.ms", 60_001), ("share.partition.max.record.locks", 4001)]
     refused += [("share.auto.offset.reset", "by_duration:1h"), ("errors.deadletterqueue.topic.name", "__letters")]
     for name, value in refused:
-        s.check(f"{name}={value}", error(name, value), 40)
-    s.check("a short session", error("consumer.session.timeout.ms", 6000), 40, kauri=0)
-    s.check("a short lock", error("share.record.lock.duration.ms", 1000), 40, kauri=0)
-    s.check("dead letters without the prefix", error("errors.deadletterqueue.topic.name", "letters"), 0, kauri=40)
-    s.check("a duration", error("share.auto.offset.reset", "by_duration:PT1H"), 0)
-    s.begin(1)
-    Member(s).start(1).leave()
-    s.check("the group is deleted", s.delete(), 0)
-    s.check("its configuration stays", s.cluster.group_configs(s.name)["share.auto.offset.reset"].ConfigSource, 8)
-    resources = s.cluster.any.call("ListConfigResources", 1, ResourceTypes=[32]).ConfigResources
-    s.check("and is listed", s.name in [it.ResourceName for it in resources], True)
+        group.check(f"{name}={value}", error(name, value), 40)
+    group.check("a short session", error("consumer.session.timeout.ms", 6000), 40, kauri=0)
+    group.check("a short lock", error("share.record.lock.duration.ms", 1000), 40, kauri=0)
+    group.check("dead letters without the prefix", error("errors.deadletterqueue.topic.name", "letters"), 0, kauri=40)
+    group.check("a duration", error("share.auto.offset.reset", "by_duration:PT1H"), 0)
+    group.begin(1)
+    Member(group).start(1).leave()
+    group.check("the group is deleted", group.delete(), 0)
+    group.check("its configuration stays", group.cluster.group_configs(group.name)["share.auto.offset.reset"].ConfigSource, 8)
+    resources = group.cluster.any.call("ListConfigResources", 1, ResourceTypes=[32]).ConfigResources
+    group.check("and is listed", group.name in [it.ResourceName for it in resources], True)
 
 
-def malformed_heartbeats(s):
-    s.begin(1)
-    s.check("no member id", Member(s).join(MemberId=""), 42)
-    s.check("no rebalance timeout", Member(s).join(RebalanceTimeoutMs=-1), 42)
-    s.check("no subscription", Member(s).join(SubscribedTopicNames=None), 42)
-    s.check("no owned list", Member(s).join(TopicPartitions=None), 42)
-    s.check("owned partitions", Member(s).join(TopicPartitions=[{"TopicId": s.topic, "Partitions": [0]}]), 42)
-    s.check("-2 without instance id", Member(s).send(MemberEpoch=-2).ErrorCode, 42)
-    s.check("unknown assignor", Member(s).join(ServerAssignor="none"), 112)
-    s.check("unknown group", Member(s).send(MemberEpoch=1).ErrorCode, 69, kauri=25)
-    s.check("its description", s.describe("ConsumerGroupDescribe").ErrorCode, 69)
-    s.check("bad regex", Member(s).join(SubscribedTopicRegex="("), 128)
-    Member(s).start(1)
-    s.check("unknown member", Member(s).send(MemberEpoch=1).ErrorCode, 25)
+def test_malformed_heartbeats(group):
+    group.begin(1)
+    group.check("no member id", Member(group).join(MemberId=""), 42)
+    group.check("no rebalance timeout", Member(group).join(RebalanceTimeoutMs=-1), 42)
+    group.check("no subscription", Member(group).join(SubscribedTopicNames=None), 42)
+    group.check("no owned list", Member(group).join(TopicPartitions=None), 42)
+    group.check("owned partitions", Member(group).join(TopicPartitions=[{"TopicId": group.topic, "Partitions": [0]}]), 42)
+    group.check("-2 without instance id", Member(group).send(MemberEpoch=-2).ErrorCode, 42)
+    group.check("unknown assignor", Member(group).join(ServerAssignor="none"), 112)
+    group.check("unknown group", Member(group).send(MemberEpoch=1).ErrorCode, 69, kauri=25)
+    group.check("its description", group.describe("ConsumerGroupDescribe").ErrorCode, 69)
+    group.check("bad regex", Member(group).join(SubscribedTopicRegex="("), 128)
+    Member(group).start(1)
+    group.check("unknown member", Member(group).send(MemberEpoch=1).ErrorCode, 25)
 
 
-def reconciliation(s):
-    s.begin(4)
-    first, second = Member(s).start(4), Member(s)
-    s.check("listed", s.listed(), [("consumer", "consumer", "Stable")])
-    s.check("nothing changed", first.beat().Assignment, None)
-    s.check("all fields", first.beat(**first.joining | {"TopicPartitions": first.owned()}).Assignment is None, False)
+def test_reconciliation(group):
+    group.begin(4)
+    first, second = Member(group).start(4), Member(group)
+    group.check("listed", group.listed(), [("consumer", "consumer", "Stable")])
+    group.check("nothing changed", first.beat().Assignment, None)
+    group.check("all fields", first.beat(**first.joining | {"TopicPartitions": first.owned()}).Assignment is None, False)
     before = first.epoch
     second.join()
     first.wait_for(2, acknowledges=False)
-    s.check("the epoch stays until the revocation", first.epoch, before)
-    s.check("nothing is free", second.count(), 0)
-    s.check("state", s.describe("ConsumerGroupDescribe").GroupState, "Reconciling")
+    group.check("the epoch stays until the revocation", first.epoch, before)
+    group.check("nothing is free", second.count(), 0)
+    group.check("state", group.describe("ConsumerGroupDescribe").GroupState, "Reconciling")
     first.count()
-    s.check("the epoch after it", first.epoch > before, True)
+    group.check("the epoch after it", first.epoch > before, True)
     lost = first.send(MemberEpoch=before, TopicPartitions=first.owned())
-    s.check("a lost response", (lost.ErrorCode, lost.MemberEpoch), (0, first.epoch))
-    everything = [{"TopicId": s.topic, "Partitions": [0, 1, 2, 3]}]
-    s.check("the previous epoch with more", first.send(MemberEpoch=before, TopicPartitions=everything).ErrorCode, 110)
-    s.check("a later epoch", first.send(MemberEpoch=first.epoch + 1).ErrorCode, 110)
+    group.check("a lost response", (lost.ErrorCode, lost.MemberEpoch), (0, first.epoch))
+    everything = [{"TopicId": group.topic, "Partitions": [0, 1, 2, 3]}]
+    group.check("the previous epoch with more", first.send(MemberEpoch=before, TopicPartitions=everything).ErrorCode, 110)
+    group.check("a later epoch", first.send(MemberEpoch=first.epoch + 1).ErrorCode, 110)
     second.wait_for(2)
-    s.check("each partition once", sorted(first.partitions() + second.partitions()), [0, 1, 2, 3])
-    group = s.describe("ConsumerGroupDescribe")
-    s.check("fenced members stay", (group.GroupState, group.AssignorName, len(group.Members)), ("Stable", "uniform", 2))
-    s.check("and may rejoin", first.join(), 0)
-    s.check("a group with members", s.delete(), 68)
-    s.check("LeaveGroup", s.call("LeaveGroup", 5, Members=[{"MemberId": second.id}]).Members[0].ErrorCode, 0)
+    group.check("each partition once", sorted(first.partitions() + second.partitions()), [0, 1, 2, 3])
+    described = group.describe("ConsumerGroupDescribe")
+    group.check("fenced members stay", (described.GroupState, described.AssignorName, len(described.Members)), ("Stable", "uniform", 2))
+    group.check("and may rejoin", first.join(), 0)
+    group.check("a group with members", group.delete(), 68)
+    group.check("LeaveGroup", group.call("LeaveGroup", 5, Members=[{"MemberId": second.id}]).Members[0].ErrorCode, 0)
     first.wait_for(4)
-    s.check("leave", (first.leave(), s.describe("ConsumerGroupDescribe").GroupState), (0, "Empty"))
+    group.check("leave", (first.leave(), group.describe("ConsumerGroupDescribe").GroupState), (0, "Empty"))
 
 
-def rebalance_timeout(s):
-    s.begin(2)
-    slow, other = Member(s, RebalanceTimeoutMs=2000).start(2), Member(s)
+def test_rebalance_timeout(group):
+    group.begin(2)
+    slow, other = Member(group, RebalanceTimeoutMs=2000).start(2), Member(group)
     other.join()
-    s.eventually("no revocation", lambda: slow.beat().ErrorCode, 25)
+    group.eventually("no revocation", lambda: slow.beat().ErrorCode, 25)
     other.wait_for(2)
 
 
-def static_members(s):
-    s.begin(2)
-    first, second = Member(s, InstanceId="i").start(2), Member(s, InstanceId="i")
-    s.check("the instance id is in use", second.join(), 111)
-    s.check("its owner repeats the join", first.join(), 111, kauri=0)
-    epoch = s.describe("ConsumerGroupDescribe").GroupEpoch
-    s.check("static leave", first.send(MemberEpoch=-2, InstanceId="i").MemberEpoch, -2)
-    s.check("successor", (second.join(), second.partitions()), (0, [0, 1]))
-    s.check("same group epoch", s.describe("ConsumerGroupDescribe").GroupEpoch, epoch)
-    s.check("the replaced member", first.send(InstanceId="i").ErrorCode, 82)
+def test_static_members(group):
+    group.begin(2)
+    first, second = Member(group, InstanceId="i").start(2), Member(group, InstanceId="i")
+    group.check("the instance id is in use", second.join(), 111)
+    group.check("its owner repeats the join", first.join(), 111, kauri=0)
+    epoch = group.describe("ConsumerGroupDescribe").GroupEpoch
+    group.check("static leave", first.send(MemberEpoch=-2, InstanceId="i").MemberEpoch, -2)
+    group.check("successor", (second.join(), second.partitions()), (0, [0, 1]))
+    group.check("same group epoch", group.describe("ConsumerGroupDescribe").GroupEpoch, epoch)
+    group.check("the replaced member", first.send(InstanceId="i").ErrorCode, 82)
 
 
-def commit(s, version, member_id, epoch, partitions, transaction=None, topic=None):
+def commit(group, version, member_id, epoch, partitions, transaction=None, topic=None):
     partitions = [{"PartitionIndex": it, "CommittedOffset": 7} for it in partitions]
-    topics = [{"Name": s.name, "TopicId": topic or s.topic, "Partitions": partitions}]
+    topics = [{"Name": group.name, "TopicId": topic or group.topic, "Partitions": partitions}]
     request = {"MemberId": member_id, "GenerationIdOrMemberEpoch": epoch, "Topics": topics}
     api, request = ("TxnOffsetCommit", request | transaction.fields) if transaction else ("OffsetCommit", request)
 
     def errors():
-        found = [it.ErrorCode for it in s.call(api, version, **request).Topics[0].Partitions]
+        found = [it.ErrorCode for it in group.call(api, version, **request).Topics[0].Partitions]
         return found[0] not in TRY_AGAIN and found
 
     return until("a commit", errors)
 
 
-def fetch_offset(s, **member):
-    topics = [{"Name": s.name, "PartitionIndexes": [0]}]
-    (group,) = s.call("OffsetFetch", 9, Groups=[{"GroupId": s.name, "Topics": topics} | member]).Groups
-    return group.ErrorCode or group.Topics[0].Partitions[0].CommittedOffset
+def fetch_offset(group, **member):
+    topics = [{"Name": group.name, "PartitionIndexes": [0]}]
+    (described,) = group.call("OffsetFetch", 9, Groups=[{"GroupId": group.name, "Topics": topics} | member]).Groups
+    return described.ErrorCode or described.Topics[0].Partitions[0].CommittedOffset
 
 
-def commits(s):
-    s.begin(2)
-    member, other, transaction = Member(s).start(2), Member(s), Transaction(s)
+def test_commits(group):
+    group.begin(2)
+    member, other, transaction = Member(group).start(2), Member(group), Transaction(group)
     old = member.epoch
     other.join()
     settle([member, other], [1, 1])
@@ -152,43 +152,43 @@ def commits(s):
     ]
     for what, member_id, epoch, partitions, errors in rows:
         for (version, within), error in zip([(9, None), (10, None), (5, transaction), (6, transaction)], errors):
-            found = commit(s, version, member_id, epoch, partitions, within)
-            s.check(f"{what}, version {version}", found, [error] * len(partitions))
+            found = commit(group, version, member_id, epoch, partitions, within)
+            group.check(f"{what}, version {version}", found, [error] * len(partitions))
     transaction.abort()
-    s.check("version 8", commit(s, 8, member.id, member.epoch, [kept]), [35])
-    s.check("unknown topic id", commit(s, 10, member.id, member.epoch, [0], topic=b"0123456789abcdef"), [100])
-    s.check("fetch", fetch_offset(s, MemberId=member.id, MemberEpoch=member.epoch), 7)
-    s.check("fetch with an older epoch", fetch_offset(s, MemberId=member.id, MemberEpoch=old), 113)
-    s.check("fetch of an unknown member", fetch_offset(s, MemberId="nobody", MemberEpoch=1), 25)
+    group.check("version 8", commit(group, 8, member.id, member.epoch, [kept]), [35])
+    group.check("unknown topic id", commit(group, 10, member.id, member.epoch, [0], topic=b"0123456789abcdef"), [100])
+    group.check("fetch", fetch_offset(group, MemberId=member.id, MemberEpoch=member.epoch), 7)
+    group.check("fetch with an older epoch", fetch_offset(group, MemberId=member.id, MemberEpoch=old), 113)
+    group.check("fetch of an unknown member", fetch_offset(group, MemberId="nobody", MemberEpoch=1), 25)
 
 
-def assignors(s):
-    s.begin(3)
-    other = s.cluster.create(s.name + "-other", 3)
-    names = [s.name, s.name + "-other"]
-    members = [Member(s, SubscribedTopicNames=names, ServerAssignor=it) for it in ["uniform", "range", "range"]]
+def test_assignors(group):
+    group.begin(3)
+    other = group.cluster.create(group.name + "-other", 3)
+    names = [group.name, group.name + "-other"]
+    members = [Member(group, SubscribedTopicNames=names, ServerAssignor=it) for it in ["uniform", "range", "range"]]
     for member in members:
         member.join()
 
     def layout():
         return [member.count() == 2 and member.partitions() == member.assigned.get(other) for member in members]
 
-    s.eventually("range keeps equal numbers together", layout, [True] * 3)
-    s.check("most members win", s.describe("ConsumerGroupDescribe").AssignorName, "range")
+    group.eventually("range keeps equal numbers together", layout, [True] * 3)
+    group.check("most members win", group.describe("ConsumerGroupDescribe").AssignorName, "range")
 
 
-def regular_expressions(s):
-    s.begin(1)
-    s.cluster.create(s.name + "-a-longer", 4)
-    member = Member(s, SubscribedTopicNames=[], SubscribedTopicRegex=s.name + "(-.)?").start(1)
-    s.cluster.create(s.name + "-b", 2)
-    s.eventually("a new topic", member.count, 3)
-    s.cluster.any.call("DeleteTopics", 5, TopicNames=[s.name + "-b"], TimeoutMs=30_000)
-    s.eventually("a deleted topic", member.count, 1)
-    s.grow(2)
-    s.eventually("a grown topic", member.count, 2)
+def test_regular_expressions(group):
+    group.begin(1)
+    group.cluster.create(group.name + "-a-longer", 4)
+    member = Member(group, SubscribedTopicNames=[], SubscribedTopicRegex=group.name + "(-.)?").start(1)
+    group.cluster.create(group.name + "-b", 2)
+    group.eventually("a new topic", member.count, 3)
+    group.cluster.any.call("DeleteTopics", 5, TopicNames=[group.name + "-b"], TimeoutMs=30_000)
+    group.eventually("a deleted topic", member.count, 1)
+    group.grow(2)
+    group.eventually("a grown topic", member.count, 2)
     member.beat(SubscribedTopicRegex="")
-    s.eventually("no regex", member.count, 0)
+    group.eventually("no regex", member.count, 0)
 
 
 def embedded(name, **fields):
@@ -196,23 +196,23 @@ def embedded(name, **fields):
 
 
 class Classic:
-    def __init__(self, story, protocol_type="consumer"):
-        self.story, self.protocol_type, self.id, self.generation, self.partitions = story, protocol_type, "", -1, []
-        self.connection = Connection(story.cluster.coordinator(story.name))
+    def __init__(self, group, protocol_type="consumer"):
+        self.group, self.protocol_type, self.id, self.generation, self.partitions = group, protocol_type, "", -1, []
+        self.connection = Connection(group.cluster.coordinator(group.name))
 
     def call(self, api, version, **fields):
-        fields |= {"GroupId": self.story.name, "MemberId": self.id, "GenerationId": self.generation}
+        fields |= {"GroupId": self.group.name, "MemberId": self.id, "GenerationId": self.generation}
         return self.connection.call(api, version, ProtocolType=self.protocol_type, **fields)
 
     def join(self):
-        owned = [{"Topic": self.story.name, "Partitions": self.partitions}]
-        protocols = [{"Name": "range", "Metadata": embedded("Subscription", Topics=[self.story.name], OwnedPartitions=owned)}]
+        owned = [{"Topic": self.group.name, "Partitions": self.partitions}]
+        protocols = [{"Name": "range", "Metadata": embedded("Subscription", Topics=[self.group.name], OwnedPartitions=owned)}]
         joined = self.call("JoinGroup", 9, SessionTimeoutMs=45_000, RebalanceTimeoutMs=60_000, Protocols=protocols)
         self.id, self.generation = joined.MemberId, joined.GenerationId
         return self.join() if joined.ErrorCode == 79 else joined
 
     def sync(self, partitions=None, user_data=None):
-        topics = [{"Topic": self.story.name, "Partitions": partitions or []}]
+        topics = [{"Topic": self.group.name, "Partitions": partitions or []}]
         own = {"MemberId": self.id, "Assignment": embedded("Assignment", AssignedPartitions=topics, UserData=user_data)}
         synced = self.call("SyncGroup", 5, ProtocolName="range", Assignments=[own] if partitions else [])
         if synced.ErrorCode == 0:
@@ -227,64 +227,60 @@ class Classic:
         return self.call("LeaveGroup", 5, Members=[{"MemberId": self.id}]).ErrorCode
 
 
-def migration(s):
-    s.begin(4)
-    classic, member = Classic(s), Member(s)
+def test_migration(group):
+    group.begin(4)
+    classic, member = Classic(group), Member(group)
     classic.join()
     classic.sync([0, 1, 2, 3])
-    s.check("a classic group", s.describe("ConsumerGroupDescribe").ErrorCode, 69)
-    s.check("upgrade", (member.join(), member.count()), (0, 0))
-    members = {it.MemberId: (it.MemberType, it.MemberEpoch) for it in s.describe("ConsumerGroupDescribe").Members}
-    s.check("generation becomes epoch", members[classic.id], (0, classic.generation))
-    s.check("no longer classic", s.describe("DescribeGroups").ErrorCode, 69)
-    s.check("nor in version 5", s.describe("DescribeGroups", 5).GroupState, "Dead")
-    s.eventually("the classic member must reconcile", lambda: (member.count(), classic.beat()), (0, 27))
+    group.check("a classic group", group.describe("ConsumerGroupDescribe").ErrorCode, 69)
+    group.check("upgrade", (member.join(), member.count()), (0, 0))
+    members = {it.MemberId: (it.MemberType, it.MemberEpoch) for it in group.describe("ConsumerGroupDescribe").Members}
+    group.check("generation becomes epoch", members[classic.id], (0, classic.generation))
+    group.check("no longer classic", group.describe("DescribeGroups").ErrorCode, 69)
+    group.check("nor in version 5", group.describe("DescribeGroups", 5).GroupState, "Dead")
+    group.eventually("the classic member must reconcile", lambda: (member.count(), classic.beat()), (0, 27))
     joined = classic.join()
-    s.check("a join without a leader", (joined.ErrorCode, joined.Leader, joined.Members), (0, "", []))
-    s.check("the server's assignment", (classic.sync(), len(classic.partitions)), (0, 2))
-    s.check("it still owns all", member.count(), 0)
-    s.check("it reports the revocation", (classic.join().ErrorCode, classic.sync(), classic.beat()), (0, 0, 0))
+    group.check("a join without a leader", (joined.ErrorCode, joined.Leader, joined.Members), (0, "", []))
+    group.check("the server's assignment", (classic.sync(), len(classic.partitions)), (0, 2))
+    group.check("it still owns all", member.count(), 0)
+    group.check("it reports the revocation", (classic.join().ErrorCode, classic.sync(), classic.beat()), (0, 0, 0))
     member.wait_for(2)
-    s.check("each partition once", sorted(classic.partitions + member.partitions()), [0, 1, 2, 3])
-    s.check("the classic member commits", commit(s, 8, classic.id, classic.generation, [0]), [0])
+    group.check("each partition once", sorted(classic.partitions + member.partitions()), [0, 1, 2, 3])
+    group.check("the classic member commits", commit(group, 8, classic.id, classic.generation, [0]), [0])
     member.leave()
-    s.check("downgrade", (s.listed(), classic.beat()), ([("classic", "consumer", "PreparingRebalance")], 27))
-    s.check("a member from before it", member.send().ErrorCode, 69, kauri=25)
-    s.check("it leads again", classic.join().Leader, classic.id)
+    group.check("downgrade", (group.listed(), classic.beat()), ([("classic", "consumer", "PreparingRebalance")], 27))
+    group.check("a member from before it", member.send().ErrorCode, 69, kauri=25)
+    group.check("it leads again", classic.join().Leader, classic.id)
     classic.leave()
-    member = Member(s).start(4)
-    s.check("an empty group converts with its offsets", fetch_offset(s), 7)
+    member = Member(group).start(4)
+    group.check("an empty group converts with its offsets", fetch_offset(group), 7)
     member.leave()
-    s.check("and back", (Classic(s).join().ErrorCode, s.listed()[0][0], fetch_offset(s)), (0, "classic", 7))
+    group.check("and back", (Classic(group).join().ErrorCode, group.listed()[0][0], fetch_offset(group)), (0, "classic", 7))
 
 
-def no_upgrade_with_user_data(s):
-    s.begin(1)
-    classic = Classic(s)
+def test_no_upgrade_with_user_data(group):
+    group.begin(1)
+    classic = Classic(group)
     classic.join()
     classic.sync([0], b"state")
-    s.check("user data", Member(s).join(), 69)
+    group.check("user data", Member(group).join(), 69)
 
 
-def no_upgrade_of_other_protocols(s):
-    s.begin(1)
-    Classic(s, "connect").join()
-    s.check("another protocol type", Member(s).join(), 69)
+def test_no_upgrade_of_other_protocols(group):
+    group.begin(1)
+    Classic(group, "connect").join()
+    group.check("another protocol type", Member(group).join(), 69)
 
 
-def other_types(s):
-    s.begin(1)
-    sharing = Member(s, "ShareGroupHeartbeat").start(1)
-    s.check("a consumer in a share group", Member(s).join(), 69)
-    s.check("a classic member", Classic(s).join().ErrorCode, 23)
-    s.check("descriptions", [s.describe(it).ErrorCode for it in ["ConsumerGroupDescribe", "DescribeGroups"]], [69, 69])
+def test_other_types(group):
+    group.begin(1)
+    sharing = Member(group, "ShareGroupHeartbeat").start(1)
+    group.check("a consumer in a share group", Member(group).join(), 69)
+    group.check("a classic member", Classic(group).join().ErrorCode, 23)
+    group.check("descriptions", [group.describe(it).ErrorCode for it in ["ConsumerGroupDescribe", "DescribeGroups"]], [69, 69])
     sharing.leave()
-    s.check("it never converts", Member(s).join(), 69)
-    s.check("deletion", s.delete(), 0)
-    Member(s).start(1)
-    s.check("a share consumer in a consumer group", sharing.join(), 69)
-    s.check("its description", s.describe("ShareGroupDescribe").ErrorCode, 69)
-
-
-STORIES = [configurations, malformed_heartbeats, reconciliation, rebalance_timeout, static_members, commits, assignors]
-STORIES += [regular_expressions, migration, no_upgrade_with_user_data, no_upgrade_of_other_protocols, other_types]
+    group.check("it never converts", Member(group).join(), 69)
+    group.check("deletion", group.delete(), 0)
+    Member(group).start(1)
+    group.check("a share consumer in a consumer group", sharing.join(), 69)
+    group.check("its description", group.describe("ShareGroupDescribe").ErrorCode, 69)

@@ -3,17 +3,14 @@
 import collections
 import contextlib
 import struct
-import sys
 
 import confluent_kafka
-from harness import ROOT, until
 
-sys.path.append(str(ROOT / "tests/system/groups"))
-import wire  # noqa: E402
+from harness import until, wire
+from harness.wire import EARLIEST, LATEST
 
 # The bits of a batch's attributes.
 COMPRESSION, LOG_APPEND_TIME, TRANSACTIONAL, CONTROL, DELETE_HORIZON = 7, 8, 16, 32, 64
-EARLIEST, LATEST = -2, -1
 Batch = collections.namedtuple("Batch", "base end epoch attributes producer count data")
 
 

@@ -1,6 +1,6 @@
-"""backup_disaster.py directory|minio: backups under load, the loss of all disks, and a restore into a smaller cluster.
+"""Backups under load, the loss of all disks, and a restore into a smaller cluster.
 
-The first backup and the restore are killed once. `minio` needs a `kauri` with the feature `cloud`.
+The first backup and the restore are killed once. The bucket needs a `kauri` with the feature `cloud`.
 """
 
 import contextlib
@@ -8,14 +8,17 @@ import itertools
 import json
 import os
 import re
-import sys
 import threading
 import time
 
 import confluent_kafka
+import pytest
 from confluent_kafka import TopicPartition
-from harness import PASSWORD, WORK, Kauri, Program, passed, run, secret, until
-from servers import Minio
+
+from harness import PASSWORD, until
+from harness.mirror import MirrorKauri
+from harness.programs import WORK, Program, passed, run, secret
+from harness.servers import Minio
 
 MEBIBYTE, KEYS = 1 << 20, 20
 TOPICS = "bulk empty ledger orders state trimmed wide".split()
@@ -127,18 +130,18 @@ def fill(cluster, first, mebibytes):
     cluster.kauri("produce bulk", stdin="".join(f"{it:08}" * 8191 + "\n" for it in range(first * 16, (first + mebibytes) * 16)))
 
 
-def create(cluster, **options):
+def create(store, cluster, **options):
     """The JSON of a backup, and the bytes that the store has gained."""
     before = store.sizes("data") | store.sizes("catalogs")
     made = json.loads(cluster.kauri(f"backup create {store.location} --json", **options))
     return made, sum(size for name, size in (store.sizes("data") | store.sizes("catalogs")).items() if name not in before)
 
 
-def listed():
+def listed(store):
     return json.loads(run("kauri", "backup", "list", store.location, "--json"))
 
 
-def prepare(cluster):
+def prepare(store, cluster):
     options = {"orders": "--partitions 3", "ledger": "--partitions 2", "wide": f"--partitions {store.partitions}"}
     options["state"] = "--config cleanup.policy=compact --config max.compaction.lag.ms=1000"
     for topic in TOPICS:
@@ -153,7 +156,7 @@ def prepare(cluster):
     fill(cluster, 0, 64)
 
 
-def back_up(cluster):
+def back_up(store, cluster):
     """Returns the backup to restore, the transactions before it, and the committed records that each topic had in the end."""
     load = Load(cluster)
     load.advance()
@@ -163,8 +166,8 @@ def back_up(cluster):
     earlier = store.names("catalogs")
     killed.until("a checkpoint", lambda: set(store.names("catalogs")).difference(earlier))
     killed.kill()
-    assert not listed()["backups"] and len(listed()["announced"]) == 1
-    first, gained = create(cluster, says="under way or was killed")
+    assert not listed(store)["backups"] and len(listed(store)["announced"]) == 1
+    first, gained = create(store, cluster, says="under way or was killed")
     assert gained < first["bytes"] - 13 * MEBIBYTE, (gained, first)
     passed(f"after kill -9, the next run uploads {gained // MEBIBYTE} of {first['bytes'] // MEBIBYTE} MiB")
     run("kauri", "backup", "unlock", store.location, says="unlocked: 1 run")
@@ -172,7 +175,7 @@ def back_up(cluster):
     fill(cluster, 64, 20)
     load.advance()
     promised = list(load.committed)
-    second, gained = create(cluster)
+    second, gained = create(store, cluster)
     assert gained <= second["uploaded_bytes"] <= 1.1 * 20 * MEBIBYTE, second
     passed(f"a second backup uploads {second['uploaded_bytes'] / 20 / MEBIBYTE:.3f} times the new bytes")
 
@@ -187,12 +190,12 @@ def back_up(cluster):
     hanging.abort_transaction()
     passed("a run names the open transaction that holds it back")
     fill(cluster, 84, 1)
-    (outage if isinstance(store, Bucket) else create)(cluster)
-    assert len(listed()["backups"]) == len(store.names("catalogs")) == 3 and not store.names("runs")
+    (outage if isinstance(store, Bucket) else create)(store, cluster)
+    assert len(listed(store)["backups"]) == len(store.names("catalogs")) == 3 and not store.names("runs")
     return second, promised, {topic: records(cluster, topic, "--read-committed" * (topic != "wide")) for topic in TOPICS}
 
 
-def outage(cluster):
+def outage(store, cluster):
     """Makes a backup while the store restarts."""
     for mistake in "AWS_ENDPOINT=127.0.0.1:9000", "AWS_SESSION_TOKEN=token\n":
         run("env", mistake, "kauri", "backup", "list", store.location, code=2, says=mistake.split("=")[0])
@@ -210,7 +213,7 @@ def outage(cluster):
     passed("a wrong secret is named and not printed, and a run outlasts kill -9 of the store")
 
 
-def damage():
+def damage(store):
     """Flips a byte in the first object of `bulk` that the second run wrote. Returns its name and its sound bytes."""
     verify = ["kauri", "backup", "verify", store.location]
     run(*verify, says="sound: 3 backups")
@@ -224,7 +227,7 @@ def damage():
     return name, data
 
 
-def restore(cluster, backup, name, data):
+def restore(store, cluster, backup, name, data):
     newer = store.names("catalogs")[-1]
     catalog = store.take(newer)
     killed, watcher = Program("kauri", "restore", store.location, *cluster.admin()), consumer(cluster)
@@ -274,16 +277,18 @@ def check_promise(cluster, promised, original):
     passed("passwords, ACLs, quotas and configurations are back, and new records continue the offsets")
 
 
-store = {"directory": Directory, "minio": Bucket}[sys.argv[1]]()
-with store:
-    with Kauri(is_secure=True, flags="--compaction-check-interval-ms 1000") as lost:
-        prepare(lost)
-        chosen, transactions, before = back_up(lost)
-    assert not lost.directory.exists()
-    damaged = damage()
-    with Kauri(1) as insecure:
-        insecure.kauri(f"restore {store.location}", code=1, says="this cluster has no security")
-        assert "orders" not in insecure.kauri("topic list")
-    with Kauri(1, is_secure=True) as new:
-        restore(new, chosen, *damaged)
-        check_promise(new, transactions, before)
+@pytest.mark.parametrize("kind", [Directory, pytest.param(Bucket, marks=pytest.mark.full)])
+def test_restore_after_the_loss_of_all_disks(kind):
+    store = kind()
+    with store:
+        with MirrorKauri(is_secure=True, compaction_check_interval_ms=1000) as lost:
+            prepare(store, lost)
+            chosen, transactions, before = back_up(store, lost)
+        assert not any(os.path.exists(node["data_directory"]) for node in lost.nodes)
+        damaged = damage(store)
+        with MirrorKauri(1) as insecure:
+            insecure.kauri(f"restore {store.location}", code=1, says="this cluster has no security")
+            assert "orders" not in insecure.kauri("topic list")
+        with MirrorKauri(1, is_secure=True) as new:
+            restore(store, new, chosen, *damaged)
+            check_promise(new, transactions, before)

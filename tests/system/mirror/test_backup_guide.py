@@ -5,18 +5,12 @@ import re
 import stat
 import time
 
-from harness import PASSWORD, ROOT, WORK, Kauri, Program, passed, run, secret
+from harness import PASSWORD
+from harness.mirror import MirrorKauri
+from harness.programs import WORK, Page, Program, passed, run, secret
 
-unused = re.findall(r"^```sh\n(.*?)^```", (ROOT / "docs/operations/backup.md").read_text(), re.M | re.S)
 PROD, BUCKET = WORK / "backups/prod", WORK / "bucket"
 FORMAT = r"%p %o %s\n"
-
-
-def block(word):
-    """The command that runs the first block with this word."""
-    text = next(it for it in unused if word in it)
-    unused.remove(text)
-    return ["bash", "-euo", "pipefail", "-c", text.replace("/mnt", str(WORK)).replace("s3://backups/prod", str(BUCKET))]
 
 
 def lines(first, last):
@@ -27,7 +21,7 @@ def read(cluster, topic, flags=""):
     return sorted(cluster.kauri(f"consume {topic} --exit --format '{FORMAT}' {flags}").splitlines())
 
 
-def drill(live, rehearsal):
+def drill(page, live, rehearsal):
     live.kauri("topic create orders --partitions 3")
     live.kauri("topic create payments")
     live.add_user("billing")
@@ -36,18 +30,18 @@ def drill(live, rehearsal):
     processed = read(live, "orders", "--group billing")
     live.kauri("produce orders --key-separator :", stdin=lines(1000, 1500))
     saved = read(live, "orders")
-    print(run(*block("backup list"), says=r"(?s)2 topics, 1 group.*sound: 1 backup, 3 objects"))
+    print(run(*page.block("backup list"), says=r"(?s)2 topics, 1 group.*sound: 1 backup, 3 objects"))
     assert all(stat.S_IMODE(it.stat().st_mode) & 0o077 == 0 for it in [PROD, *PROD.rglob("*")]), "others can read the backup"
     live.kauri("produce orders --key-separator :", stdin=lines(1500, 1600))
 
     run("kauri", "restore", PROD, code=1, says=r"(?s)nothing was changed.*topic orders exists.*topic payments exists")
     before = live.kauri("group describe billing --json"), live.kauri("topic list")
-    printed = run(*block("orders-drill"), says=r"orders-drill +3 .* missing")
+    printed = run(*page.block("orders-drill"), says=r"orders-drill +3 .* missing")
     assert sorted(re.findall(r"^\d+ \d+ \d+$", printed, re.M)) == saved
     assert before == (live.kauri("group describe billing --json"), live.kauri("topic list"))
     passed("a drill under another name has the records of the backup, and changes no group")
 
-    print(run(*block("--profile drill"), says="2 topics"))
+    print(run(*page.block("--profile drill"), says="2 topics"))
     login = ["--bootstrap", rehearsal.login_bootstrap, "--ca", rehearsal.ca, "--user", "billing"]
     login += ["--password-file", secret("billing.password", PASSWORD)]
     rest = run("kauri", "consume", "orders", "--group", "billing", "--exit", "--format", FORMAT, *login).splitlines()
@@ -58,10 +52,10 @@ def drill(live, rehearsal):
     return saved
 
 
-def deleted_topic(live, saved):
+def deleted_topic(page, live, saved):
     live.kauri("topic delete orders")
-    run(*block("--full"), says="1 topic")
-    command = block("--topic orders")
+    run(*page.block("--full"), says="1 topic")
+    command = page.block("--topic orders")
     # The group has a member, which reads another topic.
     member = Program("kauri", "consume", "payments", "--group", "billing")
     live.kauri("produce payments", stdin="paid\n")
@@ -75,8 +69,8 @@ def deleted_topic(live, saved):
     passed("a deleted topic comes back with its group's offsets, once the group has no members")
 
 
-def schedule(live):
-    command = block("--every")
+def schedule(page, live):
+    command = page.block("--every")
     command[-1] = "exec " + command[-1].replace("5m", "10ms").replace("7d", "500ms")
     running, producer = Program(*command), Program("kauri", "produce", "payments", "--linger", "0")
 
@@ -122,12 +116,14 @@ def retention(live):
     passed("a dry run warns of retention, and --no-retention turns it off")
 
 
-with Kauri(is_secure=True) as production, Kauri(1, is_secure=True) as other:
-    run("kauri", "profile", "save", "drill", *other.admin())
-    run("kauri", "profile", "save", "prod", *production.admin())
-    run("kauri", "profile", "use", "prod")
-    deleted_topic(production, drill(production, other))
-    schedule(production)
-    retention(production)
-    run(*block("unlock"), says="unlocked: 0 runs")
-    assert not unused, f"the page has blocks that this test does not run: {unused}"
+def test_backup_guide():
+    page = Page("docs/operations/backup.md", {"/mnt": WORK, "s3://backups/prod": BUCKET})
+    with MirrorKauri(is_secure=True) as production, MirrorKauri(1, is_secure=True) as other:
+        run("kauri", "profile", "save", "drill", *other.admin())
+        run("kauri", "profile", "save", "prod", *production.admin())
+        run("kauri", "profile", "use", "prod")
+        deleted_topic(page, production, drill(page, production, other))
+        schedule(page, production)
+        retention(production)
+        run(*page.block("unlock"), says="unlocked: 0 runs")
+        assert not page.unused, f"the page has blocks that this test does not run: {page.unused}"

@@ -1,7 +1,6 @@
-"""copies.py kafka|kauri CLIENT=COMMAND...: mirrors every kind of batch while all sides are killed, and reads the copy.
+"""Mirrors every kind of batch while all sides are killed, and reads the copy with eight clients.
 
-The commands are those of consumer group members (../../clients/README.md). `copies.py capture FILE` instead writes the
-fetch response of Apache Kafka that the Rust tests use.
+`python test_copies.py FILE` captures the fetch response of Apache Kafka that the Rust tests use.
 """
 
 import concurrent.futures
@@ -9,19 +8,21 @@ import itertools
 import json
 import os
 import pathlib
-import struct
 import sys
 import threading
 
+import pytest
+
 import logs
-from harness import PASSWORD, ROOT, Kafka, Kauri, Mirror, Program, passed, run, secret, until
-from logs import wire
+from harness import PASSWORD, ROOT, until, wire
+from harness.mirror import Mirror, MirrorKafka, MirrorKauri
+from harness.programs import Program, passed, run, secret
 
 TOPICS = {"events": 5, "compressed": 1, "stamped": 1, "table": 1, "busy": 3}
 # The partitions of `events`.
 TRANSACTIONS, RESUMED_IN_GAP, TRIMMED, EMPTIED, RESUMED_IN_BATCH = range(5)
 YEAR_MS = "31536000000"
-FAST_COMPACTION = "--compaction-check-interval-ms 200"
+CLIENTS = "java confluent kafka-python kafkajs sdk franz-go sarama kafka-go".split()
 
 
 def create(source):
@@ -83,7 +84,7 @@ def check_variety(source):
     assert len(logs.batches(source, "events", TRANSACTIONS)) > len(logs.batches(source, "events", TRANSACTIONS, committed=True))
     table = logs.batches(source, "table", 0)
     assert any(0 < it.count < it.end - it.base for it in table), table
-    if isinstance(source, Kafka):
+    if isinstance(source, MirrorKafka):
         assert table[0].base > 0 and any(it.count == 0 for it in table) and any(it.attributes & logs.DELETE_HORIZON for it in table), table
 
 
@@ -175,7 +176,7 @@ def check_security(source, here, mirror):
     status = mirror.until("ACLs and quotas are copied", lambda status: not any("ACL missing" in it or "quota" in it for it in status["security"]))
     for command in "acl list bob --json", "quota list --json":
         assert json.loads(here.kauri(command)) == json.loads(source.kauri(command)) != [], command
-    if isinstance(source, Kafka):
+    if isinstance(source, MirrorKafka):
         assert any("kauri user add bob" in it for it in status["security"]), status["security"]
         here.add_user("bob")
     mirror.until("bob is here", lambda status: not any("bob" in it for it in status["security"]))
@@ -185,14 +186,14 @@ def check_security(source, here, mirror):
     passed("ACLs and quotas are copied, and a user logs in with the old password")
 
 
-def read_with(client, command, here, expected, offsets):
+def read_with(client, here, expected, offsets):
     """Runs a member for each topic. That of `events` has committed `offsets` at the source."""
     members = {}
     for topic in expected:
         # KafkaJS knows only gzip.
         if (client, topic) != ("kafkajs", "compressed"):
             variables = {"KAURI_BOOTSTRAP": here.bootstrap, "KAURI_TOPIC": topic, "KAURI_GROUP": f"{client}-{topic}"}
-            members[topic] = Program("bash", "-c", f"cd {ROOT} && exec {command}", **variables)
+            members[topic] = Program(ROOT / "tests/clients/start", "member", client, **variables)
     for topic, member in members.items():
         wanted = expected[topic]
         if client == "kafka-go" and topic == "events":
@@ -206,13 +207,13 @@ def read_with(client, command, here, expected, offsets):
     passed(f"{client} reads the committed records, and its group resumes where it stopped")
 
 
-def check(source, here, members):
+def check(source, here):
     create(source)
     source.add_user("bob")
     source.kauri("acl allow bob --consume stamped --group bob- --prefixed")
     source.kauri("quota set bob --produce-bytes 1000000")
-    if isinstance(source, Kauri):
-        # It reveals credentials only to a super user. guide.py tries the least permissions.
+    if isinstance(source, MirrorKauri):
+        # It reveals credentials only to a super user. test_guide.py tries the least permissions.
         source.add_user("mirror", "--super")
     else:
         source.add_user("mirror")
@@ -224,7 +225,7 @@ def check(source, here, members):
     fill(source)
     check_variety(source)
     delete_records(source)
-    offsets = commit_offsets(source, [f"{client}-events" for client in members])
+    offsets = commit_offsets(source, [f"{client}-events" for client in CLIENTS])
     passed(f"{source.name} has aborted, compacted and deleted records, and raised epochs")
 
     running = kill_everything(source, here, mirror)
@@ -240,9 +241,9 @@ def check(source, here, members):
     check_security(source, here, mirror)
 
     expected = {topic: [it[:2] for it in logs.records(source, topic, TOPICS[topic])] for topic in TOPICS if topic != "busy"}
-    for client, command in members.items():
+    for client in CLIENTS:
         assert logs.committed(here, f"{client}-events") == offsets
-        read_with(client, command, here, expected, offsets)
+        read_with(client, here, expected, offsets)
 
     source.kauri("topic configure table --set min.compaction.lag.ms=0")
     logs.write(logs.producer(source), "table", 0, [("kept", "newer")])
@@ -261,15 +262,18 @@ def capture(source, path):
     connection = wire.Cluster(source.bootstrap).any
     connection.send("Fetch", 12, IsolationLevel=1, Topics=[logs.fetch_topic(it, 0, 0) for it in ("events", "compressed", "stamped", "table")])
     # Without the header.
-    path.write_bytes(connection.read(*struct.unpack(">i", connection.read(4)))[5:])
+    path.write_bytes(connection.read_response()[1:])
     kept = logs.batches(source, "events", 0, committed=True)
     print("aborted batches of events:", [it.base for it in logs.batches(source, "events", 0) if it not in kept])
 
 
-if sys.argv[1] == "capture":
-    with Kafka() as kafka:
-        capture(kafka, pathlib.Path(sys.argv[2]))
-else:
-    old = {"kafka": Kafka(is_secure=True), "kauri": Kauri(is_secure=True, flags=FAST_COMPACTION)}[sys.argv[1]]
-    with old, Kauri(is_secure=True, flags=FAST_COMPACTION) as new:
-        check(old, new, dict(argument.split("=", 1) for argument in sys.argv[2:]))
+@pytest.mark.parametrize("system", ["kafka", "kauri"])
+def test_copies_are_equal(system):
+    source = MirrorKafka(is_secure=True) if system == "kafka" else MirrorKauri(is_secure=True, compaction_check_interval_ms=200)
+    with source, MirrorKauri(is_secure=True, compaction_check_interval_ms=200) as here:
+        check(source, here)
+
+
+if __name__ == "__main__":
+    with MirrorKafka() as kafka:
+        capture(kafka, pathlib.Path(sys.argv[1]))

@@ -1,4 +1,4 @@
-"""cutover.py: moves producers and groups of Java and librdkafka, and Kafka Streams, from Apache Kafka to Kauri under load.
+"""Moves producers and groups of Java and librdkafka, and Kafka Streams, from Apache Kafka to Kauri under load.
 
 Then it tries the ways in which a promotion can go wrong.
 """
@@ -10,7 +10,9 @@ import sys
 import threading
 
 import logs
-from harness import ROOT, WORK, Kafka, Kauri, Mirror, Program, java, passed, until
+from harness import ROOT, until
+from harness.mirror import Mirror, MirrorKafka, MirrorKauri
+from harness.programs import WORK, Program, java, passed
 
 PARTITIONS = 6
 MOVED = "--topics orders|numbers|count.*"
@@ -180,7 +182,7 @@ def failed_promotions(source, here, mirror):
     assert [it[1:4:2] for it in logs.records(here, "killed", 1)[10:]] == [(10, b"new")]
     passed("after kill -9 of promote, producers wait until it has run again")
 
-    source.stop(0, signal.SIGKILL)
+    source.kill(0)
     here.kauri("mirror promote --force", code=3, says="forced")
     here.kauri("topic describe forced", says="a mirror of")
     here.kauri("mirror promote --force --yes --topics forced", says="promoted: forced")
@@ -190,10 +192,11 @@ def failed_promotions(source, here, mirror):
     passed("promote --force needs no source")
 
 
-with Kafka() as kafka, Kauri() as kauri:
-    for name in "orders", "numbers", "counts":
-        kafka.kauri(f"topic create {name} --partitions {PARTITIONS}")
-    cut_over(kafka, kauri, Mirror(kafka, kauri))
-    for name in "growing", "killed", "forced":
-        kafka.kauri(f"topic create {name}")
-    failed_promotions(kafka, kauri, Mirror(kafka, kauri))
+def test_cutover_and_failed_promotions():
+    with MirrorKafka() as kafka, MirrorKauri() as kauri:
+        for name in "orders", "numbers", "counts":
+            kafka.kauri(f"topic create {name} --partitions {PARTITIONS}")
+        cut_over(kafka, kauri, Mirror(kafka, kauri))
+        for name in "growing", "killed", "forced":
+            kafka.kauri(f"topic create {name}")
+        failed_promotions(kafka, kauri, Mirror(kafka, kauri))

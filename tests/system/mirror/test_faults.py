@@ -1,16 +1,19 @@
-"""faults.py: what a mirror does about a wrong login, an open transaction, and a Kafka that loses or damages records."""
+"""What a mirror does about a wrong login, an open transaction, and a Kafka that loses or damages records."""
 
 import os
+import pathlib
 import signal
 
 import logs
-from harness import PASSWORD, WORK, Kafka, Kauri, Mirror, passed, until
+from harness import PASSWORD, until
+from harness.mirror import Mirror, MirrorKafka, MirrorKauri
+from harness.programs import WORK, passed
 
 TOPICS = "cut", "regrown", "recreated", "flipped", "open", "healthy"
 
 
 def segment(source, topic):
-    (path,) = (source.directory / "0" / f"{topic}-0").glob("*.log")
+    (path,) = pathlib.Path(source.nodes[0]["data_directory"], f"{topic}-0").glob("*.log")
     return path
 
 
@@ -108,19 +111,20 @@ def flipped_byte(source, here, mirror):
     passed("it goes on once the source has deleted the batch")
 
 
-with Kafka(is_secure=True) as kafka, Kauri() as kauri:
-    for name in TOPICS:
-        kafka.kauri(f"topic create {name}")
-    writer = logs.producer(kafka)
-    for name in 3 * TOPICS:
-        logs.write(writer, name, 0, 5)
-    kafka.add_user("mirror")
-    kafka.kauri("acl allow mirror --operation read,describe-configs --topic *")
-    refusals(kafka, kauri)
-    commands = Mirror(kafka, kauri)
-    first = commands.start("run --no-acls")
-    commands.catch_up()
-    open_transaction(kafka, kauri, commands)
-    lost_records(kafka, kauri, commands, first)
-    first.stop()
-    flipped_byte(kafka, kauri, commands)
+def test_faults_of_the_source():
+    with MirrorKafka(is_secure=True) as kafka, MirrorKauri() as kauri:
+        for name in TOPICS:
+            kafka.kauri(f"topic create {name}")
+        writer = logs.producer(kafka)
+        for name in 3 * TOPICS:
+            logs.write(writer, name, 0, 5)
+        kafka.add_user("mirror")
+        kafka.kauri("acl allow mirror --operation read,describe-configs --topic *")
+        refusals(kafka, kauri)
+        commands = Mirror(kafka, kauri)
+        first = commands.start("run --no-acls")
+        commands.catch_up()
+        open_transaction(kafka, kauri, commands)
+        lost_records(kafka, kauri, commands, first)
+        first.stop()
+        flipped_byte(kafka, kauri, commands)

@@ -1,27 +1,19 @@
-"""guide.py kafka|kauri: runs the commands of docs/guide/migrating-from-kafka.md, with a kill -9 of the mirror.
+"""Runs the commands of docs/guide/migrating-from-kafka.md, with a kill -9 of the mirror.
 
 Both clusters have security, and the mirror has only the permissions that the page gives it. With a Kauri source the
-script needs no Java, and shortens the wait of `promote`.
+test needs no Java, and shortens the wait of `promote`.
 """
 
-import re
 import shlex
-import sys
 import urllib.request
 
-from harness import PASSWORD, ROOT, Kafka, Kauri, Mirror, Program, free_port, java, passed, run, secret
+import pytest
 
-PAGE = (ROOT / "docs/guide/migrating-from-kafka.md").read_text()
-unused = re.findall(r"^```sh\n(.*?)^```", PAGE, re.M | re.S)
+from harness import PASSWORD, free_port
+from harness.mirror import Mirror, MirrorKafka, MirrorKauri, client_properties
+from harness.programs import Page, Program, java, passed, run, secret
 
-
-def block(word):
-    """The command that runs the first block with this word, at the addresses of the test."""
-    text = next(it for it in unused if word in it)
-    unused.remove(text)
-    for name, value in places.items():
-        text = text.replace(name, value)
-    return ["bash", "-euo", "pipefail", "-c", text]
+METRICS = f"127.0.0.1:{free_port()}"
 
 
 def lines(first, last):
@@ -32,35 +24,35 @@ def orders(cluster, flags=""):
     return sorted(cluster.kauri(f"consume orders --exit --format '%p %o %T %s\\n' {flags}").splitlines())
 
 
-def prepare(source, here):
+def prepare(page, source, here):
     source.kauri("topic create orders --partitions 3")
     source.kauri("topic create payments")
     source.kauri("produce orders --key-separator :", stdin=lines(0, 1000))
     for user in "mirror", "billing":
         source.add_user(user)
     source.kauri("acl allow billing --consume orders --group billing")
-    secret("client.properties", source.client_properties("mirror"))
+    secret("client.properties", client_properties(source, "mirror"))
     secret("admin.properties", "")
     secret("billing.password", PASSWORD)
     secret("ca.pem", here.ca.read_text())
-    on_kafka, on_kauri = block("kafka-acls"), block("--profile old")
-    if isinstance(source, Kafka):
+    on_kafka, on_kauri = page.block("kafka-acls"), page.block("--profile old")
+    if isinstance(source, MirrorKafka):
         run(*(it.replace(source.login_bootstrap, source.bootstrap) for it in on_kafka))
     else:
         run("kauri", "profile", "save", "old", *source.admin())
         run(*on_kauri)
     # On a node, commands find the cluster key.
     run("kauri", "profile", "save", "node", *here.admin())
-    run("env", "KAURI_PROFILE=node", *block("kauri user add mirror"))
-    run(*block("kauri profile use"))
+    run("env", "KAURI_PROFILE=node", *page.block("kauri user add mirror"))
+    run(*page.block("kauri profile use"))
 
 
-def migrate(source, here):
-    run(*block("--dry-run"), says=r"orders +new +3 +1000")
+def migrate(page, source, here):
+    run(*page.block("--dry-run"), says=r"orders +new +3 +1000")
     assert "orders" not in here.kauri("topic list")
     passed("the dry run changes nothing")
 
-    command, mirror = block("--metrics-listen"), Mirror(source, here)
+    command, mirror = page.block("--metrics-listen"), Mirror(source, here)
     command[-1] = "exec " + command[-1]
     running = Program(*command)
     read_before = orders(source, "--group billing")
@@ -75,19 +67,19 @@ def migrate(source, here):
     metrics = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     running.until("its metrics", lambda: running.matches("lag") and b'kauri_mirror_lag{topic="orders"} 0' in metrics.open(f"http://{METRICS}/metrics").read())
     mirror.until("the ACLs are copied", lambda status: not any("ACL missing here: Allow User:billing" in it for it in status["security"]))
-    run(*block("mirror status"), says=r"(?s)orders +mirroring +3 +0.*billing +equal.*kauri user add billing")
-    run(*block("kauri user add billing"))
-    run(*block("mirror verify"), says="equal: 4 partitions")
+    run(*page.block("mirror status"), says=r"(?s)orders +mirroring +3 +0.*billing +equal.*kauri user add billing")
+    run(*page.block("kauri user add billing"))
+    run(*page.block("mirror verify"), says="equal: 4 partitions")
     passed("after kill -9 of the mirror, all is copied")
 
-    run(*block("--groups billing"), says="billing +equal")
+    run(*page.block("--groups billing"), says="billing +equal")
     login = ["--bootstrap", here.login_bootstrap, "--ca", here.ca, "--user", "billing", "--password-file", "billing.password"]
     read_after = run("kauri", "consume", "orders", "--group", "billing", "--exit", "--format", r"%p %o %T %s\n", *login).splitlines()
     assert len(read_before) == 1000 and sorted(read_before + read_after) == orders(source)
     passed("the group goes on where it stopped, with its own login")
 
-    command = block("mirror promote --from")
-    command[-1] = f"exec {command[-1].strip()} {'' if isinstance(source, Kafka) else '--quiet 2s'}"
+    command = page.block("mirror promote --from")
+    command[-1] = f"exec {command[-1].strip()} {'' if isinstance(source, MirrorKafka) else '--quiet 2s'}"
     promote = Program(*command)
     promote.says("restart the producers")
     here.kauri("produce orders --key-separator :", stdin=lines(6000, 7000))
@@ -95,18 +87,20 @@ def migrate(source, here):
     running.wait(says="all topics are promoted")
     stored = orders(here)
     assert set(orders(source)) < set(stored) and sorted(int(it.split()[3]) for it in stored) == list(range(7000))
-    run(*block("--force"), says="promoted: orders")
-    assert not unused, f"the page has blocks that this test does not run: {unused}"
+    run(*page.block("--force"), says="promoted: orders")
+    assert not page.unused, f"the page has blocks that this test does not run: {page.unused}"
     passed("a producer waits for the promotion, and each record is stored once")
 
 
-METRICS = f"127.0.0.1:{free_port()}"
-with {"kafka": Kafka(is_secure=True), "kauri": Kauri(1, is_secure=True)}[sys.argv[1]] as old, Kauri(is_secure=True) as new:
-    places = {
-        "kafka:9092": old.login_bootstrap,
-        "one.example.com:9092": new.login_bootstrap,
-        "127.0.0.1:9470": METRICS,
-        "kafka-acls.sh": shlex.join(java("jars", "org.apache.kafka.tools.AclCommand")),
-    }
-    prepare(old, new)
-    migrate(old, new)
+@pytest.mark.parametrize("system", ["kauri", pytest.param("kafka", marks=pytest.mark.full)])
+def test_migration_guide(system):
+    with {"kafka": MirrorKafka(is_secure=True), "kauri": MirrorKauri(1, is_secure=True)}[system] as old, MirrorKauri(is_secure=True) as new:
+        replacements = {
+            "kafka:9092": old.login_bootstrap,
+            "one.example.com:9092": new.login_bootstrap,
+            "127.0.0.1:9470": METRICS,
+            "kafka-acls.sh": shlex.join(java("jars", "org.apache.kafka.tools.AclCommand")),
+        }
+        page = Page("docs/guide/migrating-from-kafka.md", replacements)
+        prepare(page, old, new)
+        migrate(page, old, new)
