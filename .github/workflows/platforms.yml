@@ -58,8 +58,30 @@ jobs:
           path: kauri-*.tar.gz
           if-no-files-found: error
 
-  image:
+  # CI's own `kauri` has other features than the one that is shipped. .ci/run does not support macOS.
+  shipped:
     needs: binary
+    strategy:
+      matrix:
+        include:
+          - { system: linux-x86_64, runner: ubuntu-24.04 }
+          - { system: linux-arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    container:
+      image: rust:1-bookworm
+      options: --init
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: ${{ matrix.system }}
+      - run: cargo build --release --locked -p kauri-tests
+      - run: tar -xzf kauri-*.tar.gz -C target/release kauri
+      - run: CI_BINARIES=target/release .ci/run kill-all security
+
+  image:
+    needs: shipped
     strategy:
       matrix:
         include:
