@@ -41,9 +41,9 @@ def configure(admin, kind, name, configs):
 def fill(bootstrap, topic, records, keys, size, compression):
     """Writes the records, then one key twice, then a record that closes the segment. Returns the number of distinct keys."""
     settings = {"compression.type": compression, "batch.size": 65536, "linger.ms": 50, "enable.idempotence": True}
-    producer, dice = Producer({"bootstrap.servers": bootstrap, **settings}), random.Random(1)
-    values = [dice.randbytes(size // 2) * 2 for _ in range(1000)]
-    drawn = [int(dice.random() * keys) for _ in range(records)] + [-1, -1]
+    producer, rng = Producer({"bootstrap.servers": bootstrap, **settings}), random.Random(1)
+    values = [rng.randbytes(size // 2) * 2 for _ in range(1000)]
+    drawn = [int(rng.random() * keys) for _ in range(records)] + [-1, -1]
     earlier = int(time.time() * 1000) - 2 * HOUR_MS
     producer.list_topics(topic, 30)
     for number, key in enumerate(drawn):

@@ -11,7 +11,7 @@ import selectors
 import sys
 import time
 
-from harness.wire import TRY_AGAIN, Cluster, Connection
+from harness.wire import RETRIABLE, Cluster, Connection
 
 API = "ConsumerGroupHeartbeat"
 SETTLE_SECONDS_MAX = 60
@@ -21,23 +21,23 @@ class Member:
     def __init__(self, address, group, number, joining):
         self.connection, self.epoch, self.owned = Connection(address), 0, []
         self.names = {"GroupId": group, "MemberId": f"member-{number}"}
-        self.news = joining | {"RebalanceTimeoutMs": 60_000, "TopicPartitions": []}
+        self.changed_fields = joining | {"RebalanceTimeoutMs": 60_000, "TopicPartitions": []}
 
     def send(self):
-        self.connection.send(API, 1, MemberEpoch=self.epoch, **self.names, **self.news)
+        self.connection.send(API, 1, MemberEpoch=self.epoch, **self.names, **self.changed_fields)
 
     def receive(self):
         """Returns the seconds until the next heartbeat. A new assignment is acknowledged at once."""
         response = self.connection.receive(API, 1)
-        if response.ErrorCode in TRY_AGAIN[:2]:
+        if response.ErrorCode in RETRIABLE[:2]:
             return 0.1
         assert response.ErrorCode == 0, response
-        self.epoch, self.news = response.MemberEpoch, {}
+        self.epoch, self.changed_fields = response.MemberEpoch, {}
         if response.Assignment:
             topics = response.Assignment.TopicPartitions
             owned = [(it.TopicId, partition) for it in topics for partition in it.Partitions]
             if owned != self.owned:
-                self.owned, self.news = owned, {"TopicPartitions": [vars(it) for it in topics]}
+                self.owned, self.changed_fields = owned, {"TopicPartitions": [vars(it) for it in topics]}
                 return 0
         return response.HeartbeatIntervalMs / 1000
 

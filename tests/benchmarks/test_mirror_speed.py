@@ -51,10 +51,10 @@ def produce(cluster, topic, records, partitions=PARTITIONS):
     return bench(cluster, topic, records)
 
 
-def copy(source, here, topic, pause):
+def copy(source, destination, topic, pause):
     """Returns the seconds from the start of the process until all is copied, and the process's peak memory in MB."""
-    wanted, ends, began = until("the source's ends", Ends(source, topic).read), Ends(here, topic), time.monotonic()
-    running = Mirror(source, here).start(f"run --topics {topic}")
+    wanted, ends, began = until("the source's ends", Ends(source, topic).read), Ends(destination, topic), time.monotonic()
+    running = Mirror(source, destination).start(f"run --topics {topic}")
     while ends.read() != wanted:
         assert running.process.poll() is None and time.monotonic() < began + 600, running
         time.sleep(pause)
@@ -63,15 +63,15 @@ def copy(source, here, topic, pause):
     return seconds, megabytes
 
 
-def throughput(source, here, records, runs):
+def throughput(source, destination, records, runs):
     produce(source, "large", records)
     rates = {"kauri bench produce": [], "kauri mirror run": []}
     # The first round warms up all sides.
     for _ in range(1 + runs):
-        rates["kauri bench produce"].append(records * RECORD_BYTES / 1e6 / produce(here, "bench", records))
-        here.kauri("topic delete bench")
-        rates["kauri mirror run"].append(records * RECORD_BYTES / 1e6 / copy(source, here, "large", 0.05)[0])
-        here.kauri("topic delete large")
+        rates["kauri bench produce"].append(records * RECORD_BYTES / 1e6 / produce(destination, "bench", records))
+        destination.kauri("topic delete bench")
+        rates["kauri mirror run"].append(records * RECORD_BYTES / 1e6 / copy(source, destination, "large", 0.05)[0])
+        destination.kauri("topic delete large")
     source.kauri("topic delete large")
     for name, values in rates.items():
         print(f"{name}: median {statistics.median(values[1:]):.0f} MB/s of {[round(it) for it in values[1:]]}")
@@ -79,10 +79,10 @@ def throughput(source, here, records, runs):
     return goal(f"the mirror has {mirrored / produced:.2f} times the throughput", "0.7 or more", mirrored >= 0.7 * produced)
 
 
-def lag(source, here, megabytes_per_second, seconds):
+def lag(source, destination, megabytes_per_second, seconds):
     """The lag of a sample is the time until the copy has the ends that the source had. It includes the sampling interval."""
     produce(source, "live", 1000)
-    running, sides = Mirror(source, here).start("run --topics live"), [Ends(source, "live"), Ends(here, "live")]
+    running, sides = Mirror(source, destination).start("run --topics live"), [Ends(source, "live"), Ends(destination, "live")]
     running.until("it has caught up", lambda: sides[1].read() == sides[0].read() != {})
     rate = megabytes_per_second * 10**6 // RECORD_BYTES
     load = Program("kauri", "bench", "produce", "--topic=live", f"--rate={rate}", f"--duration={seconds}s", "--json", *source.admin())
@@ -107,10 +107,10 @@ def lag(source, here, megabytes_per_second, seconds):
     return goal(f"lag at {written:.1f} MB/s in {len(lags)} samples: p50 {p50:.3f} s, p99 {p99:.3f} s", "p99 under 1 s", p99 < 1)
 
 
-def memory(source, here, records, partitions):
+def memory(source, destination, records, partitions):
     produce(source, "wide", records, partitions)
-    seconds, megabytes = copy(source, here, "wide", 0.5)
-    node = here.peak_megabytes()
+    seconds, megabytes = copy(source, destination, "wide", 0.5)
+    node = destination.peak_megabytes()
     result = f"{partitions} partitions in {seconds:.0f} s: the mirror's peak memory is {megabytes:.0f} MB, the largest node's {node:.0f} MB"
     return goal(result, "at most a node's", megabytes <= node)
 

@@ -73,8 +73,8 @@ def client_properties(cluster, user, password=PASSWORD):
 class Mirror:
     """The commands of `kauri mirror` between two clusters. With a `user`, they log in at the source."""
 
-    def __init__(self, source, here, user=None, password=PASSWORD):
-        self.flags = [*here.admin(), "--from", source.login_bootstrap if user else source.bootstrap]
+    def __init__(self, source, destination, user=None, password=PASSWORD):
+        self.flags = [*destination.admin(), "--from", source.login_bootstrap if user else source.bootstrap]
         if user:
             self.flags += ["--from-config", secret(f"{user}-{password}.properties", client_properties(source, user, password))]
 

@@ -49,10 +49,10 @@ def execute(*command, stdin="", timeout=90, env=None):
     return result
 
 
-def run(*command, code=0, stdin="", says=""):
-    """The standard output of a command. It must exit with `code` unless that is None, and print the pattern `says`."""
+def run(*command, code=0, stdin="", prints=""):
+    """The standard output of a command. It must exit with `code` unless that is None, and print the pattern `prints`."""
     done = execute(*command, stdin=stdin, timeout=300)
-    assert code in (None, done.returncode) and re.search(says, done.text), f"{shlex.join(done.args)}: code {done.returncode}\n{done.text}"
+    assert code in (None, done.returncode) and re.search(prints, done.text), f"{shlex.join(done.args)}: code {done.returncode}\n{done.text}"
     return done.stdout
 
 
@@ -97,20 +97,20 @@ class Program:
 
         return until(what, poll, seconds, details=lambda: self)
 
-    def says(self, pattern, count=1):
+    def until_output(self, pattern, count=1):
         self.until(f"{count} times `{pattern}`", lambda: len(self.matches(pattern)) >= count)
 
-    def tell(self, text):
+    def write(self, text):
         self.process.stdin.write(text)
         self.process.stdin.flush()
 
-    def wait(self, code=0, says=""):
+    def wait(self, code=0, prints=""):
         """Ends its input, and waits until it exits."""
         self.process.stdin.close()
         self.reader.join(120)
         assert not self.reader.is_alive(), f"the program did not exit within 120 s: {self}"
         assert code in (None, self.process.wait()), f"exit code {self.process.returncode}: {self}"
-        assert not says or self.matches(says), f"the program did not print `{says}`: {self}"
+        assert not prints or self.matches(prints), f"the program did not print `{prints}`: {self}"
 
     def stop(self):
         self.process.terminate()

@@ -144,8 +144,8 @@ class Postgres(Database):
         return [*as_user("nobody"), f"{programs}/postgres", "-D", data, *listen, *settings]
 
     def connect(self, user="cdc", database="shop", **options):
-        place = {"host": str(self.directory), "port": self.port}
-        return psycopg.connect(**place, user=user, dbname=database, autocommit=True, **options)
+        address = {"host": str(self.directory), "port": self.port}
+        return psycopg.connect(**address, user=user, dbname=database, autocommit=True, **options)
 
     def ready(self):
         try:

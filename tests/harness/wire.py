@@ -17,7 +17,7 @@ from harness import TOOLS
 
 NUMBERS = {"bool": "?", "int8": "b", "int16": "h", "uint16": "H", "int32": "i", "int64": "q", "float64": "d"}
 # COORDINATOR_LOAD_IN_PROGRESS, COORDINATOR_NOT_AVAILABLE, NOT_COORDINATOR, CONCURRENT_TRANSACTIONS
-TRY_AGAIN = (14, 15, 16, 51)
+RETRIABLE = (14, 15, 16, 51)
 PRODUCE, FETCH, METADATA, SASL_HANDSHAKE, API_VERSIONS, SASL_AUTHENTICATE = 0, 1, 3, 17, 18, 36
 EARLIEST, LATEST = -2, -1
 
@@ -32,7 +32,7 @@ def schema(name):
 
 
 @functools.cache
-def within(versions, version):
+def includes(versions, version):
     first, _, last = versions.rstrip("+").partition("-")
     return versions != "none" and int(first) <= version <= (version if versions.endswith("+") else int(last or first))
 
@@ -46,15 +46,15 @@ class Codec:
 
     def __init__(self, name, version):
         self.schema, self.version = schema(name), version
-        self.is_flexible = within(self.schema["flexibleVersions"], version)
+        self.is_flexible = includes(self.schema["flexibleVersions"], version)
         self.structs = {it["name"]: it["fields"] for it in self.schema.get("commonStructs", [])}
 
     def fields(self, field):
         fields = field.get("fields") or self.structs[field["type"].removeprefix("[]")]
-        return [it for it in fields if within(it["versions"], self.version) and "tag" not in it]
+        return [it for it in fields if includes(it["versions"], self.version) and "tag" not in it]
 
     def is_nullable(self, field):
-        return within(field.get("nullableVersions", "none"), self.version)
+        return includes(field.get("nullableVersions", "none"), self.version)
 
     def default(self, field):
         kind, default = field["type"], field.get("default")
@@ -187,10 +187,10 @@ class Cluster:
         self.any = Connection((host, int(port)))
         self.brokers = {it.NodeId: (it.Host, it.Port) for it in self.any.call("Metadata", 12, Topics=[]).Brokers}
 
-    def everywhere(self, what, ask):
-        """Waits until `ask` is true with a connection to each broker, because they learn of changes one by one."""
+    def until_all_brokers(self, what, condition):
+        """Waits until `condition` is true with a connection to each broker, because they learn of changes one by one."""
         for connection in map(Connection, self.brokers.values()):
-            until(what, lambda: ask(connection))
+            until(what, lambda: condition(connection))
 
     def coordinator(self, key, kind=0):
         def find():
@@ -216,7 +216,7 @@ class Cluster:
         def is_led(connection):
             return sum(it.LeaderId >= 0 for it in self.topic(name, connection).Partitions) == partitions
 
-        self.everywhere(f"the leaders of {name}", is_led)
+        self.until_all_brokers(f"the leaders of {name}", is_led)
 
     def group_configs(self, group, connection=None):
         resource = {"ResourceType": 32, "ResourceName": group, "ConfigurationKeys": None}
@@ -233,5 +233,5 @@ class Cluster:
             return all(self.group_configs(group, connection)[it["Name"]].Value == it["Value"] for it in configs)
 
         if response.ErrorCode == 0:
-            self.everywhere(f"the configuration of {group}", knows)
+            self.until_all_brokers(f"the configuration of {group}", knows)
         return response.ErrorCode

@@ -22,7 +22,7 @@ TIMEOUT_SECONDS = 3
 
 
 class Producer:
-    """A transactional id, a topic and a group of one name. A request is (address, key, version, body, place of the error)."""
+    """A transactional id, a topic and a group of one name. A request is (address, key, version, body, position of the error code)."""
 
     def __init__(self, bootstrap, timeout_seconds=60):
         self.bootstrap, self.name, self.connections = bootstrap, f"late-{time.time_ns()}", {}
@@ -39,23 +39,23 @@ class Producer:
         self.partition = struct.pack(">i", 1) + string(self.name) + struct.pack(">ii", 1, 0)
 
     def find(self, kind):
-        told = self.call((self.leader, FIND_COORDINATOR, 1, string(self.name) + bytes([kind]), 4))
-        host = 14 + max(struct.unpack_from(">h", told, 6)[0], 0)
-        return told[host:-4].decode(), struct.unpack(">i", told[-4:])[0]
+        response = self.call((self.leader, FIND_COORDINATOR, 1, string(self.name) + bytes([kind]), 4))
+        host = 14 + max(struct.unpack_from(">h", response, 6)[0], 0)
+        return response[host:-4].decode(), struct.unpack(">i", response[-4:])[0]
 
     def call(self, *requests):
-        for address, key, version, body, place in requests:
+        for address, key, version, body, error_position in requests:
             if address not in self.connections:
                 self.connections[address] = Connection(address)
 
             def attempt():
-                told = self.connections[address].request(key, version, body)
-                (error,) = struct.unpack_from(">h", told, place)
-                return error not in RETRIABLE and (error, told)
+                response = self.connections[address].request(key, version, body)
+                (error,) = struct.unpack_from(">h", response, error_position)
+                return error not in RETRIABLE and (error, response)
 
-            error, told = until(f"a final response of API {key}", attempt, 30, 0.02)
+            error, response = until(f"a final response of API {key}", attempt, 30, 0.02)
             assert error == 0, f"the producer got error {error} for API {key}"
-        return told
+        return response
 
     def late(self, request):
         address, key, version, body, _ = request

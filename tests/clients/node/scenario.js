@@ -13,19 +13,19 @@ function check(holds, sentence) {
   if (!holds) throw new Error(sentence)
 }
 
-function records(way, partition) {
+function records(mode, partition) {
   return Array.from({ length: RECORDS }, (_, number) => ({
     partition,
-    key: number % 7 === 3 ? null : `${way}/${partition}/${number}`,
-    value: number % 11 === 5 ? null : `${way} ${partition} ${number} `.repeat(1 + ((number * 5) % 97)),
-    headers: number % 3 === 0 ? { way, number: `${number}`, list: ['one', 'two'] } : {},
+    key: number % 7 === 3 ? null : `${mode}/${partition}/${number}`,
+    value: number % 11 === 5 ? null : `${mode} ${partition} ${number} `.repeat(1 + ((number * 5) % 97)),
+    headers: number % 3 === 0 ? { mode, number: `${number}`, list: ['one', 'two'] } : {},
     timestamp: `${START_MS + number * 1000}`,
   }))
 }
 
-async function eventually(ask) {
+async function eventually(condition) {
   const end = Date.now() + 30_000
-  while (!(await ask())) check(Date.now() < end, `${ask} does not become true`)
+  while (!(await condition())) check(Date.now() < end, `${condition} does not become true`)
 }
 
 // kafkajs does not repeat EndTxn, and repeats TxnOffsetCommit after one error only.
@@ -55,19 +55,19 @@ async function main() {
   check(await admin.createTopics({ topics: [{ topic, numPartitions: PARTITIONS, replicationFactor: 3 }] }), 'the topic exists')
   check(!(await admin.createTopics({ topics: [{ topic, numPartitions: PARTITIONS }] })), 'the topic is created twice')
 
-  const ways = [
-    { way: 'none', acks: -1 },
-    { way: 'gzip', acks: -1, compression: CompressionTypes.GZIP },
-    { way: 'acks-0', acks: 0 },
-    { way: 'acks-1', acks: 1 },
-    { way: 'idempotent', acks: -1, idempotent: true },
+  const modes = [
+    { mode: 'none', acks: -1 },
+    { mode: 'gzip', acks: -1, compression: CompressionTypes.GZIP },
+    { mode: 'acks-0', acks: 0 },
+    { mode: 'acks-1', acks: 1 },
+    { mode: 'idempotent', acks: -1, idempotent: true },
   ]
   let done = 0
-  for (const { way, acks, compression, idempotent } of ways) {
+  for (const { mode, acks, compression, idempotent } of modes) {
     const producer = kafka.producer({ idempotent: Boolean(idempotent), maxInFlightRequests: 1, retry: { retries: 10 } })
     await producer.connect()
     for (let partition = 0; partition < PARTITIONS; partition++) {
-      const sent = await producer.send({ topic, acks, compression, messages: records(way, partition) })
+      const sent = await producer.send({ topic, acks, compression, messages: records(mode, partition) })
       check(acks === 0 || (sent.length === 1 && sent[0].errorCode === 0), JSON.stringify(sent))
     }
     // Unacknowledged records may be lost with the connection.
@@ -76,7 +76,7 @@ async function main() {
     await producer.disconnect()
   }
 
-  const total = `${RECORDS * ways.length}`
+  const total = `${RECORDS * modes.length}`
   const offsets = await admin.fetchTopicOffsets(topic)
   check(offsets.length === PARTITIONS, JSON.stringify(offsets))
   check(offsets.every(({ low, high }) => low === '0' && high === total), JSON.stringify(offsets))
@@ -102,8 +102,8 @@ async function main() {
   await admin.createPartitions({ topicPartitions: [{ topic, count: PARTITIONS + 2 }] })
   const groupId = `${topic}-readers`
   await admin.setOffsets({ groupId, topic, partitions: [{ partition: 0, offset: '7' }] })
-  const places = await admin.fetchOffsets({ groupId, topics: [topic] })
-  check(places[0].partitions.find(({ partition }) => partition === 0).offset === '7', JSON.stringify(places))
+  const groupOffsets = await admin.fetchOffsets({ groupId, topics: [topic] })
+  check(groupOffsets[0].partitions.find(({ partition }) => partition === 0).offset === '7', JSON.stringify(groupOffsets))
   check((await admin.listGroups()).groups.some((group) => group.groupId === groupId), 'the group is not listed')
   const described = await admin.describeGroups([groupId])
   check(described.groups[0].state === 'Empty', JSON.stringify(described))

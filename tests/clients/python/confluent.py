@@ -6,10 +6,10 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from harness import until
-from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, expected, records, topic_name
+from scenario import BOOTSTRAP, MODES, PARTITIONS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
 
 
-def produce(topic, number, way, compression, acks, idempotent):
+def produce(topic, number, mode, compression, acks, idempotent):
     failures = []
     producer = Producer({
         "bootstrap.servers": BOOTSTRAP,
@@ -23,21 +23,21 @@ def produce(topic, number, way, compression, acks, idempotent):
 
     def delivered(error, message):
         if error is not None:
-            failures.append(f"{way}: {error}")
+            failures.append(f"{mode}: {error}")
         else:
             offsets.setdefault(message.partition(), []).append(message.offset())
 
     for partition in range(PARTITIONS):
-        for record in records(number, way, partition):
+        for record in records(number, mode, partition):
             producer.produce(
                 topic, key=record.key, value=record.value, headers=record.headers, partition=partition,
                 timestamp=record.timestamp, on_delivery=delivered,
             )
-    check(producer.flush(60) == 0, f"{way}: not everything was delivered")
+    check(producer.flush(60) == 0, f"{mode}: not everything was delivered")
     check(not failures, failures)
     if acks != "0":
         for partition, found in offsets.items():
-            check(found == list(range(found[0], found[0] + len(found))), f"{way}: acknowledged offsets {found}")
+            check(found == list(range(found[0], found[0] + len(found))), f"{mode}: acknowledged offsets {found}")
 
 
 def consumer():
@@ -71,8 +71,8 @@ def main():
     again = admin.create_topics([NewTopic(topic, num_partitions=PARTITIONS, replication_factor=3)])[topic].exception(30)
     check(again is not None and again.args[0].name() == "TOPIC_ALREADY_EXISTS", again)
 
-    for number, (way, compression, acks, idempotent) in enumerate(WAYS):
-        produce(topic, number, way, compression, acks, idempotent)
+    for number, (mode, compression, acks, idempotent) in enumerate(MODES):
+        produce(topic, number, mode, compression, acks, idempotent)
 
     for partition in range(PARTITIONS):
         found = read(topic, partition, OFFSET_BEGINNING)

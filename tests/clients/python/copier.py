@@ -39,7 +39,7 @@ def confluent():
             for record in records:
                 producer.produce(target, record.value(), record.key())
             offsets = {record.partition(): record.offset() + 1 for record in records}
-            producer.send_offsets_to_transaction([TopicPartition(source, *place) for place in offsets.items()], member)
+            producer.send_offsets_to_transaction([TopicPartition(source, *topic_partition) for topic_partition in offsets.items()], member)
             if not aborts():
                 producer.commit_transaction()
                 continue
@@ -48,8 +48,8 @@ def confluent():
             if not exception.args[0].txn_requires_abort():
                 raise
         producer.abort_transaction()
-        for place in consumer.committed(consumer.assignment()):
-            consumer.seek(TopicPartition(source, place.partition, place.offset if place.offset >= 0 else OFFSET_BEGINNING))
+        for topic_partition in consumer.committed(consumer.assignment()):
+            consumer.seek(TopicPartition(source, topic_partition.partition, topic_partition.offset if topic_partition.offset >= 0 else OFFSET_BEGINNING))
 
 
 def own_partitions():
@@ -74,13 +74,13 @@ def kafka_python():
             for records in batches.values():
                 for record in records:
                     producer.send(target, record.value, record.key)
-            offsets = {place: OffsetAndMetadata(records[-1].offset + 1, "", -1) for place, records in batches.items()}
+            offsets = {topic_partition: OffsetAndMetadata(records[-1].offset + 1, "", -1) for topic_partition, records in batches.items()}
             producer.send_offsets_to_transaction(offsets, GROUP)
             if aborts():
                 producer.flush()
                 producer.abort_transaction()
-                for place, records in batches.items():
-                    consumer.seek(place, records[0].offset)
+                for topic_partition, records in batches.items():
+                    consumer.seek(topic_partition, records[0].offset)
             else:
                 producer.commit_transaction()
 
@@ -97,11 +97,11 @@ async def aiokafka():
                     await producer.begin_transaction()
                     sent = [await producer.send(target, it.value, it.key) for records in batches.values() for it in records]
                     await asyncio.gather(*sent)
-                    await producer.send_offsets_to_transaction({place: records[-1].offset + 1 for place, records in batches.items()}, GROUP)
+                    await producer.send_offsets_to_transaction({topic_partition: records[-1].offset + 1 for topic_partition, records in batches.items()}, GROUP)
                     if aborts():
                         await producer.abort_transaction()
-                        for place, records in batches.items():
-                            consumer.seek(place, records[0].offset)
+                        for topic_partition, records in batches.items():
+                            consumer.seek(topic_partition, records[0].offset)
                     else:
                         await producer.commit_transaction()
 

@@ -23,7 +23,7 @@ def free():
     return [disk.f_bavail * disk.f_frsize >> 20 for disk in found]
 
 
-def patiently(what, attempt):
+def retry(what, attempt):
     """Retries while a leader is moving to another node."""
     until = time.monotonic() + SECONDS_MAX
     while True:
@@ -41,13 +41,13 @@ def fill():
     counts = {"acknowledged": 0, "refused": 0}
     until = time.monotonic() + SECONDS_MAX
 
-    def told(error, _message):
+    def on_delivery(error, _message):
         counts["refused" if error else "acknowledged"] += 1
 
     while counts["refused"] == 0:
         assert time.monotonic() < until, f"the disks are not full: {free()} MB are free"
         try:
-            producer.produce(TOPIC, VALUE, on_delivery=told)
+            producer.produce(TOPIC, VALUE, on_delivery=on_delivery)
         except BufferError:
             producer.poll(0.1)
         producer.poll(0)
@@ -57,7 +57,7 @@ def fill():
 
 
 topic = NewTopic(TOPIC, num_partitions=PARTITIONS, replication_factor=3)
-patiently("creating the topic", lambda: admin.create_topics([topic])[TOPIC].result(30))
+retry("creating the topic", lambda: admin.create_topics([topic])[TOPIC].result(30))
 acknowledged = fill()
 print(f"{acknowledged} records of {len(VALUE)} bytes filled the disks: {free()} MB are free")
 assert min(free()) < 50, "records were refused before a disk was full"
@@ -65,14 +65,14 @@ assert min(free()) < 50, "records were refused before a disk was full"
 consumer = Consumer({**config, "group.id": "full-disk"})
 started = time.monotonic()
 for partition in (TopicPartition(TOPIC, index) for index in range(PARTITIONS)):
-    low, high = patiently("asking for the end", lambda: consumer.get_watermark_offsets(partition, timeout=10))
+    low, high = retry("asking for the end", lambda: consumer.get_watermark_offsets(partition, timeout=10))
     partition.offset = (low + high) // 2
 
     def delete():
         [result] = admin.delete_records([partition], request_timeout=10).values()
         assert result.result(15).low_watermark >= partition.offset
 
-    patiently("deleting", delete)
+    retry("deleting", delete)
 print(f"half of them were deleted after {time.monotonic() - started:.1f} s")
 
 started = time.monotonic()

@@ -87,8 +87,8 @@ def main():
     assert sorted(int(value) for value in late.seen) == list(range(RECORDS, 2 * RECORDS)), "and nothing twice"
     late.stop()
 
-    asked = ConsumerGroupTopicPartitions(group, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
-    committed = admin.list_consumer_group_offsets([asked])[group].result().topic_partitions
+    request = ConsumerGroupTopicPartitions(group, [TopicPartition(topic, partition) for partition in range(PARTITIONS)])
+    committed = admin.list_consumer_group_offsets([request])[group].result().topic_partitions
     assert {partition.offset for partition in committed} == {2 * RECORDS // PARTITIONS}, committed
     assert group in [listed.group_id for listed in admin.list_consumer_groups().result().valid]
     admin.delete_consumer_groups([group])[group].result()

@@ -7,12 +7,12 @@ from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import NewTopic
 
 from harness import until
-from scenario import BOOTSTRAP, PARTITIONS, START_MS, STEP_MS, WAYS, Record, check, compare, expected, records, topic_name
+from scenario import BOOTSTRAP, MODES, PARTITIONS, START_MS, STEP_MS, Record, check, compare, expected, records, topic_name
 
 SERVERS = BOOTSTRAP.split(",")
 
 
-def produce(topic, number, way, compression, acks, idempotent):
+def produce(topic, number, mode, compression, acks, idempotent):
     producer = KafkaProducer(
         bootstrap_servers=SERVERS,
         compression_type=None if compression == "none" else compression,
@@ -24,7 +24,7 @@ def produce(topic, number, way, compression, acks, idempotent):
     )
     futures = []
     for partition in range(PARTITIONS):
-        for record in records(number, way, partition):
+        for record in records(number, mode, partition):
             futures.append(producer.send(
                 topic, key=record.key, value=record.value, headers=record.headers, partition=partition, timestamp_ms=record.timestamp,
             ))
@@ -57,8 +57,8 @@ def main():
     admin = KafkaAdminClient(bootstrap_servers=SERVERS)
     admin.create_topics([NewTopic(name=topic, num_partitions=PARTITIONS, replication_factor=3)])
 
-    for number, (way, compression, acks, idempotent) in enumerate(WAYS):
-        produce(topic, number, way, compression, acks, idempotent)
+    for number, (mode, compression, acks, idempotent) in enumerate(MODES):
+        produce(topic, number, mode, compression, acks, idempotent)
 
     total = len(expected(0))
     for partition in range(PARTITIONS):

@@ -53,8 +53,8 @@ def kafka_python():
         heartbeat_interval_ms=2000,
     )
     while not stopping:
-        answer = consumer.poll(timeout_ms=200)
-        processed((message.partition, message.offset) for messages in answer.values() for message in messages)
+        batches = consumer.poll(timeout_ms=200)
+        processed((message.partition, message.offset) for messages in batches.values() for message in messages)
     consumer.close()
 
 

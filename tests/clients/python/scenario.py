@@ -5,12 +5,12 @@ import time
 
 BOOTSTRAP = os.environ["KAURI_BOOTSTRAP"]
 PARTITIONS = 3
-RECORDS = 60  # per partition and way of producing
+RECORDS = 60  # per partition and producer mode
 START_MS = int(time.time() * 1000) - 3_600_000  # an hour ago: retention could delete much older records
 STEP_MS = 1_000
 
 # (name, compression, acks, idempotent)
-WAYS = [
+MODES = [
     ("none", "none", "all", False),
     ("gzip", "gzip", "all", False),
     ("snappy", "snappy", "all", False),
@@ -37,22 +37,22 @@ def topic_name(client):
     return f"{client}-{os.getpid()}-{time.time_ns()}"
 
 
-def records(way_number, way, partition):
-    """The records of one way of producing, in order. Timestamps grow over all ways."""
+def records(mode_number, mode, partition):
+    """The records of one producer mode, in order. Timestamps grow over all modes."""
     result = []
     for number in range(RECORDS):
         # kafka-python refuses a record with neither key nor value.
-        key = None if number % 7 == 3 and number % 11 != 5 else f"{way}/{partition}/{number}".encode()
+        key = None if number % 7 == 3 and number % 11 != 5 else f"{mode}/{partition}/{number}".encode()
         if number % 11 == 5:
             value = None
         elif number % 11 == 6:
             value = b""
         else:
-            value = f"{way} {partition} {number} ".encode() * (1 + number * 5 % 97)
+            value = f"{mode} {partition} {number} ".encode() * (1 + number * 5 % 97)
         headers = []
         if number % 3 == 0:
-            headers = [("way", way.encode()), ("number", str(number).encode()), ("way", b"again"), ("nothing", b"")]
-        timestamp = START_MS + (way_number * RECORDS + number) * STEP_MS
+            headers = [("mode", mode.encode()), ("number", str(number).encode()), ("mode", b"again"), ("nothing", b"")]
+        timestamp = START_MS + (mode_number * RECORDS + number) * STEP_MS
         result.append(Record(key, value, headers, timestamp))
     return result
 
@@ -60,8 +60,8 @@ def records(way_number, way, partition):
 def expected(partition):
     return [
         record
-        for number, (way, _, _, _) in enumerate(WAYS)
-        for record in records(number, way, partition)
+        for number, (mode, _, _, _) in enumerate(MODES)
+        for record in records(number, mode, partition)
     ]
 
 

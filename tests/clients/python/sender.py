@@ -22,7 +22,7 @@ output = threading.Lock()
 number = 0
 
 
-def say(*words):
+def report(*words):
     with output:
         print(*words, flush=True)
 
@@ -34,13 +34,13 @@ def send(topic, partition):
         own = number
         print("sent", own, topic, partition, flush=True)
 
-    def told(error, message):
-        say("delivered", own, message.offset()) if error is None else say("failed", own, error.name())
+    def on_delivery(error, message):
+        report("delivered", own, message.offset()) if error is None else report("failed", own, error.name())
 
     try:
-        producer.produce(topic, f"{NAME} {own}", partition=partition, on_delivery=told)
+        producer.produce(topic, f"{NAME} {own}", partition=partition, on_delivery=on_delivery)
     except KafkaException as error:
-        say("failed", own, error.args[0].name())
+        report("failed", own, error.args[0].name())
 
 
 def is_known(topic, partition):
@@ -73,7 +73,7 @@ threads = {}
 for line in sys.stdin:
     topic, count = line.split()
     wanted[topic] = int(count)
-    say("told", topic, count)
+    report("told", topic, count)
     for partition in range(int(count)):
         if (topic, partition) not in threads:
             threads[topic, partition] = threading.Thread(target=write, args=(topic, partition))

@@ -12,7 +12,7 @@ stopping = threading.Event()
 signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 
 
-def say(word, records):
+def report(word, records):
     sys.stdout.write("".join(f"{word} {it.partition()} {it.offset()}\n" for it in records))
     sys.stdout.flush()
 
@@ -23,8 +23,8 @@ with ShareConsumer(config) as consumer:
     consumer.subscribe([TOPIC])
     while not stopping.is_set():
         records = [it for it in consumer.poll(0.2) if it.error() is None]
-        say("got", records)
+        report("got", records)
         for record in records:
             consumer.acknowledge(record, AcknowledgeType.ACCEPT if record.offset() % 100 else AcknowledgeType.REJECT)
-        confirmed = {place.partition for place, error in consumer.commit_sync().items() if error is None}
-        say("accepted", (it for it in records if it.partition() in confirmed and it.offset() % 100))
+        confirmed = {assigned.partition for assigned, error in consumer.commit_sync().items() if error is None}
+        report("accepted", (it for it in records if it.partition() in confirmed and it.offset() % 100))

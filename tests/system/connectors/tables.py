@@ -139,16 +139,16 @@ class Orders:
             cursor.execute(f"INSERT INTO {self.name} (id, {', '.join(names)}) VALUES (%s{', %s' * len(names)})", [new, *values])
             self.ids.append(new)
             return 1
-        place = self.random.randrange(len(self.ids))
-        old = self.ids[place]
+        index = self.random.randrange(len(self.ids))
+        old = self.ids[index]
         if operation == "u":
             cursor.execute(f"UPDATE {self.name} SET {', '.join(f'{name} = %s' for name in names)} WHERE id = %s", [*values, old])
             return cursor.rowcount
         if operation == "d":
-            cursor.execute(f"DELETE FROM {self.name} WHERE id = %s", [self.ids.pop(place)])
+            cursor.execute(f"DELETE FROM {self.name} WHERE id = %s", [self.ids.pop(index)])
             return 2 * cursor.rowcount
         cursor.execute(f"UPDATE {self.name} SET id = %s WHERE id = %s", [new, old])
-        self.ids[place] = new
+        self.ids[index] = new
         return 3 * cursor.rowcount
 
 
@@ -195,7 +195,7 @@ def stop(worker, name):
     until(f"{name} has stopped", lambda: worker.rest("GET", f"/connectors/{name}/status")[1]["connector"]["state"] == "STOPPED")
 
 
-def start_again(worker, name):
+def restart_without_offsets(worker, name):
     """What the error about a missing log advises."""
     stop(worker, name)
     until("the offsets are deleted", lambda: worker.rest("DELETE", f"/connectors/{name}/offsets")[0] == 200)

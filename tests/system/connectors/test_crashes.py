@@ -117,7 +117,7 @@ def kill_worker(victim, survivor, names):
 
 
 def run_pipelines(stack):
-    chance = random.Random(ROUNDS)
+    rng = random.Random(ROUNDS)
     cluster, postgres, mysql, store, search = (stack.enter_context(server) for server in (Kauri(), Postgres(), MySql(), Minio(), OpenSearch()))
     workers = [stack.enter_context(Worker(cluster, "distributed", "--group", "pipelines")) for _ in range(3)]
     pipelines = [Pipeline("shop", postgres, mysql, "shop.public.orders", "parquet"), Pipeline("store", mysql, postgres, "store.shop.orders", "json")]
@@ -153,7 +153,7 @@ def run_pipelines(stack):
 
     for round in range(ROUNDS):
         until_all_move()
-        victim = owner(chance.choice(names) if round % 2 else chance.choice(pipelines).name)
+        victim = owner(rng.choice(names) if round % 2 else rng.choice(pipelines).name)
         failovers.append(kill_worker(victim, workers[workers.index(victim) - 1], names))
         cluster.kill(round % 3)
         until_all_move()

@@ -98,9 +98,9 @@ def test_records_that_expand_need_bounded_memory(cluster, directory):
     sink = documented("hook", topics="wide", url=receiver.url, value_converter="json", value_converter_schemas_enable="true", batch_bytes=100_000)
     sink |= {"errors.tolerance": "all", "errors.deadletterqueue.topic.name": "wide-dead"}
     with standalone(cluster, directory, wide=sink) as worker:
-        letters = [dict(letter.headers()) for letter in messages(cluster, "wide-dead", 2)]
-        assert [it["__connect.errors.offset"] for it in letters] == [b"0", b"9"], letters
-        assert all(b"batch.bytes" in it["__connect.errors.exception.message"] for it in letters), letters
+        dead_letters = [dict(letter.headers()) for letter in messages(cluster, "wide-dead", 2)]
+        assert [it["__connect.errors.offset"] for it in dead_letters] == [b"0", b"9"], dead_letters
+        assert all(b"batch.bytes" in it["__connect.errors.exception.message"] for it in dead_letters), dead_letters
         until("the others are written", lambda: metric(worker, "records_total", "wide") == 8)
         lines = [body.count(b"\n") for _, body in receiver.requests]
         assert sum(lines) == 8 and max(lines) <= 2 and worker.peak_mebibytes() < 128, lines

@@ -7,7 +7,7 @@ import pytest
 
 from harness import until
 from harness.servers import MySql
-from tables import PLAIN, Orders, assert_refused, certificate, duration, start_again, stop, summary, until_copied, until_failed
+from tables import PLAIN, Orders, assert_refused, certificate, duration, restart_without_offsets, stop, summary, until_copied, until_failed
 from workers import Topics, Worker, documented
 
 pytestmark = pytest.mark.full
@@ -130,7 +130,7 @@ def test_every_kind_of_transaction_is_read_once(cluster, database, worker):
     ]:
         script(database, *statements)
         until_failed(worker, "kinds", words)
-        start_again(worker, "kinds")
+        restart_without_offsets(worker, "kinds")
         assert summary(topic.take(count)) == [(id, "r") for id in range(count)]
 
     stop(worker, "kinds")

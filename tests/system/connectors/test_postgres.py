@@ -7,7 +7,7 @@ import pytest
 
 from harness import until
 from harness.servers import Postgres
-from tables import PLAIN, Orders, assert_refused, certificate, start_again, stop, summary, until_copied, until_failed
+from tables import PLAIN, Orders, assert_refused, certificate, restart_without_offsets, stop, summary, until_copied, until_failed
 from workers import Topics, Worker, documented
 
 UNAVAILABLE = "__debezium_unavailable_value"
@@ -87,7 +87,7 @@ def test_changes_come_in_the_order_of_commits(cluster, database, worker):
     database.sql("SELECT pg_replication_slot_advance('kauri_race', pg_current_wal_lsn())")
     worker.rest("PUT", "/connectors/race/resume")
     until_failed(worker, "race", "changes are missing")
-    start_again(worker, "race")
+    restart_without_offsets(worker, "race")
     assert sorted(summary(topic.take(3))) == [(1, "r"), (3, "r"), (4, "r")]
 
 
@@ -152,7 +152,7 @@ def test_a_replaced_or_unpublished_table_fails_the_task(cluster, database, worke
     assert summary(topic.take(1)) == [(1, "r")]
     database.sql("CREATE TABLE next (id int PRIMARY KEY); INSERT INTO next VALUES (2); DROP TABLE swap; ALTER TABLE next RENAME TO swap")
     until_failed(worker, "swap", "public.swap was replaced")
-    start_again(worker, "swap")
+    restart_without_offsets(worker, "swap")
     assert summary(topic.take(1)) == [(2, "r")]
 
     # A task that starts must not take it for a table that is new in `tables`, and publish it again.

@@ -8,7 +8,7 @@ import pytest
 
 from harness import until
 from harness.servers import Minio
-from tables import assert_refused, start_again, until_failed
+from tables import assert_refused, restart_without_offsets, until_failed
 from workers import Topics, Worker, documented, send, stored
 
 pytestmark = pytest.mark.full
@@ -92,7 +92,7 @@ def test_other_batches_write_no_record_again(cluster, store, worker):
     # Without its offsets the sink reads everything again, and cuts it differently. The store is down meanwhile.
     for size in 30, 500:
         worker.create("lines", config | {"batch.size": str(size)})
-        start_again(worker, "lines")
+        restart_without_offsets(worker, "lines")
         count = len(stored(store, "changes/lines"))
         store.kill()
         send(cluster, "lines", range(count, count + 5), today)

@@ -161,8 +161,8 @@ describe("the console", () => {
     it("keeps only a few responses in memory for slow readers", async () => {
       // Each response is 6 MB, more than the sockets' buffers take.
       await cluster.api("POST", "/topics/orders/records", { value: '"'.repeat(1e6), partition: 2 });
-      const ask = () => http.get(`${cluster.url}/topics/orders/records?partition=2&limit=1&max_bytes=1000000`, { agent: false });
-      const readers = await Promise.all(Array.from({ length: 2 }, async () => (await once(ask(), "response"))[0]));
+      const requestRecords = () => http.get(`${cluster.url}/topics/orders/records?partition=2&limit=1&max_bytes=1000000`, { agent: false });
+      const readers = await Promise.all(Array.from({ length: 2 }, async () => (await once(requestRecords(), "response"))[0]));
       let isReleased = false;
       const next = status("GET", "/api/access").then(() => isReleased);
       // Small views go on. Meanwhile the other request would have been served.

@@ -10,11 +10,11 @@ const { promisify } = require("node:util");
 const { Kafka, Partitioners, logLevel } = require("kafkajs");
 const { chromium } = require("playwright-core");
 
-const PATIENCE_MS = 60_000;
+const TIMEOUT_MS = 60_000;
 
 // Polls until `check` neither throws nor returns false.
-async function until(check, patience = PATIENCE_MS) {
-  for (const deadline = Date.now() + patience; ; await pause(100)) {
+async function until(check, timeout = TIMEOUT_MS) {
+  for (const deadline = Date.now() + timeout; ; await pause(100)) {
     try {
       const result = await check();
       assert.notEqual(result, false, `never true: ${check}`);
@@ -92,7 +92,7 @@ function launch() {
 // A page that records script errors and violations of the content security policy in `page.errors`.
 async function newPage(browser, baseURL, options) {
   const page = await browser.newPage({ baseURL, ignoreHTTPSErrors: true, ...options });
-  page.setDefaultTimeout(PATIENCE_MS);
+  page.setDefaultTimeout(TIMEOUT_MS);
   page.errors = [];
   page.on("pageerror", (error) => page.errors.push(error.message));
   page.on("console", (message) => /Content.Security.Policy/.test(message.text()) && page.errors.push(message.text()));

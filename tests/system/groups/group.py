@@ -7,7 +7,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from harness import wire
 from harness.clusters import Kauri
-from harness.wire import TRY_AGAIN, Connection, until
+from harness.wire import RETRIABLE, Connection, until
 
 SAME = object()
 
@@ -32,7 +32,7 @@ class Group:
 
         def serves():
             self.coordinator = Connection(self.cluster.coordinator(self.name))
-            return self.describe("DescribeGroups").ErrorCode not in TRY_AGAIN
+            return self.describe("DescribeGroups").ErrorCode not in RETRIABLE
 
         until("the coordinator", serves)
 
@@ -102,7 +102,7 @@ class Member:
         """Sends a heartbeat, and keeps nothing of the response."""
         return self.group.call(self.api, 1, **{"MemberId": self.id, "MemberEpoch": self.epoch} | fields)
 
-    def beat(self, **fields):
+    def heartbeat(self, **fields):
         response = self.send(**fields)
         if response.ErrorCode == 0:
             self.epoch = response.MemberEpoch
@@ -111,7 +111,7 @@ class Member:
         return response
 
     def join(self, **fields):
-        return self.beat(**self.joining | {"MemberEpoch": 0} | fields).ErrorCode
+        return self.heartbeat(**self.joining | {"MemberEpoch": 0} | fields).ErrorCode
 
     def leave(self):
         return self.send(MemberEpoch=-1).ErrorCode
@@ -124,7 +124,7 @@ class Member:
 
     def count(self, acknowledges=True):
         """Sends a heartbeat, and returns the number of assigned partitions."""
-        response = self.beat(TopicPartitions=self.owned() if acknowledges else None)
+        response = self.heartbeat(TopicPartitions=self.owned() if acknowledges else None)
         assert response.ErrorCode == 0, response
         return sum(map(len, self.assigned.values()))
 

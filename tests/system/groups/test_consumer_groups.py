@@ -3,7 +3,7 @@
 import struct
 
 from group import Member, Transaction, settle
-from harness.wire import TRY_AGAIN, Codec, Connection, until
+from harness.wire import RETRIABLE, Codec, Connection, until
 
 
 def test_configurations(group):
@@ -70,8 +70,8 @@ def test_reconciliation(group):
     group.begin(4)
     first, second = Member(group).start(4), Member(group)
     group.check("listed", group.listed(), [("consumer", "consumer", "Stable")])
-    group.check("nothing changed", first.beat().Assignment, None)
-    group.check("all fields", first.beat(**first.joining | {"TopicPartitions": first.owned()}).Assignment is None, False)
+    group.check("nothing changed", first.heartbeat().Assignment, None)
+    group.check("all fields", first.heartbeat(**first.joining | {"TopicPartitions": first.owned()}).Assignment is None, False)
     before = first.epoch
     second.join()
     first.wait_for(2, acknowledges=False)
@@ -100,7 +100,7 @@ def test_rebalance_timeout(group):
     group.begin(2)
     slow, other = Member(group, RebalanceTimeoutMs=2000).start(2), Member(group)
     other.join()
-    group.eventually("no revocation", lambda: slow.beat().ErrorCode, 25)
+    group.eventually("no revocation", lambda: slow.heartbeat().ErrorCode, 25)
     other.wait_for(2)
 
 
@@ -124,7 +124,7 @@ def commit(group, version, member_id, epoch, partitions, transaction=None, topic
 
     def errors():
         found = [it.ErrorCode for it in group.call(api, version, **request).Topics[0].Partitions]
-        return found[0] not in TRY_AGAIN and found
+        return found[0] not in RETRIABLE and found
 
     return until("a commit", errors)
 
@@ -187,7 +187,7 @@ def test_regular_expressions(group):
     group.eventually("a deleted topic", member.count, 1)
     group.grow(2)
     group.eventually("a grown topic", member.count, 2)
-    member.beat(SubscribedTopicRegex="")
+    member.heartbeat(SubscribedTopicRegex="")
     group.eventually("no regex", member.count, 0)
 
 
@@ -220,7 +220,7 @@ class Classic:
             self.partitions = sorted(partition for it in topics for partition in it.Partitions)
         return synced.ErrorCode
 
-    def beat(self):
+    def heartbeat(self):
         return self.call("Heartbeat", 4).ErrorCode
 
     def leave(self):
@@ -238,17 +238,17 @@ def test_migration(group):
     group.check("generation becomes epoch", members[classic.id], (0, classic.generation))
     group.check("no longer classic", group.describe("DescribeGroups").ErrorCode, 69)
     group.check("nor in version 5", group.describe("DescribeGroups", 5).GroupState, "Dead")
-    group.eventually("the classic member must reconcile", lambda: (member.count(), classic.beat()), (0, 27))
+    group.eventually("the classic member must reconcile", lambda: (member.count(), classic.heartbeat()), (0, 27))
     joined = classic.join()
     group.check("a join without a leader", (joined.ErrorCode, joined.Leader, joined.Members), (0, "", []))
     group.check("the server's assignment", (classic.sync(), len(classic.partitions)), (0, 2))
     group.check("it still owns all", member.count(), 0)
-    group.check("it reports the revocation", (classic.join().ErrorCode, classic.sync(), classic.beat()), (0, 0, 0))
+    group.check("it reports the revocation", (classic.join().ErrorCode, classic.sync(), classic.heartbeat()), (0, 0, 0))
     member.wait_for(2)
     group.check("each partition once", sorted(classic.partitions + member.partitions()), [0, 1, 2, 3])
     group.check("the classic member commits", commit(group, 8, classic.id, classic.generation, [0]), [0])
     member.leave()
-    group.check("downgrade", (group.listed(), classic.beat()), ([("classic", "consumer", "PreparingRebalance")], 27))
+    group.check("downgrade", (group.listed(), classic.heartbeat()), ([("classic", "consumer", "PreparingRebalance")], 27))
     group.check("a member from before it", member.send().ErrorCode, 69, kauri=25)
     group.check("it leads again", classic.join().Leader, classic.id)
     classic.leave()
@@ -274,13 +274,13 @@ def test_no_upgrade_of_other_protocols(group):
 
 def test_other_types(group):
     group.begin(1)
-    sharing = Member(group, "ShareGroupHeartbeat").start(1)
+    share_member = Member(group, "ShareGroupHeartbeat").start(1)
     group.check("a consumer in a share group", Member(group).join(), 69)
     group.check("a classic member", Classic(group).join().ErrorCode, 23)
     group.check("descriptions", [group.describe(it).ErrorCode for it in ["ConsumerGroupDescribe", "DescribeGroups"]], [69, 69])
-    sharing.leave()
+    share_member.leave()
     group.check("it never converts", Member(group).join(), 69)
     group.check("deletion", group.delete(), 0)
     Member(group).start(1)
-    group.check("a share consumer in a consumer group", sharing.join(), 69)
+    group.check("a share consumer in a consumer group", share_member.join(), 69)
     group.check("its description", group.describe("ShareGroupDescribe").ErrorCode, 69)

@@ -46,7 +46,7 @@ class Session:
         return self.call("ShareAcknowledge", acknowledgements, **fields) or self.last.ErrorCode
 
 
-def sharing(group):
+def share_member(group):
     return Member(group, "ShareGroupHeartbeat")
 
 
@@ -55,7 +55,7 @@ def queue(group, batches, configs=None):
     group.begin(1, EARLIEST | (configs or {}))
     for count in batches:
         group.produce(count)
-    return sharing(group).start(1)
+    return share_member(group).start(1)
 
 
 def start_and_lag(group):
@@ -77,16 +77,16 @@ def delete_offsets(group):
 
 def test_membership(group):
     group.begin(2)
-    group.check("no subscription", sharing(group).join(SubscribedTopicNames=None), 42)
-    group.check("no member id", sharing(group).join(MemberId=""), 42)
-    members = [sharing(group) for _ in range(3)]
+    group.check("no subscription", share_member(group).join(SubscribedTopicNames=None), 42)
+    group.check("no member id", share_member(group).join(MemberId=""), 42)
+    members = [share_member(group) for _ in range(3)]
     for member in members:
         member.join()
     group.eventually("every member has a partition", lambda: all([member.count() for member in members]), True)
     group.check("every partition has a member", {it for member in members for it in member.partitions()}, {0, 1})
     group.check("listed", group.listed(), [("share", "share", "Stable")])
     group.check("described", len(group.describe("ShareGroupDescribe").Members), 3)
-    group.check("unknown member", sharing(group).send(MemberEpoch=1).ErrorCode, 25)
+    group.check("unknown member", share_member(group).send(MemberEpoch=1).ErrorCode, 25)
     group.check("a later epoch", members[0].send(MemberEpoch=members[0].epoch + 5).ErrorCode, 110)
     group.check("leaves", [member.leave() for member in members[1:]], [0, 0])
     settle(members[:1], [2])
@@ -155,8 +155,8 @@ def test_locks(group):
     session.acquire()
     acquired = time.monotonic()
     group.check("renewal without the flag", session.acknowledge((1, 1, RENEW)), 42)
-    asking = {"IsRenewAck": True, "MaxRecords": 10, "MaxBytes": 1000}
-    group.check("renewal in a fetch of records", session.call("ShareFetch", [(1, 1, RENEW)], epoch=session.epoch, **asking), 42)
+    fetch_fields = {"IsRenewAck": True, "MaxRecords": 10, "MaxBytes": 1000}
+    group.check("renewal in a fetch of records", session.call("ShareFetch", [(1, 1, RENEW)], epoch=session.epoch, **fetch_fields), 42)
     group.check("locked", other.fetch(wait_ms=500 * LOCK_SECONDS), [])
     group.check("renewal", session.acknowledge((1, 1, RENEW), IsRenewAck=True), 0)
     group.check("expiry wakes a fetch", other.fetch(wait_ms=2000 * LOCK_SECONDS), [(0, 0, 2)])
@@ -185,7 +185,7 @@ def test_read_committed(group):
 def test_start_at_latest(group):
     group.begin(1)
     group.produce(3)
-    member, session = sharing(group).start(1), Session(group)
+    member, session = share_member(group).start(1), Session(group)
     group.produce(2)
     group.check("records since the assignment", [it for _ in range(5) for it in session.fetch()], [], kauri=[(3, 4, 1)])
     group.produce(1)
@@ -227,7 +227,7 @@ def test_offsets(group):
         group.produce(5)
     group.check("altering creates the group", (alter(group, 2), group.listed()), (0, [("share", "share", "Empty")]))
     group.eventually("start and lag", lambda: start_and_lag(group), (2, 8))
-    member, session = sharing(group).start(1), Session(group)
+    member, session = share_member(group).start(1), Session(group)
     group.check("it starts there", session.acquire(), [(2, 9, 1)])
     session.acknowledge((5, 6, ACCEPT))
     group.eventually("finished records are no lag", lambda: start_and_lag(group), (2, 6))
@@ -243,7 +243,7 @@ def test_offsets(group):
     group.check("deletion", (group.delete(), group.listed()), (0, []))
 
 
-def letters(group, topic):
+def dead_letters(group, topic):
     partitions = [{"Partition": 0, "PartitionMaxBytes": 1 << 20}]
     (found,) = group.leader(topic=topic).call("Fetch", 12, Topics=[{"Topic": topic, "Partitions": partitions}]).Responses
     return [record for batch in MemoryRecords(found.Partitions[0].Records or b"") for record in batch]
@@ -260,8 +260,8 @@ def test_dead_letters(group):
     session.acknowledge((0, 2, ACCEPT, REJECT, RELEASE))
     session.acquire()
     session.acknowledge((2, 2, RELEASE))
-    group.eventually("rejected and exhausted", lambda: len(letters(group, topic)), 2)
-    found = sorted(letters(group, topic), key=lambda it: dict(it.headers)["__dlq.errors.offset"])
+    group.eventually("rejected and exhausted", lambda: len(dead_letters(group, topic)), 2)
+    found = sorted(dead_letters(group, topic), key=lambda it: dict(it.headers)["__dlq.errors.offset"])
     for letter, offset, count in zip(found, ["1", "2"], ["1", "2"]):
         headers = {name.removeprefix("__dlq.errors."): value.decode() for name, value in letter.headers}
         group.check("the record's own header", headers.pop("own", None), None, kauri="header")
@@ -280,4 +280,4 @@ def test_dead_letters_without_a_topic(group):
     group.check("the lag", start_and_lag(group)[1], 0, kauri=1)
     group.cluster.create(topic, 1, {"errors.deadletterqueue.group.enable": "true"})
     group.eventually("finished", lambda: start_and_lag(group)[1], 0)
-    group.check("the letter, without key and value", [(it.key, it.value) for it in letters(group, topic)], [], kauri=[(None, None)])
+    group.check("the letter, without key and value", [(it.key, it.value) for it in dead_letters(group, topic)], [], kauri=[(None, None)])

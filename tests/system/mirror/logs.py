@@ -50,14 +50,14 @@ def split(data):
         data = memoryview(data)[size:]
 
 
-def at_leader(cluster, topic, partition, ask):
-    """Repeats `ask` with a connection to the leader until the partition's response has no error."""
+def at_leader(cluster, topic, partition, request_with):
+    """Repeats `request_with` with a connection to the leader until the partition's response has no error."""
 
     def attempt():
         with contextlib.suppress(OSError, KeyError):
             known = wire.Cluster(cluster.bootstrap)
             leaders = {it.PartitionIndex: it.LeaderId for it in known.topic(topic).Partitions}
-            response = ask(wire.Connection(known.brokers[leaders[partition]]))
+            response = request_with(wire.Connection(known.brokers[leaders[partition]]))
             return response.ErrorCode == 0 and response
 
     return until(f"the leader of {topic} {partition} responds", attempt)
@@ -65,8 +65,8 @@ def at_leader(cluster, topic, partition, ask):
 
 def offset(cluster, topic, partition, timestamp):
     topics = [{"Name": topic, "Partitions": [{"PartitionIndex": partition, "Timestamp": timestamp}]}]
-    ask = lambda leader: leader.call("ListOffsets", 6, ReplicaId=-1, Topics=topics).Topics[0].Partitions[0]  # noqa: E731
-    return at_leader(cluster, topic, partition, ask).Offset
+    request_with = lambda leader: leader.call("ListOffsets", 6, ReplicaId=-1, Topics=topics).Topics[0].Partitions[0]  # noqa: E731
+    return at_leader(cluster, topic, partition, request_with).Offset
 
 
 def fetch_topic(topic, partition, start):
@@ -112,11 +112,11 @@ def records(cluster, topic, partitions):
     return sorted(found)
 
 
-def call_coordinator(cluster, group, ask):
-    """Repeats `ask`, which returns the partitions of a response, until none has an error."""
+def call_coordinator(cluster, group, request_with):
+    """Repeats `request_with`, which returns the partitions of a response, until none has an error."""
 
     def attempt():
-        partitions = ask(wire.Connection(wire.Cluster(cluster.bootstrap).coordinator(group)))
+        partitions = request_with(wire.Connection(wire.Cluster(cluster.bootstrap).coordinator(group)))
         return partitions and not any(it.ErrorCode for it in partitions) and partitions
 
     return until(f"the coordinator of {group} responds", attempt)
@@ -132,7 +132,7 @@ def commit(cluster, group, topic, offsets):
 def committed(cluster, group):
     """The offsets of a group that reads one topic, as `commit` takes them."""
 
-    def ask(coordinator):
+    def request_with(coordinator):
         return [it for topic in coordinator.call("OffsetFetch", 7, GroupId=group, Topics=None).Topics for it in topic.Partitions]
 
-    return {it.PartitionIndex: (it.CommittedOffset, it.CommittedLeaderEpoch, it.Metadata) for it in call_coordinator(cluster, group, ask)}
+    return {it.PartitionIndex: (it.CommittedOffset, it.CommittedLeaderEpoch, it.Metadata) for it in call_coordinator(cluster, group, request_with)}

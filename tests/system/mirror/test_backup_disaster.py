@@ -77,11 +77,11 @@ class Load(threading.Thread):
     def __init__(self, cluster):
         super().__init__(daemon=True)
         self.producer, self.group = transactional(cluster, "load"), consumer(cluster).consumer_group_metadata()
-        self.committed, self.is_wanted = [], True
+        self.committed, self.is_running = [], True
         self.start()
 
     def run(self):
-        for number in itertools.takewhile(lambda _: self.is_wanted, itertools.count()):
+        for number in itertools.takewhile(lambda _: self.is_running, itertools.count()):
             offsets = []
             self.producer.begin_transaction()
             self.producer.produce("orders", str(number), partition=number % 3, on_delivery=lambda _, it: offsets.append(it.offset()))
@@ -102,7 +102,7 @@ class Load(threading.Thread):
 
     def stop(self):
         assert self.is_alive(), "the load has failed"
-        self.is_wanted = False
+        self.is_running = False
         self.join()
 
 
@@ -167,14 +167,14 @@ def back_up(store, cluster):
     killed.until("a checkpoint", lambda: set(store.names("catalogs")).difference(earlier))
     killed.kill()
     assert not listed(store)["backups"] and len(listed(store)["announced"]) == 1
-    first, gained = create(store, cluster, says="under way or was killed")
+    first, gained = create(store, cluster, prints="under way or was killed")
     assert gained < first["bytes"] - 13 * MEBIBYTE, (gained, first)
     passed(f"after kill -9, the next run uploads {gained // MEBIBYTE} of {first['bytes'] // MEBIBYTE} MiB")
-    run("kauri", "backup", "unlock", store.location, says="unlocked: 1 run")
+    run("kauri", "backup", "unlock", store.location, prints="unlocked: 1 run")
 
     fill(cluster, 64, 20)
     load.advance()
-    promised = list(load.committed)
+    committed_before = list(load.committed)
     second, gained = create(store, cluster)
     assert gained <= second["uploaded_bytes"] <= 1.1 * 20 * MEBIBYTE, second
     passed(f"a second backup uploads {second['uploaded_bytes'] / 20 / MEBIBYTE:.3f} times the new bytes")
@@ -186,28 +186,28 @@ def back_up(store, cluster):
     hanging.produce("ledger", "never", partition=1)
     hanging.flush()
     held = r"no backup was made(?s:.*)partition 1 of topic ledger: the transaction of producer \d+"
-    run("kauri", "backup", "create", store.location, "--topics", "ledger", "--timeout", "3s", *cluster.admin(), code=1, says=held)
+    run("kauri", "backup", "create", store.location, "--topics", "ledger", "--timeout", "3s", *cluster.admin(), code=1, prints=held)
     hanging.abort_transaction()
     passed("a run names the open transaction that holds it back")
     fill(cluster, 84, 1)
     (outage if isinstance(store, Bucket) else create)(store, cluster)
     assert len(listed(store)["backups"]) == len(store.names("catalogs")) == 3 and not store.names("runs")
-    return second, promised, {topic: records(cluster, topic, "--read-committed" * (topic != "wide")) for topic in TOPICS}
+    return second, committed_before, {topic: records(cluster, topic, "--read-committed" * (topic != "wide")) for topic in TOPICS}
 
 
 def outage(store, cluster):
     """Makes a backup while the store restarts."""
     for mistake in "AWS_ENDPOINT=127.0.0.1:9000", "AWS_SESSION_TOKEN=token\n":
-        run("env", mistake, "kauri", "backup", "list", store.location, code=2, says=mistake.split("=")[0])
+        run("env", mistake, "kauri", "backup", "list", store.location, code=2, prints=mistake.split("=")[0])
     began, wrong = time.monotonic(), ["env", "AWS_SECRET_ACCESS_KEY=wrong-secret"]
     refused = Program(*wrong, "kauri", "backup", "list", store.location, "--timeout", "60s")
-    refused.wait(code=1, says="SignatureDoesNotMatch")
+    refused.wait(code=1, prints="SignatureDoesNotMatch")
     assert not refused.matches("wrong-secret") and time.monotonic() < began + 60, refused
-    run("kauri", "backup", "list", "s3://missing/prod", code=1, says="NoSuchBucket")
+    run("kauri", "backup", "list", "s3://missing/prod", code=1, prints="NoSuchBucket")
     running = Program("kauri", "backup", "create", store.location, "--bytes-per-second", "300KB", *cluster.admin())
     running.until("its announcement", lambda: store.names("runs"))
     store.kill()
-    run("kauri", "backup", "list", store.location, "--timeout", "4s", code=1, says="refused")
+    run("kauri", "backup", "list", store.location, "--timeout", "4s", code=1, prints="refused")
     store.start()
     running.wait()
     passed("a wrong secret is named and not printed, and a run outlasts kill -9 of the store")
@@ -216,13 +216,13 @@ def outage(store, cluster):
 def damage(store):
     """Flips a byte in the first object of `bulk` that the second run wrote. Returns its name and its sound bytes."""
     verify = ["kauri", "backup", "verify", store.location]
-    run(*verify, says="sound: 3 backups")
+    run(*verify, prints="sound: 3 backups")
     run_id = store.names("catalogs")[1].split("-")[1]
     name = max((size, name) for name, size in store.sizes("data").items() if run_id in name)[1]
     data = store.take(name)
-    run(*verify, code=1, says=f"{name} is missing .offsets 1024 to .* of topic bulk")
+    run(*verify, code=1, prints=f"{name} is missing .offsets 1024 to .* of topic bulk")
     store.write(name, data[:9999] + bytes([data[9999] ^ 1]) + data[10000:])
-    print(run(*verify, code=1, says=f"{name} is damaged"), end="")
+    print(run(*verify, code=1, prints=f"{name} is damaged"), end="")
     passed("verify finds a missing object and a flipped byte")
     return name, data
 
@@ -239,16 +239,16 @@ def restore(store, cluster, backup, name, data):
         time.sleep(0.005)
     store.write(newer, catalog)
     command = f"restore {store.location}"
-    cluster.kauri(command, code=1, says=f"partition 0 of topic bulk has stopped at offset 1024: {name} is damaged")
+    cluster.kauri(command, code=1, prints=f"partition 0 of topic bulk has stopped at offset 1024: {name} is damaged")
     stages = {it["name"]: it["before"] for it in json.loads(cluster.kauri(f"{command} --dry-run --json"))["topics"]}
     assert stages == dict.fromkeys(TOPICS, "restored") | {"bulk": "unfinished"}, stages
-    cluster.kauri(f"{command} --backup now", code=1, says="bulk is the unfinished restore of another backup")
+    cluster.kauri(f"{command} --backup now", code=1, prints="bulk is the unfinished restore of another backup")
     store.write(name, data)
     assert json.loads(cluster.kauri(f"{command} --json"))["backup_ms"] == backup["started_ms"]
     passed("a damaged object stops only its partition, and the restore goes on with its own backup beside a newer one")
 
 
-def check_promise(cluster, promised, original):
+def check_restored(cluster, committed_before, original):
     # Without --read-committed, so that an aborted record would show.
     restored = {topic: records(cluster, topic) for topic in TOPICS}
     for topic in "empty", "trimmed", "wide":
@@ -256,22 +256,22 @@ def check_promise(cluster, promised, original):
     assert restored["bulk"] == {it for it in original["bulk"] if it[1] < 84 * 16}
     for topic in "orders", "ledger":
         assert restored[topic] <= original[topic], f"{topic} has a record that was not committed"
-        assert {str(number) for number, _ in promised} <= {it[4] for it in restored[topic]}, f"{topic} lacks a transaction"
+        assert {str(number) for number, _ in committed_before} <= {it[4] for it in restored[topic]}, f"{topic} lacks a transaction"
     latest = {key: int(value) for *_, key, value in sorted(restored["state"])}
-    assert all(latest[str(number % KEYS)] >= number for number, _ in promised) and all(it % 4 != 3 for it in latest.values())
+    assert all(latest[str(number % KEYS)] >= number for number, _ in committed_before) and all(it % 4 != 3 for it in latest.values())
     for committed in consumer(cluster).committed([TopicPartition("orders", it) for it in range(3)], 60):
-        least = max(offset for number, offset in promised if number % 3 == committed.partition)
+        least = max(offset for number, offset in committed_before if number % 3 == committed.partition)
         # Every transaction that the group has passed is whole, so nothing is skipped.
         passed_over = {it[4] for it in original["orders"] if it[0] == committed.partition and it[1] < committed.offset}
         skipped = {topic: passed_over - {it[4] for it in restored[topic]} for topic in ("orders", "ledger")}
         assert committed.offset > least and not any(skipped.values()), (committed, least, skipped)
-    passed(f"all {len(promised)} transactions before the backup are whole, and no group is ahead")
+    passed(f"all {len(committed_before)} transactions before the backup are whole, and no group is ahead")
 
     login = ["--bootstrap", cluster.login_bootstrap, "--ca", cluster.ca, "--user", "alice", "--password-file", secret("alice", PASSWORD)]
     assert run("kauri", "consume", "trimmed", "--exit", "--format", r"%o\n", *login).split() == [str(it) for it in range(1234, 5000)]
     run("kauri", "consume", "orders", "--exit", *login, code=1)
     assert re.search("(?s)1000000.*alice|alice.*1000000", cluster.kauri("quota list --json"))
-    cluster.kauri("topic describe state --json", says='"cleanup.policy": "compact"')
+    cluster.kauri("topic describe state --json", prints='"cleanup.policy": "compact"')
     cluster.kauri("produce empty", stdin="new\n")
     assert [it[1] for it in records(cluster, "empty")] == [5000]
     passed("passwords, ACLs, quotas and configurations are back, and new records continue the offsets")
@@ -287,8 +287,8 @@ def test_restore_after_the_loss_of_all_disks(kind):
         assert not any(os.path.exists(node["data_directory"]) for node in lost.nodes)
         damaged = damage(store)
         with MirrorKauri(1) as insecure:
-            insecure.kauri(f"restore {store.location}", code=1, says="this cluster has no security")
+            insecure.kauri(f"restore {store.location}", code=1, prints="this cluster has no security")
             assert "orders" not in insecure.kauri("topic list")
         with MirrorKauri(1, is_secure=True) as new:
             restore(store, new, chosen, *damaged)
-            check_promise(new, transactions, before)
+            check_restored(new, transactions, before)

@@ -30,37 +30,37 @@ def drill(page, live, rehearsal):
     processed = read(live, "orders", "--group billing")
     live.kauri("produce orders --key-separator :", stdin=lines(1000, 1500))
     saved = read(live, "orders")
-    print(run(*page.block("backup list"), says=r"(?s)2 topics, 1 group.*sound: 1 backup, 3 objects"))
+    print(run(*page.block("backup list"), prints=r"(?s)2 topics, 1 group.*sound: 1 backup, 3 objects"))
     assert all(stat.S_IMODE(it.stat().st_mode) & 0o077 == 0 for it in [PROD, *PROD.rglob("*")]), "others can read the backup"
     live.kauri("produce orders --key-separator :", stdin=lines(1500, 1600))
 
-    run("kauri", "restore", PROD, code=1, says=r"(?s)nothing was changed.*topic orders exists.*topic payments exists")
+    run("kauri", "restore", PROD, code=1, prints=r"(?s)nothing was changed.*topic orders exists.*topic payments exists")
     before = live.kauri("group describe billing --json"), live.kauri("topic list")
-    printed = run(*page.block("orders-drill"), says=r"orders-drill +3 .* missing")
+    printed = run(*page.block("orders-drill"), prints=r"orders-drill +3 .* missing")
     assert sorted(re.findall(r"^\d+ \d+ \d+$", printed, re.M)) == saved
     assert before == (live.kauri("group describe billing --json"), live.kauri("topic list"))
     passed("a drill under another name has the records of the backup, and changes no group")
 
-    print(run(*page.block("--profile drill"), says="2 topics"))
+    print(run(*page.block("--profile drill"), prints="2 topics"))
     login = ["--bootstrap", rehearsal.login_bootstrap, "--ca", rehearsal.ca, "--user", "billing"]
     login += ["--password-file", secret("billing.password", PASSWORD)]
     rest = run("kauri", "consume", "orders", "--group", "billing", "--exit", "--format", FORMAT, *login).splitlines()
     assert len(rest) == 500 and sorted(processed + rest) == saved
-    rehearsal.kauri(f"restore {PROD}", says="restored from this backup before")
-    rehearsal.kauri(f"backup create {PROD}", code=3, says="holds backups of cluster")
+    rehearsal.kauri(f"restore {PROD}", prints="restored from this backup before")
+    rehearsal.kauri(f"backup create {PROD}", code=3, prints="holds backups of cluster")
     passed("on another cluster, an application goes on with its password and its offsets")
     return saved
 
 
 def deleted_topic(page, live, saved):
     live.kauri("topic delete orders")
-    run(*page.block("--full"), says="1 topic")
+    run(*page.block("--full"), prints="1 topic")
     command = page.block("--topic orders")
     # The group has a member, which reads another topic.
     member = Program("kauri", "consume", "payments", "--group", "billing")
     live.kauri("produce payments", stdin="paid\n")
-    member.says("paid")
-    run(*command, code=1, says="group billing has members")
+    member.until_output("paid")
+    run(*command, code=1, prints="group billing has members")
     live.kauri("produce orders", stdin="early\n", code=1)
     member.stop()
     run(*command)
@@ -76,13 +76,13 @@ def schedule(page, live):
 
     def has_page():
         for _ in range(30):
-            producer.tell("more\n")
+            producer.write("more\n")
             time.sleep(0.01)
         # The tenth byte is the kind.
         return any(it.read_bytes()[9] == 2 for it in BUCKET.glob("data/*[0-9]"))
 
     running.until("a page", has_page, seconds=120)
-    running.says("deleted [1-9]")
+    running.until_output("deleted [1-9]")
     producer.wait()
     running.process.terminate()
     running.wait()
@@ -92,13 +92,13 @@ def schedule(page, live):
     assert read(live, "paged") == read(live, "payments")
     passed("scheduled backups expire, and the last one restores through its pages")
 
-    run("kauri", "backup", "create", BUCKET, "--keep", "7", code=2, says="with a unit")
+    run("kauri", "backup", "create", BUCKET, "--keep", "7", code=2, prints="with a unit")
     for mistyped in "s3:/backups", "s3://my backups":
         run("kauri", "backup", "create", mistyped, code=2)
     live.kauri("topic delete payments")
-    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", "--topics", "orders", says="has expired, and stays")
+    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", "--topics", "orders", prints="has expired, and stays")
     assert [it["selection"] for it in json.loads(run("kauri", "backup", "list", BUCKET, "--json"))["backups"]] == [".*", "orders"]
-    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", says=r"deleted 2 backups and \d\d+ objects")
+    run("kauri", "backup", "create", BUCKET, "--keep", "1ms", prints=r"deleted 2 backups and \d\d+ objects")
     verified = json.loads(run("kauri", "backup", "verify", BUCKET, "--json"))
     assert verified["objects"] == len(list(BUCKET.glob("data/*")))
     passed("a narrower run keeps the last wide backup, and expiry leaves only the objects that are needed")
@@ -110,9 +110,9 @@ def retention(live):
     live.kauri("produce recent", stdin="soon gone\n")
     run("kauri", "backup", "create", PROD)
     restore = ["kauri", "restore", PROD, "--topic", "recent", "--as", "kept"]
-    run(*restore, "--dry-run", says="topic kept: retention.ms=1 deletes all restored records")
+    run(*restore, "--dry-run", prints="topic kept: retention.ms=1 deletes all restored records")
     assert not json.loads(run(*restore, "--no-retention", "--json"))["warnings"]
-    live.kauri("topic describe kept --json", says='"retention.ms": "-1"')
+    live.kauri("topic describe kept --json", prints='"retention.ms": "-1"')
     passed("a dry run warns of retention, and --no-retention turns it off")
 
 
@@ -125,5 +125,5 @@ def test_backup_guide():
         deleted_topic(page, production, drill(page, production, other))
         schedule(page, production)
         retention(production)
-        run(*page.block("unlock"), says="unlocked: 0 runs")
+        run(*page.block("unlock"), prints="unlocked: 0 runs")
         assert not page.unused, f"the page has blocks that this test does not run: {page.unused}"

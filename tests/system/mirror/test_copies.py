@@ -121,93 +121,93 @@ def transact(source, stopping):
             return
 
 
-def kill_everything(source, here, mirror):
+def kill_everything(source, destination, mirror):
     """Returns the mirror that runs at the end."""
     running, stopping = mirror.start(), threading.Event()
 
-    def goes_on(event):
+    def check_progress(event):
         end = logs.offset(source, "busy", 0, logs.LATEST)
-        running.until(f"new records after {event}", lambda: load.done() or logs.offset(here, "busy", 0, logs.LATEST) > end, 120)
+        running.until(f"new records after {event}", lambda: load.done() or logs.offset(destination, "busy", 0, logs.LATEST) > end, 120)
         assert not load.done(), load.result()
         passed(f"the mirror goes on after {event}")
 
     with concurrent.futures.ThreadPoolExecutor() as pool:
         load = pool.submit(transact, source, stopping)
         try:
-            goes_on("its start")
+            check_progress("its start")
             running.kill()
             running = mirror.start()
-            goes_on("kill -9 of itself")
-            here.crash([wire.Cluster(here.bootstrap).topic("busy").Partitions[0].LeaderId - 1])
-            goes_on("kill -9 of a leader here")
+            check_progress("kill -9 of itself")
+            destination.crash([wire.Cluster(destination.bootstrap).topic("busy").Partitions[0].LeaderId - 1])
+            check_progress("kill -9 of a leader here")
             source.crash()
-            goes_on("kill -9 of the source")
+            check_progress("kill -9 of the source")
         finally:
             stopping.set()
         load.result()
     return running
 
 
-def compare(source, here, topics):
+def compare(source, destination, topics):
     count = 0
     for topic, partitions in topics.items():
         for partition in range(partitions):
             ends = lambda cluster: [logs.offset(cluster, topic, partition, it) for it in (logs.EARLIEST, logs.LATEST)]  # noqa: E731
-            until(f"{topic} {partition} has the source's start and end", lambda: ends(here) == ends(source))
-            theirs, ours = logs.batches(source, topic, partition, committed=True), logs.batches(here, topic, partition)
+            until(f"{topic} {partition} has the source's start and end", lambda: ends(destination) == ends(source))
+            theirs, ours = logs.batches(source, topic, partition, committed=True), logs.batches(destination, topic, partition)
             for one, other in itertools.zip_longest(theirs, ours):
                 assert one == other, f"{topic} {partition}:\nsource {one}\nhere   {other}"
             count += len(ours)
-        assert logs.records(source, topic, partitions) == logs.records(here, topic, partitions), topic
+        assert logs.records(source, topic, partitions) == logs.records(destination, topic, partitions), topic
     passed(f"{count} batches are equal byte for byte, and librdkafka reads equal records")
 
 
-def check_configs(here):
+def check_configs(destination):
     def configs(topic):
         resource = {"ResourceType": 2, "ResourceName": topic, "ConfigurationKeys": None}
-        return {it.Name: it.Value for it in wire.Cluster(here.bootstrap).any.call("DescribeConfigs", 4, Resources=[resource]).Results[0].Configs}
+        return {it.Name: it.Value for it in wire.Cluster(destination.bootstrap).any.call("DescribeConfigs", 4, Resources=[resource]).Results[0].Configs}
 
     assert (configs("events")["retention.ms"], configs("events")["max.message.bytes"]) == (YEAR_MS, "2000000")
     assert configs("stamped")["message.timestamp.type"] == "LogAppendTime" and configs("table")["cleanup.policy"] == "compact"
     passed("configurations are copied, also the source's default retention")
 
 
-def check_security(source, here, mirror):
+def check_security(source, destination, mirror):
     status = mirror.until("ACLs and quotas are copied", lambda status: not any("ACL missing" in it or "quota" in it for it in status["security"]))
     for command in "acl list bob --json", "quota list --json":
-        assert json.loads(here.kauri(command)) == json.loads(source.kauri(command)) != [], command
+        assert json.loads(destination.kauri(command)) == json.loads(source.kauri(command)) != [], command
     if isinstance(source, MirrorKafka):
         assert any("kauri user add bob" in it for it in status["security"]), status["security"]
-        here.add_user("bob")
+        destination.add_user("bob")
     mirror.until("bob is here", lambda status: not any("bob" in it for it in status["security"]))
-    login = ["--bootstrap", here.login_bootstrap, "--ca", here.ca, "--user", "bob", "--password-file", secret("bob", PASSWORD)]
-    run("kauri", "consume", "stamped", "--exit", *login, says="value 4")
-    run("kauri", "consume", "table", "--exit", *login, code=1, says="(?i)authoriz|denied|allow")
+    login = ["--bootstrap", destination.login_bootstrap, "--ca", destination.ca, "--user", "bob", "--password-file", secret("bob", PASSWORD)]
+    run("kauri", "consume", "stamped", "--exit", *login, prints="value 4")
+    run("kauri", "consume", "table", "--exit", *login, code=1, prints="(?i)authoriz|denied|allow")
     passed("ACLs and quotas are copied, and a user logs in with the old password")
 
 
-def read_with(client, here, expected, offsets):
+def read_with(client, destination, expected, offsets):
     """Runs a member for each topic. That of `events` has committed `offsets` at the source."""
     members = {}
     for topic in expected:
         # KafkaJS knows only gzip.
         if (client, topic) != ("kafkajs", "compressed"):
-            variables = {"KAURI_BOOTSTRAP": here.bootstrap, "KAURI_TOPIC": topic, "KAURI_GROUP": f"{client}-{topic}"}
+            variables = {"KAURI_BOOTSTRAP": destination.bootstrap, "KAURI_TOPIC": topic, "KAURI_GROUP": f"{client}-{topic}"}
             members[topic] = Program(ROOT / "tests/clients/start", "member", client, **variables)
     for topic, member in members.items():
         wanted = expected[topic]
         if client == "kafka-go" and topic == "events":
             # It ignores the control bit, and so takes markers for records.
-            wanted = wanted + [(index, it.base) for index in range(TOPICS[topic]) for it in logs.batches(here, topic, index) if it.attributes & logs.CONTROL]
+            wanted = wanted + [(index, it.base) for index in range(TOPICS[topic]) for it in logs.batches(destination, topic, index) if it.attributes & logs.CONTROL]
         wanted = sorted(it for it in wanted if topic != "events" or it[1] >= offsets.get(it[0], [0])[0])
-        member.says(r"^\d+ \d+$", len(wanted))
+        member.until_output(r"^\d+ \d+$", len(wanted))
         member.stop()
         read = sorted(((int(it[1]), int(it[2])) for it in member.matches(r"^(\d+) (\d+)$")), key=lambda it: it[0])
         assert read == wanted, f"{client} read {read} of {topic} instead of {wanted}"
     passed(f"{client} reads the committed records, and its group resumes where it stopped")
 
 
-def check(source, here):
+def check(source, destination):
     create(source)
     source.add_user("bob")
     source.kauri("acl allow bob --consume stamped --group bob- --prefixed")
@@ -218,7 +218,7 @@ def check(source, here):
     else:
         source.add_user("mirror")
         source.kauri("acl allow mirror --operation all --topic * --group * --cluster")
-    mirror = Mirror(source, here, "mirror")
+    mirror = Mirror(source, destination, "mirror")
     fill(source)
     compact(source)
     source.crash()
@@ -228,27 +228,27 @@ def check(source, here):
     offsets = commit_offsets(source, [f"{client}-events" for client in CLIENTS])
     passed(f"{source.name} has aborted, compacted and deleted records, and raised epochs")
 
-    running = kill_everything(source, here, mirror)
+    running = kill_everything(source, destination, mirror)
     source.kauri("topic create late")
     source.kauri("topic add-partitions busy --to 4")
     for topic, partition in ("late", 0), ("busy", 3), ("events", EMPTIED):
         logs.write(logs.producer(source), topic, partition, 5)
     delete_records(source)
     mirror.catch_up()
-    compare(source, here, TOPICS | {"late": 1, "busy": 4})
-    mirror.do("verify", says="equal: 13 partitions")
-    check_configs(here)
-    check_security(source, here, mirror)
+    compare(source, destination, TOPICS | {"late": 1, "busy": 4})
+    mirror.do("verify", prints="equal: 13 partitions")
+    check_configs(destination)
+    check_security(source, destination, mirror)
 
     expected = {topic: [it[:2] for it in logs.records(source, topic, TOPICS[topic])] for topic in TOPICS if topic != "busy"}
     for client in CLIENTS:
-        assert logs.committed(here, f"{client}-events") == offsets
-        read_with(client, here, expected, offsets)
+        assert logs.committed(destination, f"{client}-events") == offsets
+        read_with(client, destination, expected, offsets)
 
     source.kauri("topic configure table --set min.compaction.lag.ms=0")
     logs.write(logs.producer(source), "table", 0, [("kept", "newer")])
-    roll(here, "table", lambda: [it[3] for it in logs.records(here, "table", 1) if it[2] != b"roll"] == [b"new", None, b"newer"], source)
-    mirror.do("verify --topics table", says="equal")
+    roll(destination, "table", lambda: [it[3] for it in logs.records(destination, "table", 1) if it[2] != b"roll"] == [b"new", None, b"newer"], source)
+    mirror.do("verify --topics table", prints="equal")
     passed("the mirror topic is compacted here")
     assert not running.matches("has stopped"), running
     running.stop()
@@ -270,8 +270,8 @@ def capture(source, path):
 @pytest.mark.parametrize("system", ["kafka", "kauri"])
 def test_copies_are_equal(system):
     source = MirrorKafka(is_secure=True) if system == "kafka" else MirrorKauri(is_secure=True, compaction_check_interval_ms=200)
-    with source, MirrorKauri(is_secure=True, compaction_check_interval_ms=200) as here:
-        check(source, here)
+    with source, MirrorKauri(is_secure=True, compaction_check_interval_ms=200) as destination:
+        check(source, destination)
 
 
 if __name__ == "__main__":

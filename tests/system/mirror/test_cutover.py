@@ -27,7 +27,7 @@ def start_senders(cluster):
     names = {f"{client}@{cluster.name}": command for client, command in SENDERS.items()}
     senders = {name: Program(*command, KAURI_BOOTSTRAP=cluster.bootstrap, KAURI_SENDER=name) for name, command in names.items()}
     for sender in senders.values():
-        sender.tell(f"orders {PARTITIONS}\n")
+        sender.write(f"orders {PARTITIONS}\n")
     return senders
 
 
@@ -76,8 +76,8 @@ def deliveries(name, sender):
     return values, longest
 
 
-def check_orders(here, senders, old_members, new_members):
-    stored, delivered = {it[:2]: it[3] for it in logs.records(here, "orders", PARTITIONS)}, []
+def check_orders(destination, senders, old_members, new_members):
+    stored, delivered = {it[:2]: it[3] for it in logs.records(destination, "orders", PARTITIONS)}, []
     for name, sender in senders.items():
         values, longest = deliveries(name, sender)
         delivered += values.items()
@@ -87,18 +87,18 @@ def check_orders(here, senders, old_members, new_members):
     passed(f"each of {len(stored)} records is stored once, at the offset of its acknowledgement")
     for name, member in new_members.items():
         before = old_members[name].matches(RECORD)
-        member.says(RECORD, len(stored) - len(before))
+        member.until_output(RECORD, len(stored) - len(before))
         member.stop()
         assert sorted((int(it[1]), int(it[2])) for it in before + member.matches(RECORD)) == sorted(stored), name
         passed(f"the group of {name} read each once, {len(before)} of them from Kafka")
 
 
-def check_counts(source, here, streams):
+def check_counts(source, destination, streams):
     count = next(Numbers.sequence)
     output = lambda cluster: [[int(word) for word in it[3].split()] for it in logs.records(cluster, "counts", PARTITIONS)]  # noqa: E731
-    streams.until(f"{count} results", lambda: len(output(here)) >= count, 120)
+    streams.until(f"{count} results", lambda: len(output(destination)) >= count, 120)
     streams.stop()
-    results, counts = output(here), collections.defaultdict(list)
+    results, counts = output(destination), collections.defaultdict(list)
     assert sorted(number for number, _ in results) == list(range(count))
     for number, so_far in results:
         counts[number % 7].append(so_far)
@@ -107,40 +107,40 @@ def check_counts(source, here, streams):
     passed(f"Kafka Streams counted {count} numbers exactly once, {before} of them on Kafka")
 
 
-def cut_over(source, here, mirror):
+def cut_over(source, destination, mirror):
     running = mirror.start(f"run {MOVED}")
     old_senders, old_members, streams, numbers = start_senders(source), start_members(source), start_streams(source), Numbers(source)
     for member in old_members.values():
-        member.says(RECORD, 1000)
+        member.until_output(RECORD, 1000)
         member.stop()
     mirror.until("the offsets are equal", lambda status: all(status["groups"].get(it, {}).get("offsets") == "equal" for it in MEMBERS))
-    new_members = start_members(here)
+    new_members = start_members(destination)
     for member in new_members.values():
-        member.says(RECORD, 500)
+        member.until_output(RECORD, 500)
     streams.until("results", lambda: logs.offset(source, "counts", 0, logs.LATEST) + logs.offset(source, "counts", 1, logs.LATEST) > 1000)
     passed("the groups have moved")
 
     promote = mirror.start(f"promote {MOVED}")
-    promote.says("restart the producers")
+    promote.until_output("restart the producers")
     streams.stop()
     numbers.stop()
     for sender in old_senders.values():
         sender.process.stdin.close()
     for sender in old_senders.values():
         sender.wait()
-    new_senders, numbers = start_senders(here), Numbers(here)
-    promote.says("the topics take writes")
-    streams = start_streams(here)
-    promote.wait(says="promoted: .*orders")
-    running.wait(says="all topics are promoted")
+    new_senders, numbers = start_senders(destination), Numbers(destination)
+    promote.until_output("the topics take writes")
+    streams = start_streams(destination)
+    promote.wait(prints="promoted: .*orders")
+    running.wait(prints="all topics are promoted")
     numbers.stop()
     for sender in new_senders.values():
         sender.wait()
-    check_orders(here, old_senders | new_senders, old_members, new_members)
-    check_counts(source, here, streams)
+    check_orders(destination, old_senders | new_senders, old_members, new_members)
+    check_counts(source, destination, streams)
 
 
-def failed_promotions(source, here, mirror):
+def failed_promotions(source, destination, mirror):
     running, client = mirror.start("run --topics growing|killed|forced"), logs.producer(source)
     state = lambda topic: mirror.status()["topics"][topic]["state"]  # noqa: E731
     for topic in "growing", "killed", "forced":
@@ -149,45 +149,45 @@ def failed_promotions(source, here, mirror):
 
     promote = mirror.start("promote --topics growing --quiet 4s --timeout 6s")
     until("promote gives up", lambda: promote.process.poll() is not None or logs.write(client, "growing", 0, 1))
-    promote.wait(code=1, says="partition 0 of topic growing has not been quiet")
+    promote.wait(code=1, prints="partition 0 of topic growing has not been quiet")
     assert state("growing") == "mirroring"
-    here.kauri("produce growing", stdin="early\n", code=1, says="mirror")
+    destination.kauri("produce growing", stdin="early\n", code=1, prints="mirror")
     passed("after its timeout, promote names what grows, and mirroring goes on")
 
     promote = mirror.start("promote --topics growing --quiet 4s")
-    promote.says("the topics take writes")
+    promote.until_output("the topics take writes")
     end = logs.offset(source, "growing", 0, logs.LATEST)
     logs.write(client, "growing", 0, 3)
-    promote.wait(code=1, says=f"offsets {end} to {end + 2} of partition 0 of topic growing")
-    assert state("growing") == "promoted" and logs.offset(here, "growing", 0, logs.LATEST) == end
+    promote.wait(code=1, prints=f"offsets {end} to {end + 2} of partition 0 of topic growing")
+    assert state("growing") == "promoted" and logs.offset(destination, "growing", 0, logs.LATEST) == end
     passed("promote names the records that the source gets afterwards")
 
     promote = mirror.start("promote --topics killed")
-    promote.says("restart the producers")
+    promote.until_output("restart the producers")
     promote.process.send_signal(signal.SIGINT)
-    promote.wait(code=1, says="--cancel")
-    here.kauri("mirror promote --cancel --topics killed", says="mirroring: killed")
+    promote.wait(code=1, prints="--cancel")
+    destination.kauri("mirror promote --cancel --topics killed", prints="mirroring: killed")
     assert state("killed") == "mirroring"
     passed("an interrupted promotion can be cancelled")
 
     promote = mirror.start("promote --topics killed")
-    promote.says("restart the producers")
+    promote.until_output("restart the producers")
     promote.kill()
-    waiting = Program("kauri", "produce", "killed", *here.admin(), "--timeout", "60s")
-    waiting.tell("new\n")
+    waiting = Program("kauri", "produce", "killed", *destination.admin(), "--timeout", "60s")
+    waiting.write("new\n")
     logs.write(client, "killed", 0, 5)
     assert state("killed") == "promoting"
     mirror.do("promote --topics killed --quiet 1s")
     waiting.wait()
-    assert [it[1:4:2] for it in logs.records(here, "killed", 1)[10:]] == [(10, b"new")]
+    assert [it[1:4:2] for it in logs.records(destination, "killed", 1)[10:]] == [(10, b"new")]
     passed("after kill -9 of promote, producers wait until it has run again")
 
     source.kill(0)
-    here.kauri("mirror promote --force", code=3, says="forced")
-    here.kauri("topic describe forced", says="a mirror of")
-    here.kauri("mirror promote --force --yes --topics forced", says="promoted: forced")
-    here.kauri("produce forced", stdin="new\n")
-    assert [it[1:4:2] for it in logs.records(here, "forced", 1)[5:]] == [(5, b"new")]
+    destination.kauri("mirror promote --force", code=3, prints="forced")
+    destination.kauri("topic describe forced", prints="a mirror of")
+    destination.kauri("mirror promote --force --yes --topics forced", prints="promoted: forced")
+    destination.kauri("produce forced", stdin="new\n")
+    assert [it[1:4:2] for it in logs.records(destination, "forced", 1)[5:]] == [(5, b"new")]
     running.stop()
     passed("promote --force needs no source")
 

@@ -25,38 +25,38 @@ def stop_of(status, topic):
     return status["topics"][topic]["partitions"][0]["stopped"]
 
 
-def refusals(source, here):
-    Mirror(source, here, "mirror", "wrong").do("run", code=1, says="(?i)the source.*(authentication|login)")
-    Mirror(source, here, "mirror").do("run", code=1, says="the source: reading ACLs.*--no-acls")
-    Mirror(source, here).do("run", code=1, says="the destination has no security")
-    Mirror(here, here).do("run", code=1, says="the same cluster")
+def refusals(source, destination):
+    Mirror(source, destination, "mirror", "wrong").do("run", code=1, prints="(?i)the source.*(authentication|login)")
+    Mirror(source, destination, "mirror").do("run", code=1, prints="the source: reading ACLs.*--no-acls")
+    Mirror(source, destination).do("run", code=1, prints="the destination has no security")
+    Mirror(destination, destination).do("run", code=1, prints="the same cluster")
     plain = WORK / "plain.properties"
     plain.write_text(f"{source.transport()}\nsasl.mechanism=PLAIN\nsasl.username=mirror\nsasl.password={PASSWORD}\n")
-    here.kauri(f"mirror run --from {source.login_bootstrap} --from-config {plain}", code=1, says="the source: reading ACLs")
+    destination.kauri(f"mirror run --from {source.login_bootstrap} --from-config {plain}", code=1, prints="the source: reading ACLs")
     for command in "status", "verify":
-        Mirror(source, here).do(f"{command} --topics helthy", code=1, says="no topic")
-    assert "healthy" not in here.kauri("topic list")
+        Mirror(source, destination).do(f"{command} --topics helthy", code=1, prints="no topic")
+    assert "healthy" not in destination.kauri("topic list")
     passed("a wrong login, missing permissions and conflicts are named before any change")
 
 
-def open_transaction(source, here, mirror):
+def open_transaction(source, destination, mirror):
     client = logs.producer(source, "hanging")
     client.begin_transaction()
     logs.write(client, "open", 0, 5)
     logs.write(logs.producer(source), "open", 0, 5)
     (batch,) = [it for it in logs.batches(source, "open", 0) if it.attributes & logs.TRANSACTIONAL]
     sentence = rf"the transaction of producer {batch.producer} \(epoch \d+\) is open since offset {batch.base}"
-    mirror.do("status --no-acls", says=sentence)
-    mirror.do("promote --no-acls --topics open --quiet 1s --timeout 6s", code=1, says=sentence)
-    assert end(here, "open") == batch.base
+    mirror.do("status --no-acls", prints=sentence)
+    mirror.do("promote --no-acls --topics open --quiet 1s --timeout 6s", code=1, prints=sentence)
+    assert end(destination, "open") == batch.base
     client.abort_transaction()
-    until("the mirror passes the transaction", lambda: end(here, "open") == end(source, "open"))
+    until("the mirror passes the transaction", lambda: end(destination, "open") == end(source, "open"))
     passed("status and promote name the producer of an open transaction")
 
 
-def lost_records(source, here, mirror, running):
+def lost_records(source, destination, mirror, running):
     """As after an unclean election or a power cut. `regrown` is longer than its copy when the mirror sees it again."""
-    before = {topic: logs.batches(here, topic, 0) for topic in ("cut", "regrown")}
+    before = {topic: logs.batches(destination, topic, 0) for topic in ("cut", "regrown")}
 
     def truncate():
         for topic, batches in before.items():
@@ -67,26 +67,26 @@ def lost_records(source, here, mirror, running):
     logs.write(logs.producer(source), "regrown", 0, 50)
     running.process.send_signal(signal.SIGCONT)
     for topic, batches in before.items():
-        running.says(f"topic {topic} has stopped: diverged: the source was truncated to offset {batches[0].end}")
-        assert stop_of(mirror.status(), topic) == "diverged" and logs.batches(here, topic, 0) == batches
-    mirror.do("verify --topics regrown", code=1, says="diverged")
-    mirror.do("promote --no-acls --topics regrown", code=1, says="diverged")
+        running.until_output(f"topic {topic} has stopped: diverged: the source was truncated to offset {batches[0].end}")
+        assert stop_of(mirror.status(), topic) == "diverged" and logs.batches(destination, topic, 0) == batches
+    mirror.do("verify --topics regrown", code=1, prints="diverged")
+    mirror.do("promote --no-acls --topics regrown", code=1, prints="diverged")
     passed("a truncated source stops its partitions, and the copy keeps its records")
 
     source.kauri("topic delete recreated")
     source.kauri("topic create recreated")
     logs.write(logs.producer(source), "recreated", 0, 50)
-    running.says("topic recreated has stopped: diverged")
-    assert mirror.status()["topics"]["recreated"]["state"] == "diverged" and end(here, "recreated") == 15
+    running.until_output("topic recreated has stopped: diverged")
+    assert mirror.status()["topics"]["recreated"]["state"] == "diverged" and end(destination, "recreated") == 15
     passed("a topic that was created again stops")
 
-    here.kauri("topic delete cut regrown recreated")
+    destination.kauri("topic delete cut regrown recreated")
     mirror.catch_up()
-    mirror.do("verify", says="equal")
+    mirror.do("verify", prints="equal")
     passed("after their deletion here, the running mirror copies them again")
 
 
-def flipped_byte(source, here, mirror):
+def flipped_byte(source, destination, mirror):
     client = logs.producer(source)
     for topic in "flipped", "flipped", "flipped", "healthy":
         logs.write(client, topic, 0, 5)
@@ -96,18 +96,18 @@ def flipped_byte(source, here, mirror):
         file.write(bytes([damaged.data[80] ^ 1]))
     running = mirror.start("run --no-acls")
     sentence = f"damaged: the source's batch at offset {damaged.base} cannot be read"
-    running.says(sentence)
-    mirror.do("status --no-acls", code=1, says=sentence)
-    until("the other topics go on", lambda: end(here, "healthy") == end(source, "healthy"))
-    assert logs.batches(here, "flipped", 0) == earlier
+    running.until_output(sentence)
+    mirror.do("status --no-acls", code=1, prints=sentence)
+    until("the other topics go on", lambda: end(destination, "healthy") == end(source, "healthy"))
+    assert logs.batches(destination, "flipped", 0) == earlier
     passed("a flipped byte stops its partition, which has all batches before it")
 
     running.stop()
     source.kauri(f"topic delete-records flipped --before {last.base} --yes")
     running = mirror.start("run --no-acls")
-    running.says(f"the source deleted offsets {damaged.base} to {last.base - 1} before they were copied")
+    running.until_output(f"the source deleted offsets {damaged.base} to {last.base - 1} before they were copied")
     mirror.catch_up()
-    until("the log start follows", lambda: logs.batches(here, "flipped", 0) == [last])
+    until("the log start follows", lambda: logs.batches(destination, "flipped", 0) == [last])
     passed("it goes on once the source has deleted the batch")
 
 

@@ -24,7 +24,7 @@ def orders(cluster, flags=""):
     return sorted(cluster.kauri(f"consume orders --exit --format '%p %o %T %s\\n' {flags}").splitlines())
 
 
-def prepare(page, source, here):
+def prepare(page, source, destination):
     source.kauri("topic create orders --partitions 3")
     source.kauri("topic create payments")
     source.kauri("produce orders --key-separator :", stdin=lines(0, 1000))
@@ -34,7 +34,7 @@ def prepare(page, source, here):
     secret("client.properties", client_properties(source, "mirror"))
     secret("admin.properties", "")
     secret("billing.password", PASSWORD)
-    secret("ca.pem", here.ca.read_text())
+    secret("ca.pem", destination.ca.read_text())
     on_kafka, on_kauri = page.block("kafka-acls"), page.block("--profile old")
     if isinstance(source, MirrorKafka):
         run(*(it.replace(source.login_bootstrap, source.bootstrap) for it in on_kafka))
@@ -42,38 +42,38 @@ def prepare(page, source, here):
         run("kauri", "profile", "save", "old", *source.admin())
         run(*on_kauri)
     # On a node, commands find the cluster key.
-    run("kauri", "profile", "save", "node", *here.admin())
+    run("kauri", "profile", "save", "node", *destination.admin())
     run("env", "KAURI_PROFILE=node", *page.block("kauri user add mirror"))
     run(*page.block("kauri profile use"))
 
 
-def migrate(page, source, here):
-    run(*page.block("--dry-run"), says=r"orders +new +3 +1000")
-    assert "orders" not in here.kauri("topic list")
+def migrate(page, source, destination):
+    run(*page.block("--dry-run"), prints=r"orders +new +3 +1000")
+    assert "orders" not in destination.kauri("topic list")
     passed("the dry run changes nothing")
 
-    command, mirror = page.block("--metrics-listen"), Mirror(source, here)
+    command, mirror = page.block("--metrics-listen"), Mirror(source, destination)
     command[-1] = "exec " + command[-1]
     running = Program(*command)
     read_before = orders(source, "--group billing")
     running.until("records", lambda: mirror.status()["topics"]["orders"]["partitions"][0]["end"] > 0)
     old_producer = Program("kauri", "produce", "orders", "--key-separator", ":", *source.admin())
-    old_producer.tell(lines(1000, 5000))
+    old_producer.write(lines(1000, 5000))
     running.kill()
     running = Program(*command)
-    old_producer.tell(lines(5000, 6000))
+    old_producer.write(lines(5000, 6000))
     old_producer.wait()
     mirror.catch_up()
     metrics = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     running.until("its metrics", lambda: running.matches("lag") and b'kauri_mirror_lag{topic="orders"} 0' in metrics.open(f"http://{METRICS}/metrics").read())
     mirror.until("the ACLs are copied", lambda status: not any("ACL missing here: Allow User:billing" in it for it in status["security"]))
-    run(*page.block("mirror status"), says=r"(?s)orders +mirroring +3 +0.*billing +equal.*kauri user add billing")
+    run(*page.block("mirror status"), prints=r"(?s)orders +mirroring +3 +0.*billing +equal.*kauri user add billing")
     run(*page.block("kauri user add billing"))
-    run(*page.block("mirror verify"), says="equal: 4 partitions")
+    run(*page.block("mirror verify"), prints="equal: 4 partitions")
     passed("after kill -9 of the mirror, all is copied")
 
-    run(*page.block("--groups billing"), says="billing +equal")
-    login = ["--bootstrap", here.login_bootstrap, "--ca", here.ca, "--user", "billing", "--password-file", "billing.password"]
+    run(*page.block("--groups billing"), prints="billing +equal")
+    login = ["--bootstrap", destination.login_bootstrap, "--ca", destination.ca, "--user", "billing", "--password-file", "billing.password"]
     read_after = run("kauri", "consume", "orders", "--group", "billing", "--exit", "--format", r"%p %o %T %s\n", *login).splitlines()
     assert len(read_before) == 1000 and sorted(read_before + read_after) == orders(source)
     passed("the group goes on where it stopped, with its own login")
@@ -81,13 +81,13 @@ def migrate(page, source, here):
     command = page.block("mirror promote --from")
     command[-1] = f"exec {command[-1].strip()} {'' if isinstance(source, MirrorKafka) else '--quiet 2s'}"
     promote = Program(*command)
-    promote.says("restart the producers")
-    here.kauri("produce orders --key-separator :", stdin=lines(6000, 7000))
-    promote.wait(says="promoted: orders, payments")
-    running.wait(says="all topics are promoted")
-    stored = orders(here)
+    promote.until_output("restart the producers")
+    destination.kauri("produce orders --key-separator :", stdin=lines(6000, 7000))
+    promote.wait(prints="promoted: orders, payments")
+    running.wait(prints="all topics are promoted")
+    stored = orders(destination)
     assert set(orders(source)) < set(stored) and sorted(int(it.split()[3]) for it in stored) == list(range(7000))
-    run(*page.block("--force"), says="promoted: orders")
+    run(*page.block("--force"), prints="promoted: orders")
     assert not page.unused, f"the page has blocks that this test does not run: {page.unused}"
     passed("a producer waits for the promotion, and each record is stored once")
 

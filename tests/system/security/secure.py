@@ -21,7 +21,7 @@ from harness.wire import SASL_AUTHENTICATE, SASL_HANDSHAKE
 HOST = "127.0.0.1"
 # SCRAM gives a meaning to , and =.
 USER, PASSWORD = "bob", "s3cret=,pass"
-PASSWORDS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
+PASSWORD_MECHANISMS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
 REFUSED = r"(?i)authentication failed"
 CLIENTS = ["Java", "confluent-kafka", "kcat", "franz-go", "kafka-python", "kafkajs"]
 
@@ -161,9 +161,9 @@ def with_clients(cluster, cases, timeout=90):
         return execute(*programs[client], stdin="".join(f"{line}\n" for _, line, _ in cases[client]), env=env, timeout=timeout)
 
     for (client, own), result in zip(cases.items(), parallel(start, list(cases))):
-        for (name, line, error), said in zip(own, result.stdout.splitlines() + [result.stderr] * len(own)):
+        for (name, line, error), output in zip(own, result.stdout.splitlines() + [result.stderr] * len(own)):
             if error:
-                holds = said.startswith("error: ") and re.search(error, said)
+                holds = output.startswith("error: ") and re.search(error, output)
             else:
-                holds = said.startswith("read ") and sorted(map(int, said.split()[1:])) == list(range(int(line.split()[4])))
-            check(f"{client}: {name}", holds, said)
+                holds = output.startswith("read ") and sorted(map(int, output.split()[1:])) == list(range(int(line.split()[4])))
+            check(f"{client}: {name}", holds, output)

@@ -17,7 +17,7 @@ import pytest
 from harness import free_port, until, wire
 from harness.programs import WORK, Program, run, secret
 from harness.wire import API_VERSIONS, FETCH, METADATA, PRODUCE, SASL_AUTHENTICATE, SASL_HANDSHAKE, array, string
-from secure import HOST, PASSWORD, PASSWORDS, USER, SaslConnection, SecureCluster, certificate, check, parallel
+from secure import HOST, PASSWORD, PASSWORD_MECHANISMS, USER, SaslConnection, SecureCluster, certificate, check, parallel
 
 
 def alert(connect):
@@ -42,8 +42,8 @@ def test_hostile(full):
             ("a server's", certificate("server", "/CN=a", authority, "serverAuth"), "UNSUPPORTED_CERTIFICATE", "(?i)purpose|usage"),
         ]
         for index, (name, file, expected, reason) in enumerate(bad):
-            said = alert(lambda: cluster.connect(index, file))
-            check(f"{name} client certificate gets an alert", expected in said, said)
+            output = alert(lambda: cluster.connect(index, file))
+            check(f"{name} client certificate gets an alert", expected in output, output)
             cluster.until_audited(index, reason, outcome="handshake_failed")
         cluster.create("orders", "secret")
 
@@ -56,8 +56,8 @@ def test_hostile(full):
                 context = ssl.create_default_context(cafile=cluster.ca)
                 if file:
                     context.load_cert_chain(file)
-                said = alert(lambda: SaslConnection(address, context, server))
-                check(f"the {name} refuses {proof}", re.search("CERTIFICATE_REQUIRED|UNKNOWN_CA", said), said)
+                output = alert(lambda: SaslConnection(address, context, server))
+                check(f"the {name} refuses {proof}", re.search("CERTIFICATE_REQUIRED|UNKNOWN_CA", output), output)
         # A node with another key gets no link, and is audited.
         nodes = f"1={HOST}:{free_port()},2={cluster.nodes[1]['peer_address']},3={cluster.nodes[2]['peer_address']}"
         other, flags = SecureCluster(), ["--node", 1, "--nodes", nodes, "--listen", f"{HOST}:{free_port()}", "--data-dir", WORK / "intruder"]
@@ -88,7 +88,7 @@ def test_hostile(full):
         check("metrics of the node need no token", re.search("^kauri_connections", public, re.M), public)
         check("metrics refuse a wrong token", cluster.http(0, "metrics", token[:-1]) is None)
 
-        who_exists(cluster, full)
+        check_user_enumeration(cluster, full)
         cluster.execute("consume secret --exit", login=bob)
         lines = [line for index in range(3) for line in cluster.audit(index)]
         for outcome, user in [("logged_in", USER), ("command", "kauri-admin"), ("refused", USER), ("login_failed", None)]:
@@ -99,7 +99,7 @@ def test_hostile(full):
         check("neither the audit log nor the debug log holds a password or the key", not any(it in logs for it in secrets))
 
 
-def who_exists(cluster, full):
+def check_user_enumeration(cluster, full):
     tries = 1000 if full else 40
     for mechanism in ["PLAIN", "SCRAM-SHA-256"]:
 
@@ -128,8 +128,8 @@ def test_floods():
         cluster.allow(USER, "orders")
         cluster.create("orders")
 
-        def honest(name):
-            for mechanism in PASSWORDS[:2]:
+        def check_normal_client(name):
+            for mechanism in PASSWORD_MECHANISMS[:2]:
                 started = time.monotonic()
                 result = cluster.execute("produce orders --mechanism", mechanism, login=bob, stdin="one\n")
                 seconds = time.monotonic() - started
@@ -142,14 +142,14 @@ def test_floods():
             if number % 2:
                 held[-1].socket.sendall(b"\x16\x03\x01\x02\x00\x01")
         silent, deadline = cluster.connect(), time.monotonic() + 15
-        honest("3,600 silent and slow handshakes")
+        check_normal_client("3,600 silent and slow handshakes")
 
-        stop, answered = threading.Event(), []
+        stop, error_codes = threading.Event(), []
 
         def guess(number):
             while not stop.is_set():
                 with contextlib.suppress(OSError), cluster.connect(number % 3) as connection:
-                    answered.append(connection.login("PLAIN", USER, f"guess-{len(answered)}")[0])
+                    error_codes.append(connection.login("PLAIN", USER, f"guess-{len(error_codes)}")[0])
 
         # The node has cached that the old password is right.
         cluster.kauri("user password", USER, "--new-password-file", secret(bob[-1], "another password"))
@@ -157,11 +157,11 @@ def test_floods():
             try:
                 for number in range(96):
                     pool.submit(guess, number)
-                until("200 guesses", lambda: len(answered) > 200, 30)
-                honest("96 connections guess passwords")
+                until("200 guesses", lambda: len(error_codes) > 200, 30)
+                check_normal_client("96 connections guess passwords")
             finally:
                 stop.set()
-        check(f"all {len(answered)} guesses are refused", len(answered) > 200 and set(answered) == {58}, set(answered))
+        check(f"all {len(error_codes)} guesses are refused", len(error_codes) > 200 and set(error_codes) == {58}, set(error_codes))
         closed = [connection.is_closed(max(deadline - time.monotonic(), 0.1)) for connection in [silent, *held]]
         check("connections that do not log in are closed after 10 s", all(closed), f"{closed.count(False)} are open")
         for connection in [silent, *held]:
@@ -194,7 +194,7 @@ def test_neighbours():
         def junk(topic, size):
             return produce([string(topic) + array([struct.pack(">ii", 0, size) + bytes(size)])])
 
-        def ask_again(request):
+        def repeat_request(request):
             def attack(connection, stop):
                 while not stop.is_set():
                     connection.request(*request)
@@ -222,7 +222,7 @@ def test_neighbours():
         names = array([string(f"eve-{number}") for number in range(20_000)])
         attacks = [
             ("does nothing", 0, None),
-            ("asks for 20,000 topics at a time", 32, ask_again((METADATA, 4, names + b"\0"))),
+            ("asks for 20,000 topics at a time", 32, repeat_request((METADATA, 4, names + b"\0"))),
             ("reads no records", 64, never_read(fetch("eve"))),
             ("reads no errors", 8, never_read(produce([string("e" * 30_000) + array([])] * 1000))),
             ("does not finish large requests", 16, never_finish),

@@ -7,12 +7,12 @@ import pytest
 
 from harness import free_port
 from harness.programs import WORK, Program, execute, java, run, secret
-from secure import HOST, PASSWORD, PASSWORDS, REFUSED, SecureCluster, check, expect
+from secure import HOST, PASSWORD, PASSWORD_MECHANISMS, REFUSED, SecureCluster, check, expect
 
 
 def test_dev():
     running = Program("kauri", "dev", "--secure", "--port", "0", "--data-dir", WORK / "dev")
-    running.says("Ctrl-C")
+    running.until_output("Ctrl-C")
     lines = [line.strip() for _, line in running.lines]
 
     def shell(*beginnings):
@@ -55,7 +55,7 @@ def test_commands():
         expect("a user without rules cannot consume", kauri("consume orders --exit", login=bob), "kauri acl allow", 1)
         expect("a user cannot add users", kauri("user add eve", login=bob), "kauri acl allow", 1)
         expect("acl allow", kauri("acl allow bob --produce orders --consume orders"))
-        for mechanism in PASSWORDS:
+        for mechanism in PASSWORD_MECHANISMS:
             expect(f"produce with {mechanism}", produce(bob, "--mechanism", mechanism))
         expect("consume", kauri("consume orders --exit", login=bob), "^(one\n){3}$")
         expect("acl deny", kauri("acl deny bob --produce orders"))
@@ -113,7 +113,7 @@ def test_tools():
         expect("kafka-configs adds a user with both mechanisms", configs(f"--alter {user} --add-config {both}"), "Completed")
         expect("kafka-acls --add --producer", acls("--add --allow-principal User:alice --producer --topic orders"))
         expect("kafka-acls --add --consumer", acls("--add --allow-principal User:alice --consumer --topic orders --group g"))
-        for mechanism in PASSWORDS:
+        for mechanism in PASSWORD_MECHANISMS:
             expect(f"that user produces with {mechanism}", produce("--mechanism", mechanism))
         listed = acls("--list")
         operations = sorted(re.findall(r"principal=User:alice, host=\*, operation=(\w+), permissionType=ALLOW", listed.text))
@@ -183,6 +183,6 @@ def test_kafka_ui():
         ]
         for user, password, own in users:
             result = execute(*java("jars java", "KafkaUiCalls", user, password), env={"KAURI_BOOTSTRAP": cluster.bootstrap, "KAURI_CA": str(cluster.ca)})
-            said = dict(line.split(": ", 1) for line in result.stdout.splitlines())
+            output = dict(line.split(": ", 1) for line in result.stdout.splitlines())
             for name, expected in (reads | own).items():
-                check(f"Kafka UI's calls as {user}: {name}: {expected}", said.get(name) == expected, said.get(name, result.stderr))
+                check(f"Kafka UI's calls as {user}: {name}: {expected}", output.get(name) == expected, output.get(name, result.stderr))

@@ -18,7 +18,7 @@ import pytest
 from harness import until
 from harness.programs import WORK, secret
 from harness.wire import METADATA
-from secure import CLIENTS, HOST, PASSWORD, PASSWORDS, REFUSED, USER, SaslConnection, SecureCluster, certificate, check, expect, with_clients
+from secure import CLIENTS, HOST, PASSWORD, PASSWORD_MECHANISMS, REFUSED, USER, SaslConnection, SecureCluster, certificate, check, expect, with_clients
 
 
 def test_clients():
@@ -30,7 +30,7 @@ def test_clients():
         cluster.allow("CN=billing,O=Example", "billing-")
         cases = {}
         for client in CLIENTS:
-            cases[client] = [(name, f"{name} {USER} {PASSWORD} open-{client}-{name} 3", None) for name in PASSWORDS] + [
+            cases[client] = [(name, f"{name} {USER} {PASSWORD} open-{client}-{name} 3", None) for name in PASSWORD_MECHANISMS] + [
                 ("mutual TLS", f"TLS - {billing} billing-{client} 3", None),
                 ("a wrong password with PLAIN", f"PLAIN {USER} wrong open-unused 1", REFUSED),
                 ("a wrong password with SCRAM", f"SCRAM-SHA-256 {USER} wrong open-unused 1", REFUSED),
@@ -64,7 +64,7 @@ def test_reauthentication():
             for connection in [idle, late]:
                 connection.login("PLAIN", USER, PASSWORD)
             name = "700 records, each read once, in more than 70 s with sessions of 60 s"
-            lines = {client: f"{PASSWORDS[n % 3]} {USER} {PASSWORD} long-{client} 700" for n, client in enumerate(CLIENTS)}
+            lines = {client: f"{PASSWORD_MECHANISMS[n % 3]} {USER} {PASSWORD} long-{client} 700" for n, client in enumerate(CLIENTS)}
             with_clients(cluster, {client: [(name, line, None)] for client, line in lines.items()}, timeout=240)
             idle.send_bytes(METADATA, 1, bytes(4))
             check("a request after the end of its session closes the connection", idle.is_closed())
