@@ -147,7 +147,7 @@ def test_kafka_ui():
         "nodes": "[1, 2, 3]",
         "version": "3.9-IV0",
         "deletes topics": "true",
-        "features": "[kauri.version, transaction.version]",
+        "features": "[group.version, kauri.version, share.version, transaction.version]",
         "shows ACLs": "true",
         "voters": "3",
         "replicas on disk": "3",
