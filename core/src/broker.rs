@@ -17,7 +17,7 @@ use crate::{
     controller::Controller,
     coordinators::Coordinators,
     ids::{GroupId, NodeId, OperationId, ReplicaId, RequestId, Waiter, WriteNumber},
-    io::{DiskError, DiskOutput, Effects, Exit, Input, OperationIds, Urgency},
+    io::{DiskResult, Effects, Exit, Input, OperationIds, Urgency},
     leadership::Leadership,
     limits,
     log::{identity::IdentityKeeper, wal::Wal},
@@ -208,12 +208,7 @@ impl Broker {
         Urgency::Now
     }
 
-    fn disk(
-        &mut self,
-        now: Now,
-        operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<Urgency, Exit> {
+    fn disk(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<Urgency, Exit> {
         if let Some(urgency) = self.replicas.on_wal_result(now, operation, &result)? {
             return Ok(urgency);
         }

@@ -14,7 +14,7 @@ use crate::{
     broker::Broker,
     config::NodeConfig,
     ids::{ConnectionId, GroupId, LinkId, OperationId, RequestId},
-    io::{DiskError, DiskOutput, Effects, Exit, Input, Urgency},
+    io::{DiskResult, Effects, Exit, Input, Urgency},
     limits,
     metadata::MetadataImage,
     metrics::{
@@ -137,7 +137,7 @@ impl Shard {
         Urgency::Now
     }
 
-    fn disk(&mut self, now: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Urgency {
+    fn disk(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Urgency {
         match &mut self.phase {
             Phase::Running(broker) => return broker.handle(now, Input::Disk { operation, result }),
             Phase::Starting(startup) => {

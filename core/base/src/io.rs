@@ -49,7 +49,7 @@ pub enum Input {
     LinkDown { link: LinkId },
 
     /// A disk operation ended.
-    Disk { operation: OperationId, result: Result<DiskOutput, DiskError> },
+    Disk { operation: OperationId, result: DiskResult },
     /// The size of the file system that holds the data directory. A driver reports it every few seconds; without it,
     /// the balancer counts replicas only.
     DiskSpace(DiskSpace),
@@ -259,6 +259,9 @@ impl PreviousFiles {
     /// Relative to the data directory.
     pub const PATH: &str = "previous";
 }
+
+/// How a [`DiskOperation`] ended.
+pub type DiskResult = Result<DiskOutput, DiskError>;
 
 #[derive(Clone, Debug)]
 pub enum DiskOutput {

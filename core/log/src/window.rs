@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, FileName, OperationIds},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, FileName, OperationIds},
 };
 
 #[derive(Debug)]
@@ -122,7 +122,7 @@ impl Window {
     }
 
     /// False if the operation is not the window's.
-    pub(super) fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
         let Some(mut wanted) = self.wanted.take_if(|wanted| wanted.operation == Some(operation)) else { return false };
         wanted.operation = None;
         let (at, asked) = wanted.next_read();

@@ -20,7 +20,7 @@ use crate::{
     cluster::Cluster,
     config::NodeConfig,
     ids::{GroupId, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     network::Network,
     process::Process,
     replicas::Replicas,
@@ -60,7 +60,7 @@ impl Repair {
         host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> Result<bool, Exit> {
         Ok(self.finish_leftover_removal(host, operation, result)?
             || self.quarantines.handle(operation, result)

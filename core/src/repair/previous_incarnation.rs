@@ -11,7 +11,7 @@ use slog::{info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds, PreviousFiles},
+    io::{DiskAction, DiskOperation, DiskResult, Effects, Exit, OperationIds, PreviousFiles},
     log::identity::DirectoryState,
     process::cluster_survives_loss,
     replicas::{Replica, has_majority_without},
@@ -34,7 +34,7 @@ impl Repair {
         &mut self,
         host: &mut Host<'_>,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> Result<bool, Exit> {
         if self.leftovers.operation.take_if(|own| *own == operation).is_none() {
             return Ok(false);

@@ -19,7 +19,7 @@ use slog::{info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, LogIndex, MachineKind, OperationId, ReplicaId, Term, WriteNumber},
-    io::{DiskError, DiskOperation, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskOperation, DiskOutput, DiskResult, Effects, Exit, OperationIds},
     log::{
         checkpoint::{Checkpoint, FoundSection, Read, Reader, SectionPayload},
         read::EntryRead,
@@ -87,7 +87,7 @@ impl Quarantines {
     }
 
     /// Handles a disk completion. Returns false if it does not belong to a rebuild.
-    pub(super) fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
         match &mut self.current {
             Some(StateRebuild { stage: Stage::Checkpoint(reader), .. }) => reader.handle(operation, result),
             Some(StateRebuild { stage: Stage::Entries(entries), .. }) => entries.handle(operation, result),
@@ -130,7 +130,7 @@ impl Entries {
         Self { state: Some(state), ..Self::behind(applied) }
     }
 
-    fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
+    fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
         let Some(run) = self.reads.remove(&operation) else { return false };
         let bytes = match result {
             Ok(DiskOutput::Read(bytes)) => bytes.clone(),

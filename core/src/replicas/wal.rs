@@ -9,7 +9,7 @@ use slog::{debug, warn};
 use super::{Replicas, recovery::Hold};
 use crate::{
     ids::{CheckpointNumber, FileSequence, GroupId, Offset, OperationId, ReplicaId, WriteNumber},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds, Urgency},
+    io::{DiskResult, Effects, Exit, OperationIds, Urgency},
     log::{
         checkpoint::{CheckpointDone, GroupSection, MachineImage, PlacedEntry},
         record::{EntryFile, WalEvent, WalRecord},
@@ -52,7 +52,7 @@ impl Replicas {
         &mut self,
         now: Now,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> Result<Option<Urgency>, Exit> {
         let awaits_sync = result.is_ok() && self.wal.awaits_sync_of(operation);
         let is_own = self.wal.handle(now, operation, result, &mut self.wal_events)?;

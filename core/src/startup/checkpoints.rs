@@ -12,7 +12,9 @@ use slog::{Logger, warn};
 
 use crate::{
     ids::{CheckpointNumber, FileSequence, GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
+    },
     limits::CHECKPOINTS_KEPT,
     log::{
         checkpoint::{Checkpoint, CheckpointDone, MachineImage, Read, Reader, WalPosition},
@@ -199,11 +201,7 @@ impl Candidates {
     }
 
     /// Handles a disk completion. Returns false if it belongs to another component.
-    pub(super) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         if let Step::Read(reader) | Step::Older { reader, .. } = &mut self.step
             && reader.handle(operation, result)
         {

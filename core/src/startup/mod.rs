@@ -24,7 +24,7 @@ use crate::{
     broker::Start,
     config::NodeConfig,
     ids::OperationId,
-    io::{DiskError, DiskOutput, Effects, Exit, Notice, OperationIds},
+    io::{DiskResult, Effects, Exit, Notice, OperationIds},
     log::{
         checkpoint::CheckpointDone,
         identity::{DirectoryState, IdentityKeeper},
@@ -122,12 +122,7 @@ impl Startup {
         }
     }
 
-    pub(crate) fn handle(
-        &mut self,
-        now: Now,
-        operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         self.take(now, operation, result).or_else(|exit| self.on_failure(exit))
     }
 
@@ -182,7 +177,7 @@ impl Startup {
         Ok(())
     }
 
-    fn take(&mut self, now: Now, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    fn take(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         if self.keeper.handle(operation, &result)? {
             return Ok(());
         }

@@ -14,7 +14,7 @@ use crate::{
     command::ImageError,
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     log::{
         record::{EntryKind, EntryLocation, EntryRecord, PayloadState, WalRecord},
         recovery::{Progress, Recovered, Replay},
@@ -114,12 +114,7 @@ impl Replaying {
         Ok(())
     }
 
-    pub(super) fn handle(
-        &mut self,
-        now: Now,
-        operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
+    pub(super) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         let wal = self.wal.as_mut().expect("the replay has begun");
         if wal.handle(now, operation, &result, &mut Vec::new())? {
             return Ok(());

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     command::CommandHeader,
     ids::{GroupId, LogIndex, OperationId, Term},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     log::{
         checkpoint::Quarantine,
         identity::Identity,
@@ -137,11 +137,7 @@ impl Survey {
         }
     }
 
-    pub(crate) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<(), Exit> {
         match &mut self.stage {
             Stage::Checkpoints(candidates) => candidates.handle(operation, result).map(drop),
             Stage::Wal { recovery, .. } => recovery.handle(operation, result).map(drop),

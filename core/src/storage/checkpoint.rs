@@ -20,7 +20,7 @@ use super::{Host, Storage};
 use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName},
+    io::{DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName},
     limits::CHECKPOINTS_KEPT,
     log::{
         checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
@@ -304,7 +304,7 @@ impl Storage {
     pub(super) fn finish_checkpoint_operation(
         &mut self,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> Result<bool, Exit> {
         if let Some(file) = self.checkpoints.removals.remove(&operation) {
             let failed =

@@ -15,7 +15,7 @@ use slog::{info, warn};
 use super::{Host, Storage};
 use crate::{
     ids::{GroupId, NodeId, Offset, ReplicaId},
-    io::{DiskError, DiskOutput},
+    io::DiskResult,
     limits::{
         SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
         TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
@@ -369,7 +369,7 @@ impl Storage {
         node: NodeId,
         request: &PeerRequest,
         plan: PartPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) {
         self.compacted_copies.reads -= 1;
         let partition = host.replicas.partition_mut(request.group);

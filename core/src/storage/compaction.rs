@@ -14,7 +14,7 @@ use super::{Host, Storage, StorageEvent, work_queue::WorkQueue};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, Offset, OperationId},
-    io::{DiskError, DiskOutput, Effects, Job, JobOutput},
+    io::{DiskResult, Effects, Job, JobOutput},
     log::segment::{Compaction, CompactionPolicy, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
     metadata::{MetadataImage, TopicConfigs},
     partition::PartitionCommand,
@@ -315,13 +315,7 @@ impl Storage {
     }
 
     /// Completes a disk read of a pass.
-    pub(super) fn pass_read_ended(
-        &mut self,
-        host: &mut Host<'_>,
-        group: GroupId,
-        plan: ReadPlan,
-        result: Result<DiskOutput, DiskError>,
-    ) {
+    pub(super) fn pass_read_ended(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan, result: DiskResult) {
         let Some(partition) = host.replicas.partition_mut(group) else {
             return self.removals.read_ended(group, |removal| removal.read_ended(plan));
         };

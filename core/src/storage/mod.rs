@@ -61,7 +61,7 @@ pub use self::{scrub::ScrubCounts, segment_repair::RepairCounts};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, LogIndex, NodeId, Offset, OperationId, Waiter, WriteNumber},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, DiskSpace, Exit, OperationIds},
+    io::{DiskAction, DiskOperation, DiskResult, DiskSpace, Exit, OperationIds},
     log::{read::EntryRead, record::BatchOrigin, segment::ReadError},
     metadata::MetadataImage,
     network::Network,
@@ -211,7 +211,7 @@ impl Storage {
         host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<(), Exit> {
         if self.finish_checkpoint_operation(operation, &result)? {
             Ok(())

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     log::segment::{LogRecovery, PartitionLog},
     time::Monotonic,
 };
@@ -34,7 +34,7 @@ impl OpeningLogs {
     }
 
     /// Passes a disk completion to its log. Ignores other operations.
-    pub(crate) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         let Some(group) = self.operations.remove(&operation) else { return Ok(()) };
         let log = self.open.get_mut(&group).expect("a log stays open while an operation of it is under way");
         let is_its_own = log.handle(operation, result)?;
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use crate::{
         ids::{Offset, ReplicaId},
-        io::DiskAction,
+        io::{DiskAction, DiskOutput},
         limits::SEGMENT_PROVE_CHUNKS,
         log::segment::LogSettings,
     };

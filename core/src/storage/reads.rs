@@ -11,7 +11,7 @@ use kauri_protocol::error::ErrorCode;
 use super::{Host, PendingRepairRead, PendingResponse, Storage, StorageEvent, coalesced_reads::Run, searches::Search};
 use crate::{
     ids::{GroupId, LogIndex, NodeId, OperationId, Waiter},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, SegmentFile},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, SegmentFile},
     log::{
         read::EntryRead,
         record::EntryFile,
@@ -275,7 +275,7 @@ impl Storage {
         host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<(), Exit> {
         match self.reads.open.remove(&operation).expect("the caller asked whose it is") {
             Purpose::Entries { group, first, run } => {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
     ids::{GroupId, OperationId, WriteNumber},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     log::segment::Removal,
 };
 
@@ -75,7 +75,7 @@ impl Removals {
     }
 
     /// Passes a disk completion to its removal. Ignores other operations.
-    pub(super) fn handle(&mut self, operation: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(super) fn handle(&mut self, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         match self.operations.remove(&operation) {
             Some(group) => self.handle_of(group, operation, result),
             None => Ok(()),
@@ -83,12 +83,7 @@ impl Removals {
     }
 
     /// Completes a disk operation that the log started before its replica was removed.
-    pub(super) fn handle_of(
-        &mut self,
-        group: GroupId,
-        operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
+    pub(super) fn handle_of(&mut self, group: GroupId, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         if let Some(removal) = self.all.get_mut(&group) {
             removal.handle(operation, result)?;
             self.mark_due(group);
@@ -114,7 +109,7 @@ impl Removals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::DiskAction;
+    use crate::io::{DiskAction, DiskError, DiskOutput};
 
     const SYNC: &str = "sync";
 

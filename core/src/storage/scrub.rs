@@ -17,7 +17,7 @@ use super::{Host, Storage};
 use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, GroupId, Offset, OperationId, ReplicaId},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput},
+    io::{DiskAction, DiskOperation, DiskOutput, DiskResult},
     limits::SEGMENT_REPAIR_RESPONSE_TIMEOUT,
     log::{
         checkpoint::WrittenFile,
@@ -220,7 +220,7 @@ impl Storage {
         now: Now,
         group: GroupId,
         plan: ScrubPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) {
         self.scrub.reading = false;
         self.scrub.pay(now.monotonic, plan.bytes());
@@ -352,7 +352,7 @@ impl Storage {
         host: &mut Host<'_>,
         now: Now,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> bool {
         let Stage::Checkpoint(walk) = &mut self.scrub.stage else { return false };
         if walk.operation.take_if(|open| *open == operation).is_none() {

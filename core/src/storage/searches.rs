@@ -17,7 +17,7 @@ use kauri_protocol::{error::ErrorCode, records::Batches as RecordBatches};
 use super::{Host, Storage, reads::Purpose};
 use crate::{
     ids::{GroupId, LeaderEpoch, Offset, RequestId, Waiter},
-    io::{DiskError, DiskOutput},
+    io::DiskResult,
     log::segment::{Batches, ReadPlan, ReadResult},
     time::{Monotonic, Wall},
     waits::{Found, ReadOutcome},
@@ -119,7 +119,7 @@ impl Storage {
         host: &mut Host<'_>,
         search: Search,
         plan: ReadPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) {
         self.searches.reads -= 1;
         let Some(partition) = host.replicas.partition_mut(search.group) else {

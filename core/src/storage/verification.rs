@@ -18,7 +18,7 @@ use slog::warn;
 use super::{Host, Storage, StorageEvent, reads::Purpose};
 use crate::{
     ids::{AssignmentNumber, GroupId, NodeId, Offset, ReplicaId},
-    io::{DiskError, DiskOutput},
+    io::DiskResult,
     log::segment::{PartitionLog, ScrubCursor, ScrubPlan},
     network::{Decoded, PeerMessage},
     replication::rpc,
@@ -256,7 +256,7 @@ impl Storage {
         now: Monotonic,
         group: GroupId,
         plan: ScrubPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) {
         let state = &mut self.verifications;
         let (_, began) = state.reading.take().expect("this read was open");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Host, Storage, StorageEvent};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit},
+    io::{DiskResult, Effects, Exit},
     limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::{Unwritten, writes_due},
     time::{Monotonic, Now, earliest},
@@ -124,7 +124,7 @@ impl Storage {
         &mut self,
         host: &mut Host<'_>,
         operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<(), Exit> {
         let Some(group) = self.writer.take_operation(operation) else {
             return self.removals.handle(operation, result);

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::flush_scheduler::{FlushScheduler, STARTUP_BUDGETS};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
+    io::{DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds, SegmentFile},
     limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::{PartitionLog, SyncPace, fewest_to_write},
     replicas::{Machine, Replica},
@@ -100,7 +100,7 @@ impl LogWriter {
         &mut self,
         log: &mut PartitionLog,
         operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<(), Exit> {
         // Compaction can wait for room, and must not pause other writes.
         if matches!(result, Err(DiskError::Full)) && !log.compacts(operation) {
@@ -116,7 +116,7 @@ impl LogWriter {
         &mut self,
         groups: &mut BTreeMap<GroupId, impl HasLog>,
         operation: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<(), Exit> {
         let log = self.take_operation(operation).and_then(|group| groups.get_mut(&group)?.log());
         log.map_or(Ok(()), |log| self.complete(log, operation, result))
@@ -183,6 +183,7 @@ mod tests {
     use super::*;
     use crate::{
         ids::{LeaderEpoch, Offset, ReplicaId},
+        io::DiskOutput,
         limits::{SEGMENT_FLUSH_BYTES, SEGMENT_FULL_RETRY},
         log::segment::{AppliedBatch, LogSettings},
     };
@@ -245,7 +246,7 @@ mod tests {
         }
 
         /// Completes operations until no more follow.
-        fn complete_all(&mut self, result: &Result<DiskOutput, DiskError>) {
+        fn complete_all(&mut self, result: &DiskResult) {
             while let Some(operation) = self.effects.disk.pop() {
                 self.writer.handle(&mut self.logs, operation.id, result.clone()).unwrap();
                 self.poll();

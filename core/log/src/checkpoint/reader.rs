@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{CheckpointNumber, GroupId, OperationId, ReplicaId},
-    io::{DiskError, DiskOutput, Effects, FileName, OperationIds},
+    io::{DiskError, DiskResult, Effects, FileName, OperationIds},
     limits::CHECKPOINT_READ_BYTES,
 };
 use kauri_protocol::crc;
@@ -121,7 +121,7 @@ impl Reader {
     }
 
     /// False if the operation is not the reader's.
-    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> bool {
+    pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
         self.window.handle(operation, result)
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{CheckpointNumber, GroupId, LogIndex, OperationId, ReplicaId, Term},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
     limits::CHECKPOINT_SLICE_BYTES,
 };
 use kauri_protocol::crc;
@@ -197,7 +197,7 @@ impl Writer {
     /// # Errors
     ///
     /// [`Exit::DiskFailed`] for everything but a full disk.
-    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         let Some(done) = self.under_way.take_if(|under_way| under_way.id == operation) else { return Ok(false) };
         match result {
             Ok(_) => {}

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, ImageVersion, NodeId, OperationId, Uuid},
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds,
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
         PreviousFiles,
     },
     limits::SECTOR_BYTES,
@@ -348,7 +348,7 @@ impl IdentityKeeper {
     /// # Errors
     ///
     /// [`Exit::Damaged`], [`Exit::Refused`] if the directory is another node's, and [`Exit::DiskFailed`].
-    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         if self.window.handle(operation, result) {
             self.has_read()?;
             return Ok(true);
@@ -456,7 +456,7 @@ fn window() -> Window {
 }
 
 /// Fails if a WAL exists without an identity file: a new identity would forget votes and acknowledgements.
-fn refuse_data_without_identity(result: &Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+fn refuse_data_without_identity(result: &DiskResult) -> Result<(), Exit> {
     match result {
         Ok(DiskOutput::List(files)) if files.is_empty() => Ok(()),
         Ok(DiskOutput::List(files)) => Err(Exit::Refused(format!(

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
     limits::WAL_READ_BYTES,
 };
 
@@ -180,7 +180,7 @@ impl Recovery {
     }
 
     /// False if the operation is not recovery's.
-    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         match &mut self.phase {
             Phase::List { operation: listing } => {
                 if *listing != Some(operation) {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskError, DiskResult, Effects, Exit, FileName, OperationIds},
     time::{Monotonic, Now},
 };
 
@@ -220,12 +220,7 @@ impl Opening {
     }
 
     /// Returns false if the operation belongs to another component.
-    pub fn handle(
-        &mut self,
-        now: Now,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub fn handle(&mut self, now: Now, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         match &mut self.phase {
             Phase::Discard { files, .. } => files.pool.handle(operation, result),
             Phase::Create { creation, .. } => creation.handle(operation, result),

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     limits::WAL_BLOCK_BYTES,
 };
 use kauri_protocol::crc;
@@ -134,11 +134,7 @@ impl Reader {
         self.window.poll(effects, ids);
     }
 
-    pub(super) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         self.window.handle(operation, result)
     }
 

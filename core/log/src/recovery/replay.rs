@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::OperationId,
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
     limits::WAL_READ_BYTES,
 };
 
@@ -77,7 +77,7 @@ impl Replay {
     }
 
     /// False if the operation is not replay's.
-    pub fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         self.reader.handle(operation, result)
     }
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskResult, Effects, Exit, FileName, OperationIds},
     limits::{WAL_BLOCK_BYTES, WAL_READ_BYTES},
 };
 use kauri_protocol::crc;
@@ -165,11 +165,7 @@ impl Survey {
         self.window.poll(effects, ids);
     }
 
-    pub(super) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         self.window.handle(operation, result)
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskResult, Effects, Exit, FileName, OperationIds},
     limits::{SECTOR_BYTES, WAL_READ_BYTES},
 };
 
@@ -76,11 +76,7 @@ impl Window {
     }
 
     /// False if the operation is not the window's.
-    pub(super) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         if !self.window.handle(operation, result) {
             return Ok(false);
         }
@@ -95,12 +91,12 @@ impl Window {
 mod tests {
     use std::ops::Range;
 
-    use kauri_base::io::DiskAction;
+    use kauri_base::io::{DiskAction, DiskError, DiskOutput};
 
     use super::*;
 
     const FILE: FileSequence = FileSequence(1);
-    const FAILED: Result<DiskOutput, DiskError> = Err(DiskError::Io { errno: 5 });
+    const FAILED: DiskResult = Err(DiskError::Io { errno: 5 });
 
     /// Completes reads with bytes of value 7, and fails those that touch `unreadable`.
     fn run(window: &mut Window, unreadable: Range<u64>, file_bytes: u64) -> Result<(), Exit> {

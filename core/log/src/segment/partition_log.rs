@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
+    io::{DiskResult, Effects, Exit, FileName, OperationIds, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENT_SMALL_BYTES, SEGMENTS_SMALL_OWN, SEGMENTS_UNSYNCED_OWN},
     time::Monotonic,
 };
@@ -359,7 +359,7 @@ impl PartitionLog {
     }
 
     /// Returns false if the operation is not this log's.
-    pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
         if self.mending.owns(id) {
             self.mending.handle(&mut self.segments, id, result)?;
             return Ok(true);
@@ -433,11 +433,7 @@ impl PartitionLog {
     }
 
     /// Extracts the batches from a completed read. Returns `NeedsDisk` if another read is required.
-    pub fn complete_read(
-        &mut self,
-        plan: ReadPlan,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<ReadResult, ReadError> {
+    pub fn complete_read(&mut self, plan: ReadPlan, result: DiskResult) -> Result<ReadResult, ReadError> {
         if let FileName::Compacted { .. } = plan.file {
             return Ok(match self.compacted.complete_part_read(&plan, result)? {
                 Break(found) => found,
@@ -640,17 +636,13 @@ impl PartitionLog {
     }
 
     /// Verifies the chunks that were read and marks damaged ones.
-    pub fn complete_chunks(&mut self, plan: ChunkPlan, result: Result<DiskOutput, DiskError>) -> ChunkRead {
+    pub fn complete_chunks(&mut self, plan: ChunkPlan, result: DiskResult) -> ChunkRead {
         plan.complete(&mut self.segments, &self.mending, result)
     }
 
     /// Like [`PartitionLog::complete_chunks`], but also for page-by-page reads. `Err` has the next read.
     #[expect(clippy::result_large_err, reason = "the plan moves once for each read of the disk")]
-    pub fn complete_piece(
-        &mut self,
-        plan: ChunkPlan,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<ChunkRead, ChunkPlan> {
+    pub fn complete_piece(&mut self, plan: ChunkPlan, result: DiskResult) -> Result<ChunkRead, ChunkPlan> {
         plan.complete_piece(&mut self.segments, &self.mending, result)
     }
 
@@ -660,7 +652,7 @@ impl PartitionLog {
     }
 
     /// Continues [`PartitionLog::serve`] with the result of its read.
-    pub fn complete_serve(&mut self, plan: ServePlan, result: Result<DiskOutput, DiskError>) -> Serving {
+    pub fn complete_serve(&mut self, plan: ServePlan, result: DiskResult) -> Serving {
         match plan {
             ServePlan::Learn { plan, position, length, care } => match self.complete_read(plan, result) {
                 Ok(ReadResult::Empty) => self.serve(position, length, care),
@@ -708,7 +700,7 @@ impl PartitionLog {
     }
 
     /// Continues a checksum rebuild. Returns the number of rebuilt entries when it ends.
-    pub fn complete_rebuild(&mut self, plan: ChunkPlan, result: Result<DiskOutput, DiskError>) -> Option<usize> {
+    pub fn complete_rebuild(&mut self, plan: ChunkPlan, result: DiskResult) -> Option<usize> {
         self.planner.complete_rebuild(&mut self.segments, &self.mending, plan, result)
     }
 
@@ -758,12 +750,7 @@ impl PartitionLog {
     }
 
     /// Verifies a scrub read and advances the cursor.
-    pub fn complete_scrub(
-        &mut self,
-        cursor: &mut ScrubCursor,
-        plan: ScrubPlan,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Scrubbed {
+    pub fn complete_scrub(&mut self, cursor: &mut ScrubCursor, plan: ScrubPlan, result: DiskResult) -> Scrubbed {
         cursor.complete(&mut self.segments, &self.mending, &mut self.compacted, plan, result)
     }
 
@@ -897,7 +884,7 @@ impl PartitionLog {
     }
 
     /// Returns the bytes for another replica, or `None` if they are damaged.
-    pub fn complete_offered(&mut self, plan: PartPlan, result: Result<DiskOutput, DiskError>) -> Option<Bytes> {
+    pub fn complete_offered(&mut self, plan: PartPlan, result: DiskResult) -> Option<Bytes> {
         self.compacted.complete_offered(plan, result)
     }
 }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use kauri_base::{
     ids::{GroupId, Offset, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, FileName, OperationIds, SegmentFile},
+    io::{Directory, DiskAction, DiskOutput, DiskResult, Effects, FileName, OperationIds, SegmentFile},
     time::Monotonic,
 };
 
@@ -192,7 +192,7 @@ impl LogRecovery {
     }
 
     /// Returns false if the operation belongs to another component.
-    pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, RecoveryError> {
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, RecoveryError> {
         let Some(operation) = self.operations.take(id) else { return Ok(false) };
         if let Stage::Opening(opening) = &mut self.stage {
             if opening.is_syncing() {

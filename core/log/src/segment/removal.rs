@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 
 use super::{
@@ -114,7 +114,7 @@ impl Removal {
     }
 
     /// Returns false if the operation belongs to another component.
-    pub fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
         if let Some(operation) = self.operations.take(id) {
             // A group that never wrote a file has no directory.
             if matches!((&self.stage, &result), (Stage::Syncing, Err(DiskError::NotFound))) {

@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 
 #[derive(Debug)]
@@ -83,11 +83,7 @@ impl FileCreation {
     }
 
     /// Returns false if the operation belongs to another component.
-    pub(crate) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         if self.operation != Some(operation) {
             return Ok(false);
         }

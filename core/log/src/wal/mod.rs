@@ -21,7 +21,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
     limits::{WAL_FILES_MIN, WAL_MARK_DELAY, WAL_RESERVED_FILES, WAL_WRITE_BYTES_MAX},
     metrics::Histogram,
     time::{Monotonic, Now, earliest},
@@ -312,7 +312,7 @@ impl Wal {
         &mut self,
         now: Now,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
         events: &mut Vec<WalEvent>,
     ) -> Result<bool, Exit> {
         if let Spare::Creating(creation) = &mut self.spare
@@ -487,7 +487,7 @@ impl InFlight {
         effects.wal.push(DiskOperation { id: sync, action: DiskAction::Sync { file: FileName::Wal(self.file) } });
     }
 
-    fn handle(&mut self, operation: OperationId, result: &Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         let WriteState::Issued { write, sync, no_room } = &mut self.state else { return Ok(false) };
         let failed = |operation, error| Exit::DiskFailed { operation, file: FileName::Wal(self.file).path(), error };
         if *write == Some(operation) {

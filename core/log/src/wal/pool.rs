@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, OperationIds},
 };
 
 use super::Removal;
@@ -114,11 +114,7 @@ impl Pool {
     }
 
     /// Returns false if the operation is not one of the pool's removals.
-    pub(crate) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         match &mut self.removal {
             Some((removal, _)) => removal.handle(operation, result),
             None => Ok(false),
@@ -128,6 +124,8 @@ impl Pool {
 
 #[cfg(test)]
 mod tests {
+    use kauri_base::io::DiskOutput;
+
     use super::*;
 
     const FILE_BYTES: u64 = 1 << 20;

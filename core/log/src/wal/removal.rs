@@ -4,7 +4,7 @@
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 
 #[derive(Debug)]
@@ -37,11 +37,7 @@ impl Removal {
         effects.disk.push(DiskOperation { id, action });
     }
 
-    pub(crate) fn handle(
-        &mut self,
-        operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
-    ) -> Result<bool, Exit> {
+    pub(crate) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<bool, Exit> {
         let Some((_, file)) = self.operation.take_if(|(id, _)| *id == operation) else { return Ok(false) };
         if let Err(error) = result {
             let (operation, file) = match file {

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use crate::{
     ids::OperationId,
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, GivenUp, OperationIds,
-        PreviousFiles,
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, GivenUp,
+        OperationIds, PreviousFiles,
     },
     time::Monotonic,
 };
@@ -78,7 +78,7 @@ impl KeptFiles {
         &mut self,
         now: Monotonic,
         operation: OperationId,
-        result: &Result<DiskOutput, DiskError>,
+        result: &DiskResult,
     ) -> Result<bool, Exit> {
         if self.operation.take_if(|own| *own == operation).is_none() {
             return Ok(false);

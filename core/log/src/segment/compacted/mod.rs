@@ -29,7 +29,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskResult, Effects, Exit, FileName, OperationIds},
     time::Monotonic,
 };
 
@@ -140,7 +140,7 @@ impl Compacted {
     }
 
     /// Completes an [owned](Self::owns) operation. Call [`Compacted::poll`] afterwards.
-    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         match self.removals.take(id) {
             Some(removal) => removal.check(result).map(|_| ()),
             None => {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use kauri_base::{
     ids::{GroupId, Offset, ReplicaId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, FileName},
+    io::{Directory, DiskAction, DiskResult, FileName},
 };
 
 use super::{
@@ -80,7 +80,7 @@ impl Opening {
     }
 
     /// Handles a completed read. An unreadable file counts as damaged.
-    pub(crate) fn take(&mut self, result: Result<DiskOutput, DiskError>) {
+    pub(crate) fn take(&mut self, result: DiskResult) {
         let tail = result.map(read_bytes).unwrap_or_default();
         let (file, bytes) = *self.waiting.front().expect("it was read");
         let Some(head) = decode_head(self.group, &tail, bytes) else { return self.pass_over() };

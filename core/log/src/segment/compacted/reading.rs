@@ -12,7 +12,7 @@ use std::ops::{
 use bytes::Bytes;
 use kauri_base::{
     ids::Offset,
-    io::{DiskAction, DiskError, DiskOutput, FileName},
+    io::{DiskAction, DiskOutput, DiskResult, FileName},
     limits::SEGMENT_REPAIR_CHUNKS_MAX,
     time::Monotonic,
 };
@@ -74,7 +74,7 @@ impl Compacted {
     pub(crate) fn complete_part_read(
         &mut self,
         plan: &ReadPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<ControlFlow<ReadResult, Offset>, ReadError> {
         self.unpin(plan.file);
         // The file may have been replaced meanwhile. The batches that were read are still valid.
@@ -120,7 +120,7 @@ impl Compacted {
         Some(plan)
     }
 
-    pub(crate) fn complete_offered(&mut self, plan: PartPlan, result: Result<DiskOutput, DiskError>) -> Option<Bytes> {
+    pub(crate) fn complete_offered(&mut self, plan: PartPlan, result: DiskResult) -> Option<Bytes> {
         self.unpin(plan.file);
         match result {
             Ok(DiskOutput::Read(bytes)) if bytes.len() == plan.length => {
@@ -145,11 +145,7 @@ impl Compacted {
         Some((plan, next))
     }
 
-    pub(crate) fn complete_part_scrub(
-        &mut self,
-        plan: &PartPlan,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Option<ReadError> {
+    pub(crate) fn complete_part_scrub(&mut self, plan: &PartPlan, result: DiskResult) -> Option<ReadError> {
         self.unpin(plan.file);
         let part = self.part.as_mut().filter(|part| part.file == plan.file)?;
         let bytes = match result.map(read_bytes) {

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
-    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 use kauri_protocol::crc;
 
@@ -85,7 +85,7 @@ impl Scratch {
     }
 
     /// Completes an [owned](Self::owns) operation. Returns false if the disk is full or a block is damaged.
-    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.block, result) {
             (Loading::Reading(block), Ok(DiskOutput::Read(bytes)))

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds},
     limits::SEGMENT_CHUNK_BYTES,
 };
 use kauri_protocol::crc;
@@ -130,7 +130,7 @@ impl Writer {
     }
 
     /// Completes an [owned](Self::owns) operation. Call [`Writer::poll`] afterwards.
-    pub(super) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         if let Err(DiskError::Full) = result {
             self.abandon();

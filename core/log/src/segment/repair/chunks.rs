@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::Offset,
-    io::{DiskAction, DiskError, DiskOutput, FileName, SegmentFile},
+    io::{DiskAction, DiskError, DiskOutput, DiskResult, FileName, SegmentFile},
     limits::{SEGMENT_CHUNK_BYTES, SEGMENT_SALVAGE_BYTES},
 };
 
@@ -149,12 +149,7 @@ impl ChunkPlan {
         Self { salvage: Some(Salvage::default()), ..self }
     }
 
-    pub(crate) fn complete(
-        self,
-        segments: &mut Segments,
-        mending: &RepairWriter,
-        result: Result<DiskOutput, DiskError>,
-    ) -> ChunkRead {
+    pub(crate) fn complete(self, segments: &mut Segments, mending: &RepairWriter, result: DiskResult) -> ChunkRead {
         segments.unpin(self.file);
         let Self { file, base, chunks, length, checksums, salvage: _ } = self;
         let number = segments.segment_of(base);
@@ -196,7 +191,7 @@ impl ChunkPlan {
         mut self,
         segments: &mut Segments,
         mending: &RepairWriter,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<ChunkRead, Self> {
         let Some(mut salvage) = self.salvage.take() else { return Ok(self.complete(segments, mending, result)) };
         let start = salvage.bytes.len();

@@ -3,7 +3,7 @@
 //! Invariant: no step starts while a repair write is in flight, and at most one rebuild runs.
 
 use kauri_base::{
-    io::{DiskError, DiskOutput},
+    io::DiskResult,
     limits::{SEGMENT_CHUNK_BYTES, SEGMENT_REPAIR_CHUNKS_MAX},
 };
 
@@ -94,7 +94,7 @@ impl RepairPlanner {
         segments: &mut Segments,
         mending: &RepairWriter,
         plan: ChunkPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Option<usize> {
         let read = plan.complete(segments, mending, result);
         let rebuild = self.rebuild.as_mut()?;

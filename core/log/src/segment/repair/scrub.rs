@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{GroupId, Offset},
-    io::{DiskAction, DiskError, DiskOutput, FileName},
+    io::{DiskAction, DiskResult, FileName},
     limits::SEGMENT_REPAIR_CHUNKS_MAX,
 };
 use kauri_protocol::crc;
@@ -140,7 +140,7 @@ impl ScrubCursor {
         mending: &RepairWriter,
         compacted: &mut Compacted,
         plan: ScrubPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Scrubbed {
         match plan {
             ScrubPlan::Side { file, group, base, entries } => {
@@ -159,7 +159,7 @@ impl ScrubCursor {
         segments: &mut Segments,
         (file, group, base): (FileName, GroupId, Offset),
         entries: usize,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Scrubbed {
         let (bytes, error) = match result.map(read_bytes) {
             Ok(bytes) => (bytes, None),
@@ -203,7 +203,7 @@ impl ScrubCursor {
         segments: &mut Segments,
         mending: &RepairWriter,
         plan: ChunkPlan,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Scrubbed {
         let read = plan.complete(segments, mending, result);
         let segment = &mut segments.iter_mut().find(|segment| segment.base == read.base);

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 
 use crate::segment::{
@@ -150,12 +150,7 @@ impl RepairWriter {
     }
 
     /// Completes an [owned](Self::owns) operation. Call [`RepairWriter::poll`] afterwards.
-    pub(crate) fn handle(
-        &mut self,
-        segments: &mut [Segment],
-        id: OperationId,
-        result: Result<DiskOutput, DiskError>,
-    ) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, segments: &mut [Segment], id: OperationId, result: DiskResult) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match (&self.stage, result) {
             // The damage stays marked, so the repair is retried.
@@ -179,7 +174,7 @@ impl RepairWriter {
     }
 
     /// Completes an operation of a removed log, without starting another.
-    pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         let operation = self.operations.take(id).expect("the caller asked whose it is");
         match result {
             Err(DiskError::Full) => Ok(()),

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
+    },
 };
 
 #[derive(Debug, Default)]
@@ -66,7 +68,7 @@ impl Operation {
     }
 
     /// Makes any error fatal.
-    pub(crate) fn check(&self, result: Result<DiskOutput, DiskError>) -> Result<DiskOutput, Exit> {
+    pub(crate) fn check(&self, result: DiskResult) -> Result<DiskOutput, Exit> {
         result.map_err(|error| self.failed(error))
     }
 }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, Offset},
-    io::{DiskAction, DiskError, DiskOutput, FileName},
+    io::{DiskAction, DiskResult, FileName},
     limits::{FETCH_BYTES_MAX, SEGMENT_CHUNK_BYTES},
 };
 use kauri_protocol::records::HEADER_BYTES;
@@ -159,7 +159,7 @@ impl ReadPlan {
         matches!(self.content, Content::SideFile)
     }
 
-    pub(crate) fn scan(&self, result: Result<DiskOutput, DiskError>) -> Result<Scan, ReadError> {
+    pub(crate) fn scan(&self, result: DiskResult) -> Result<Scan, ReadError> {
         if self.is_of_side_file() {
             // An unreadable or missing file counts as damaged.
             let bytes = result.map(read_bytes).unwrap_or_default();

@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskResult, Effects, Exit, FileName, OperationIds},
 };
 
 use super::operations::Operations;
@@ -74,7 +74,7 @@ impl Trimming {
     }
 
     /// Completes an [owned](Self::owns) operation.
-    pub(crate) fn handle(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<(), Exit> {
+    pub(crate) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
         self.operations.take(id).expect("the caller asked whose it is").check(result)?;
         self.holds_writes &= self.in_flight() || !self.useless.is_empty();
         Ok(())

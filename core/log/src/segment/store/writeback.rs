@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, OperationIds},
     limits::SEGMENT_WRITE_BYTES_MAX,
 };
 
@@ -284,7 +284,7 @@ impl Writeback {
         &mut self,
         segments: &mut [Segment],
         id: OperationId,
-        result: Result<DiskOutput, DiskError>,
+        result: DiskResult,
     ) -> Result<bool, Exit> {
         if let Some(operation) = self.data_operations.take(id) {
             match (&mut self.data, result) {
@@ -313,7 +313,7 @@ impl Writeback {
     }
 
     /// Completes an operation of a removed log, without starting another.
-    pub(crate) fn abandon(&mut self, id: OperationId, result: Result<DiskOutput, DiskError>) -> Result<bool, Exit> {
+    pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
         let operation = self.data_operations.take(id).or_else(|| self.proof_operations.take(id));
         let Some(operation) = operation else { return Ok(false) };
         match result {
