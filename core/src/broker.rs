@@ -17,7 +17,7 @@ use crate::{
     controller::Controller,
     coordinators::Coordinators,
     ids::{GroupId, NodeId, OperationId, ReplicaId, RequestId, Waiter, WriteNumber},
-    io::{DiskResult, Effects, Exit, Input, OperationIds, Urgency},
+    io::{DiskResult, Effects, Exit, Input, Issuer, OperationIds, Urgency},
     leadership::Leadership,
     limits,
     log::{identity::IdentityKeeper, wal::Wal},
@@ -132,7 +132,15 @@ impl Broker {
         let replicas = Replicas::new(now, (&config, logger.clone()), replicas, destroyed, wal, stream("campaign"));
         let mut broker = Self {
             waits: Waits::default(),
-            storage: Storage::new(now.monotonic, &config, &replicas, writer, checkpoints, stream("compaction")),
+            storage: Storage::new(
+                now.monotonic,
+                &config,
+                &logger,
+                &replicas,
+                writer,
+                checkpoints,
+                stream("compaction"),
+            ),
             cluster: Cluster::new(now, &config, logger.clone(), &mut process, &replicas, stream("formation"))?,
             leadership: Leadership::default(),
             traffic: Traffic::default(),
@@ -208,14 +216,25 @@ impl Broker {
         Urgency::Now
     }
 
-    fn disk(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<Urgency, Exit> {
-        if let Some(urgency) = self.replicas.on_wal_result(now, operation, &result)? {
-            return Ok(urgency);
-        }
-        if !self.process.keeper_mut().handle(operation, &result)?
-            && !self.repair.on_disk_result(host!(self, repair), now, operation, &result)?
-        {
-            self.with_storage(|storage, host| storage.handle(host, now, operation, result))?;
+    /// Routes the result of a disk operation to its issuer.
+    fn disk(&mut self, now: Now, id: OperationId, result: DiskResult) -> Result<Urgency, Exit> {
+        match id.issuer {
+            Issuer::Wal => return self.replicas.on_wal_result(now, id, &result),
+            Issuer::Identity => self.process.keeper_mut().handle(id, &result).map(drop)?,
+            Issuer::CheckpointWriter => self.storage.on_checkpoint_result(id, &result)?,
+            Issuer::CheckpointScrub => self.storage.on_checkpoint_scrub_read(&self.logger, now, &result),
+            Issuer::EntryReads => self.with_storage(|storage, host| storage.on_entry_read(host, id, result))?,
+            Issuer::Log(_) => self.storage.on_log_result(&mut self.replicas, id, result)?,
+            Issuer::LogRead(reader) => {
+                self.with_storage(|storage, host| storage.on_log_read(host, now, reader, id, result))?;
+            }
+            Issuer::Removal => self.storage.on_removal_result(id, result)?,
+            Issuer::CheckpointReader | Issuer::Quarantine => self.repair.on_quarantine_read(id, &result),
+            Issuer::PreviousFiles => self.repair.finish_leftover_removal(host!(self, repair), &result)?,
+            Issuer::DivergedFiles => self.repair.on_diverged_files_result(now, &result)?,
+            // Start-up may have abandoned an attempt while one of its reads was in flight.
+            Issuer::Recovery => {}
+            Issuer::ValidationJob | Issuer::CompactionJob => unreachable!("a job ends with `Input::JobDone`"),
         }
         Ok(Urgency::Now)
     }
@@ -309,7 +328,7 @@ impl Broker {
             // The node only waits for the identity file's write before it exits.
             return None;
         }
-        let checkpoint = self.storage.checkpoint_deadline(&self.config, &self.replicas);
+        let checkpoint = self.storage.checkpoints().next_deadline(&self.config, &self.replicas);
         let disk =
             earliest(self.replicas.wal().next_deadline(), checkpoint).filter(|_| self.process.is_level_durable());
         let owners = [

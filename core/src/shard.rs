@@ -14,7 +14,7 @@ use crate::{
     broker::Broker,
     config::NodeConfig,
     ids::{ConnectionId, GroupId, LinkId, OperationId, RequestId},
-    io::{DiskResult, Effects, Exit, Input, Urgency},
+    io::{DiskResult, Effects, Exit, Input, Issuer, Urgency},
     limits,
     metadata::MetadataImage,
     metrics::{
@@ -107,7 +107,7 @@ impl Shard {
             Input::Disk { operation, result } => return self.disk(now, operation, result),
             Input::JobDone { job, output } => {
                 if let Phase::Running(broker) = &mut self.phase {
-                    if !broker.decompression.owns(job) {
+                    if job.issuer != Issuer::ValidationJob {
                         return broker.handle(now, Input::JobDone { job, output });
                     }
                     if let Some((connection, output)) = broker.decompression.job_done(&mut broker.ids, job, output) {

@@ -7,7 +7,7 @@ use std::fmt;
 
 pub use kauri_protocol::wire::Uuid;
 
-use crate::{codec, record};
+use crate::{codec, io::Issuer, record};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
@@ -39,6 +39,14 @@ macro_rules! uuid {
             }
         }
     };
+}
+
+/// A disk operation or a job in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct OperationId {
+    /// Counted from 1 over all issuers, and unique while the process lives.
+    pub number: u64,
+    pub issuer: Issuer,
 }
 
 /// One request of one connection.
@@ -171,10 +179,6 @@ number!(
 number!(
     /// One connection to or from a peer, unique while the process lives.
     LinkId(u64)
-);
-number!(
-    /// A disk operation in flight, unique while the process lives.
-    OperationId(u64)
 );
 number!(
     /// The number of one WAL write of a shard, counted from 1 over all its WAL files.

@@ -194,7 +194,7 @@ impl Job {
 
 impl fmt::Debug for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "job {}", self.id.0)
+        write!(f, "job {}", self.id.number)
     }
 }
 
@@ -205,10 +205,73 @@ pub struct OperationIds {
 }
 
 impl OperationIds {
-    pub fn next_id(&mut self) -> OperationId {
+    pub fn next_id(&mut self, issuer: Issuer) -> OperationId {
         self.last += 1;
-        OperationId(self.last)
+        OperationId { number: self.last, issuer }
     }
+}
+
+/// The component that waits for the result of a disk operation or a job. Drivers do not interpret it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Issuer {
+    Wal,
+    Identity,
+    /// Start-up and `kauri recover`.
+    Recovery,
+    /// Loads a checkpoint, at start-up or for a quarantined replica.
+    CheckpointReader,
+    /// Writes checkpoints and removes obsolete ones.
+    CheckpointWriter,
+    CheckpointScrub,
+    /// Reads Raft entries that are no longer in memory.
+    EntryReads,
+    /// A partition log changes its files.
+    Log(LogComponent),
+    /// Carries out a read that a partition log has planned.
+    LogRead(LogReader),
+    /// Deletes the files of a removed replica.
+    Removal,
+    /// Reads the entries from which a quarantined replica rebuilds its state.
+    Quarantine,
+    /// Deletes files in `previous/`.
+    PreviousFiles,
+    /// Writes and lists `diverged/`.
+    DivergedFiles,
+    ValidationJob,
+    CompactionJob,
+}
+
+/// The part of a partition log that changes a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogComponent {
+    SegmentData,
+    SegmentChecksums,
+    Repair,
+    Trimming,
+    Compaction(CompactionFile),
+}
+
+/// The file that an operation of compaction is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CompactionFile {
+    Output,
+    Scratch,
+    Obsolete,
+}
+
+/// The task for which a partition log is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogReader {
+    Fetch,
+    Transfer,
+    Search,
+    Repair,
+    /// The segment repair of another replica.
+    PeerRepair,
+    Verification,
+    Scrub,
+    Compaction,
+    CompactedCopy,
 }
 
 /// A disk operation. Files and directories are named relative to the data directory (see [`FileName::path`]).

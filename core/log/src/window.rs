@@ -10,11 +10,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
-    io::{DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, FileName, OperationIds},
+    io::{DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, FileName, Issuer, OperationIds},
 };
 
 #[derive(Debug)]
 pub(super) struct Window {
+    issuer: Issuer,
     piece_bytes: usize,
     piece: Option<Piece>,
     wanted: Option<Wanted>,
@@ -68,8 +69,8 @@ pub(super) enum Fetched {
 
 impl Window {
     /// `piece_bytes` is the size of one read.
-    pub(super) fn new(piece_bytes: usize) -> Self {
-        Self { piece_bytes, piece: None, wanted: None, failed: None, rescue: None }
+    pub(super) fn new(issuer: Issuer, piece_bytes: usize) -> Self {
+        Self { issuer, piece_bytes, piece: None, wanted: None, failed: None, rescue: None }
     }
 
     /// Retries failed reads in blocks of `block_bytes`, tolerating `blocks_max` bad blocks.
@@ -112,7 +113,7 @@ impl Window {
         if wanted.operation.is_some() {
             return;
         }
-        let id = ids.next_id();
+        let id = ids.next_id(self.issuer);
         wanted.operation = Some(id);
         let file = wanted.file;
         let (offset, length) = wanted.next_read();

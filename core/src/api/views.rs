@@ -143,7 +143,7 @@ pub(super) fn fetch_limits(
 
 /// The memory available for a response now.
 pub(super) fn response_room(broker: &Broker) -> Room {
-    broker.response_budget.room(broker.storage.reads().fetch_bytes())
+    broker.response_budget.room(broker.storage.fetch_bytes())
 }
 
 /// Decides which replica serves a consumer in `rack`. On an error, call [`FollowerFetch::send_back`].

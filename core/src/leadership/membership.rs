@@ -259,7 +259,9 @@ impl Leadership {
             && replica.partition().is_some()
         {
             let staying = to_verify(view, steps);
-            if !staying.is_empty() && !host.storage.are_verified(now.monotonic, (id, own), target.number, &staying) {
+            if !staying.is_empty()
+                && !host.storage.verifications_mut().are_verified(now.monotonic, (id, own), target.number, &staying)
+            {
                 return None;
             }
         }

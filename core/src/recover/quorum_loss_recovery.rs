@@ -17,7 +17,7 @@ use crate::{
     broker::Start,
     command::{CommandHeader, Entry, HeaderError},
     ids::{GroupId, ImageVersion, LogIndex, Offset, OperationId, ReplicaId, Term, WriteNumber},
-    io::{DiskError, DiskOperation, DiskOutput, Effects, Exit},
+    io::{DiskError, DiskOperation, DiskOutput, Effects, Exit, Issuer},
     limits::SEGMENT_WRITE_BYTES_MAX,
     log::{
         checkpoint::{GroupSection, MachineImage},
@@ -310,7 +310,7 @@ impl QuorumLossRecovery {
             self.stage = Stage::Applying { order, applied };
             return Ok(false);
         }
-        let operation = elsewhere.is_none().then(|| ids.next_id());
+        let operation = elsewhere.is_none().then(|| ids.next_id(Issuer::Recovery));
         if let Some(id) = operation {
             let action = read.action().expect("its payload is not empty");
             effects.disk.push(DiskOperation { id, action });

@@ -187,7 +187,7 @@ impl Repair {
             Copy::OnDisk(_) if self.repairs.reads >= REPAIR_READS_MAX => Reply::Refused(Refusal::Busy),
             Copy::OnDisk(read) => {
                 self.repairs.reads += 1;
-                self.read_for_repair(host, read, PendingRepairRead { node: from, request });
+                host.storage.read_for_peer(host.ids, read, PendingRepairRead { node: from, request });
                 return Ok(());
             }
             Copy::Compacted => Reply::Refused(Refusal::Compacted),
@@ -200,12 +200,6 @@ impl Repair {
 
     fn queue_entry_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
         self.repairs.responses.push((node, request.respond(reply)));
-    }
-
-    fn read_for_repair(&mut self, host: &mut Host<'_>, read: EntryRead, asked: PendingRepairRead) {
-        let id = host.ids.next_id();
-        let action = read.action().expect("an entry without a payload is not on disk only");
-        host.storage.read_for_peer(id, action, read, asked);
     }
 
     /// Completes a disk read for another replica and responds to it.

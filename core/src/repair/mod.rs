@@ -54,17 +54,12 @@ pub(crate) struct Host<'a> {
 }
 
 impl Repair {
-    /// Returns false if the operation belongs to another component.
-    pub(crate) fn on_disk_result(
-        &mut self,
-        host: &mut Host<'_>,
-        now: Now,
-        operation: OperationId,
-        result: &DiskResult,
-    ) -> Result<bool, Exit> {
-        Ok(self.finish_leftover_removal(host, operation, result)?
-            || self.quarantines.handle(operation, result)
-            || self.divergences.files.handle(now.monotonic, operation, result)?)
+    pub(crate) fn on_quarantine_read(&mut self, operation: OperationId, result: &DiskResult) {
+        self.quarantines.handle(operation, result);
+    }
+
+    pub(crate) fn on_diverged_files_result(&mut self, now: Now, result: &DiskResult) -> Result<(), Exit> {
+        self.divergences.files.handle(now.monotonic, result)
     }
 
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {

@@ -11,7 +11,7 @@ use slog::{info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskAction, DiskOperation, DiskResult, Effects, Exit, OperationIds, PreviousFiles},
+    io::{DiskAction, DiskOperation, DiskResult, Effects, Exit, Issuer, OperationIds, PreviousFiles},
     log::identity::DirectoryState,
     process::cluster_survives_loss,
     replicas::{Replica, has_majority_without},
@@ -29,16 +29,9 @@ pub(super) struct Leftovers {
 }
 
 impl Repair {
-    /// Completes a removal in `previous/`. Returns false for any other operation.
-    pub(super) fn finish_leftover_removal(
-        &mut self,
-        host: &mut Host<'_>,
-        operation: OperationId,
-        result: &DiskResult,
-    ) -> Result<bool, Exit> {
-        if self.leftovers.operation.take_if(|own| *own == operation).is_none() {
-            return Ok(false);
-        }
+    /// Completes a removal in `previous/`.
+    pub(crate) fn finish_leftover_removal(&mut self, host: &mut Host<'_>, result: &DiskResult) -> Result<(), Exit> {
+        self.leftovers.operation = None;
         if let Err(error) = *result {
             return Err(Exit::DiskFailed { operation: "removal", file: PreviousFiles::PATH.to_owned(), error });
         }
@@ -48,7 +41,7 @@ impl Repair {
             self.leftovers = Leftovers::default();
             host.process.forget_previous_files();
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Deletes `previous/` once all local replicas have caught up. Called periodically.
@@ -116,7 +109,7 @@ impl Repair {
 
     pub(crate) fn poll_leftovers(&mut self, ids: &mut OperationIds, effects: &mut Effects) {
         if let (None, Some(action)) = (self.leftovers.operation, self.leftovers.queue.front()) {
-            let id = *self.leftovers.operation.insert(ids.next_id());
+            let id = *self.leftovers.operation.insert(ids.next_id(Issuer::PreviousFiles));
             effects.disk.push(DiskOperation { id, action: DiskAction::Previous(*action) });
         }
     }

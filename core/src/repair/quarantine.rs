@@ -19,7 +19,7 @@ use slog::{info, warn};
 use super::{Host, Repair};
 use crate::{
     ids::{GroupId, LogIndex, MachineKind, OperationId, ReplicaId, Term, WriteNumber},
-    io::{DiskOperation, DiskOutput, DiskResult, Effects, Exit, OperationIds},
+    io::{DiskOperation, DiskOutput, DiskResult, Effects, Exit, Issuer, OperationIds},
     log::{
         checkpoint::{Checkpoint, FoundSection, Read, Reader, SectionPayload},
         read::EntryRead,
@@ -86,12 +86,12 @@ impl Quarantines {
         }
     }
 
-    /// Handles a disk completion. Returns false if it does not belong to a rebuild.
-    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
+    /// Handles a disk completion. Ignores the reads of a rebuild that has ended.
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) {
         match &mut self.current {
-            Some(StateRebuild { stage: Stage::Checkpoint(reader), .. }) => reader.handle(operation, result),
+            Some(StateRebuild { stage: Stage::Checkpoint(reader), .. }) => _ = reader.handle(operation, result),
             Some(StateRebuild { stage: Stage::Entries(entries), .. }) => entries.handle(operation, result),
-            None => false,
+            None => {}
         }
     }
 }
@@ -120,7 +120,7 @@ impl Entries {
             }
         }
         for run in runs {
-            let id = ids.next_id();
+            let id = ids.next_id(Issuer::Quarantine);
             logs.issue(DiskOperation { id, action: run.action() });
             self.reads.insert(id, run);
         }
@@ -130,8 +130,8 @@ impl Entries {
         Self { state: Some(state), ..Self::behind(applied) }
     }
 
-    fn handle(&mut self, operation: OperationId, result: &DiskResult) -> bool {
-        let Some(run) = self.reads.remove(&operation) else { return false };
+    fn handle(&mut self, operation: OperationId, result: &DiskResult) {
+        let Some(run) = self.reads.remove(&operation) else { return };
         let bytes = match result {
             Ok(DiskOutput::Read(bytes)) => bytes.clone(),
             Ok(DiskOutput::Done | DiskOutput::List(_)) => unreachable!("a read returns bytes"),
@@ -144,7 +144,6 @@ impl Entries {
             }
             self.payloads.insert(read.index, payload.map(|(context, data)| Payload { context, data }));
         }
-        true
     }
 
     /// The next entry to apply, or the reads that are needed first.

@@ -47,7 +47,7 @@ use crate::{
     config::NodeConfig,
     coordinator::{Coordinator, LocalReplicas, group::state::GroupsState},
     ids::{GroupId, NodeId, ReplicaId, Term},
-    log::{record::WalEvent, wal::Wal},
+    log::{record::WalEvent, segment::PartitionLog, wal::Wal},
     metadata::MetadataImage,
     participant::Participant,
     partition::PartitionState,
@@ -133,6 +133,10 @@ impl Replicas {
 
     pub(crate) fn partition_mut(&mut self, id: GroupId) -> Option<&mut Partition> {
         self.machine_mut(id)?.partition_mut()
+    }
+
+    pub(crate) fn log_mut(&mut self, id: GroupId) -> Option<&mut PartitionLog> {
+        Some(&mut self.partition_mut(id)?.log)
     }
 
     /// The partitions that store records (not coordinator state), starting at group id `from`.

@@ -47,16 +47,16 @@ impl Replicas {
         (durable, became_full)
     }
 
-    /// Handles a disk completion. Returns whether the node must be polled, or `None` if it is not a WAL operation.
+    /// Handles a disk completion. Returns whether the node must be polled.
     pub(crate) fn on_wal_result(
         &mut self,
         now: Now,
         operation: OperationId,
         result: &DiskResult,
-    ) -> Result<Option<Urgency>, Exit> {
+    ) -> Result<Urgency, Exit> {
         let awaits_sync = result.is_ok() && self.wal.awaits_sync_of(operation);
-        let is_own = self.wal.handle(now, operation, result, &mut self.wal_events)?;
-        Ok(is_own.then_some(if awaits_sync && self.wal_events.is_empty() { Urgency::CanWait } else { Urgency::Now }))
+        self.wal.handle(now, operation, result, &mut self.wal_events)?;
+        Ok(if awaits_sync && self.wal_events.is_empty() { Urgency::CanWait } else { Urgency::Now })
     }
 
     pub(crate) fn write_wal(&mut self, ids: &mut OperationIds, now: Now, effects: &mut Effects) {

@@ -17,7 +17,7 @@ use kauri_protocol::records::BatchHeader;
 
 use crate::{
     ids::{ConnectionId, OperationId},
-    io::{Effects, Job, JobOutput, OperationIds},
+    io::{Effects, Issuer, Job, JobOutput, OperationIds},
     limits::UNPACKED_BYTES_MAX,
     partition::{Invalid, Rules, Valid, validate, validate_import},
     session::RequestContext,
@@ -72,7 +72,7 @@ impl Decompression {
         batches: Vec<Unvalidated>,
     ) {
         let (version, frame_bytes) = (context.version, context.frame_bytes);
-        let job = Job::new(ids.next_id(), move || {
+        let job = Job::new(ids.next_id(Issuer::ValidationJob), move || {
             let mut validated = Validated::default();
             for Unvalidated { part, records, rules } in batches {
                 let (Ok(valid), bytes) = validated.check(records, version, frame_bytes, rules, wall) else { break };
@@ -87,7 +87,7 @@ impl Decompression {
     /// As [`Self::offload`], with the records of all parts of an Import request.
     pub(crate) fn offload_imports(&mut self, ids: &mut OperationIds, context: &RequestContext, parts: Vec<Bytes>) {
         let validated = Validated { unvalidated: parts.into(), ..Validated::default() };
-        self.queued.push_back((context.id.connection, validated.import_job(ids.next_id())));
+        self.queued.push_back((context.id.connection, validated.import_job(ids.next_id(Issuer::ValidationJob))));
     }
 
     /// Hands queued jobs to the driver, oldest first, until `threads` are running.
@@ -98,10 +98,6 @@ impl Decompression {
             self.running.insert(job.id, (connection, true));
             effects.jobs.push(job);
         }
-    }
-
-    pub(crate) fn owns(&self, job: OperationId) -> bool {
-        self.running.contains_key(&job)
     }
 
     /// The connection whose request can start now, with the output for it.
@@ -116,7 +112,7 @@ impl Decompression {
         if validated.unvalidated.is_empty() {
             return Some((connection, validated));
         }
-        self.queued.push_back((connection, validated.import_job(ids.next_id())));
+        self.queued.push_back((connection, validated.import_job(ids.next_id(Issuer::ValidationJob))));
         None
     }
 

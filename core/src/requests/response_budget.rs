@@ -170,7 +170,7 @@ impl ResponseBudget {
 
     /// Wakes the requests whose responses now fit into the memory budget.
     pub(crate) fn wake_starved(&mut self, waits: &mut Waits, storage: &Storage, unsent: &UnsentBytes) {
-        let read_bytes = storage.reads().fetch_bytes();
+        let read_bytes = storage.fetch_bytes();
         for request in self.take_starved(read_bytes, |user| unsent.counted_for(user)) {
             waits.notify(request, Event::Woken);
         }

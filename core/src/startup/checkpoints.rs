@@ -13,7 +13,8 @@ use slog::{Logger, warn};
 use crate::{
     ids::{CheckpointNumber, FileSequence, GroupId, OperationId},
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer,
+        OperationIds,
     },
     limits::CHECKPOINTS_KEPT,
     log::{
@@ -146,7 +147,7 @@ impl Candidates {
     }
 
     fn start(&mut self, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
-        let id = ids.next_id();
+        let id = ids.next_id(Issuer::Recovery);
         self.operation = Some(id);
         effects.disk.push(DiskOperation { id, action });
     }

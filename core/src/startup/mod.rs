@@ -24,7 +24,7 @@ use crate::{
     broker::Start,
     config::NodeConfig,
     ids::OperationId,
-    io::{DiskResult, Effects, Exit, Notice, OperationIds},
+    io::{DiskResult, Effects, Exit, Issuer, Notice, OperationIds},
     log::{
         checkpoint::CheckpointDone,
         identity::{DirectoryState, IdentityKeeper},
@@ -178,8 +178,8 @@ impl Startup {
     }
 
     fn take(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
-        if self.keeper.handle(operation, &result)? {
-            return Ok(());
+        if operation.issuer == Issuer::Identity {
+            return self.keeper.handle(operation, &result).map(drop);
         }
         match &mut self.stage {
             Stage::Identity | Stage::Leaving | Stage::Ending(_) | Stage::Done => {}
@@ -198,11 +198,10 @@ impl Startup {
             Stage::HasWal { recovered, .. } => {
                 recovered.wal.handle(now, operation, &result, &mut Vec::new())?;
             }
-            Stage::Files { recovered, opening, .. } => {
-                if !recovered.wal.handle(now, operation, &result, &mut Vec::new())? {
-                    opening.handle(operation, result)?;
-                }
+            Stage::Files { recovered, .. } if operation.issuer == Issuer::Wal => {
+                recovered.wal.handle(now, operation, &result, &mut Vec::new())?;
             }
+            Stage::Files { opening, .. } => opening.handle(operation, result)?,
             Stage::Replay { replaying, .. } => replaying.handle(now, operation, result)?,
         }
         Ok(())

@@ -14,7 +14,7 @@ use crate::{
     command::ImageError,
     config::NodeConfig,
     ids::{GroupId, OperationId, ReplicaId},
-    io::{DiskResult, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, Issuer, OperationIds},
     log::{
         record::{EntryKind, EntryLocation, EntryRecord, PayloadState, WalRecord},
         recovery::{Progress, Recovered, Replay},
@@ -115,15 +115,12 @@ impl Replaying {
     }
 
     pub(super) fn handle(&mut self, now: Now, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let wal = self.wal.as_mut().expect("the replay has begun");
-        if wal.handle(now, operation, &result, &mut Vec::new())? {
-            return Ok(());
+        let (wal, replay) = self.wal.as_mut().zip(self.replay.as_mut()).expect("the replay has begun");
+        match operation.issuer {
+            Issuer::Wal => wal.handle(now, operation, &result, &mut Vec::new()).map(drop),
+            Issuer::Log(_) => self.writer.handle(&mut self.groups, operation, result),
+            _ => replay.handle(operation, &result).map(drop),
         }
-        let replay = self.replay.as_mut().expect("the replay has begun");
-        if replay.handle(operation, &result)? {
-            return Ok(());
-        }
-        self.writer.handle(&mut self.groups, operation, result)
     }
 
     pub(super) fn poll(&mut self, now: Now, effects: &mut Effects, ids: &mut OperationIds) -> Result<Progress, Exit> {

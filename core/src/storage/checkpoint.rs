@@ -16,11 +16,11 @@ use std::{
 
 use slog::{Logger, debug, info, warn};
 
-use super::{Host, Storage};
+use super::{Host, Queues, entry_reads::EntryReads};
 use crate::{
     config::NodeConfig,
     ids::{CheckpointNumber, FileSequence, GroupId, LogIndex, OperationId, ReplicaId, WriteNumber},
-    io::{DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName},
+    io::{DiskAction, DiskOperation, DiskResult, Effects, Exit, FileName, Issuer},
     limits::CHECKPOINTS_KEPT,
     log::{
         checkpoint::{CheckpointDone, ImageFile, MachineImage, PlacedEntry, Reader, WalPosition, Writer, WrittenFile},
@@ -87,7 +87,7 @@ pub(crate) struct KeptCheckpoint {
 pub(crate) struct Checkpoints {
     key: WalKey,
     /// The scrubber position to store in the next checkpoint.
-    pub(crate) scrub: ScrubPosition,
+    scrub: ScrubPosition,
     kept: Vec<KeptCheckpoint>,
     next: CheckpointNumber,
     stage: Stage,
@@ -96,15 +96,13 @@ pub(crate) struct Checkpoints {
     /// The first checkpoint since start-up has finished or was abandoned.
     has_begun: bool,
     /// The scrubber has advanced far since the last checkpoint began.
-    pub(super) changed: bool,
+    changed: bool,
     /// The time and WAL position at which the last checkpoint began.
     last_at: Monotonic,
     last_position: u64,
     retry_at: Monotonic,
     /// The earliest time for the next attempt to release files.
     release_at: Monotonic,
-    /// Partitions to flush before the next checkpoint.
-    pub(super) flush: VecDeque<GroupId>,
     /// The known image files on disk.
     found_images: Vec<FileName>,
     /// Obsolete checkpoints found at start-up. Each is deleted once no log refers to its entries.
@@ -158,7 +156,6 @@ impl Checkpoints {
             last_position: 0,
             retry_at: now,
             release_at: now,
-            flush: VecDeque::new(),
             found_images: images,
             held,
             obsolete: Vec::new(),
@@ -213,122 +210,120 @@ impl Checkpoints {
             Stage::Idle | Stage::Flushing { .. } | Stage::Writing(_) | Stage::Recording { .. } => {}
         }
     }
-}
 
-/// For each group, the index of a snapshot that a member is fetching. The member needs the entries after it.
-type Snapshots<'a> = &'a BTreeMap<GroupId, LogIndex>;
-
-impl Storage {
     /// Requests a checkpoint, even if nothing has changed.
-    pub fn checkpoint_soon(&mut self) {
-        self.checkpoints.wanted = true;
+    pub(super) fn request(&mut self) {
+        self.wanted = true;
     }
 
     /// Requests the shutdown checkpoint, unless one is in progress or nothing changed. Returns the number to wait for.
-    pub(crate) fn begin_last_checkpoint(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
-        let checkpoints = &mut self.checkpoints;
-        let begun = CheckpointNumber(checkpoints.next.0 - 1);
-        match &mut checkpoints.stage {
-            Stage::Idle if !checkpoints.wanted && !checkpoints.changed && !replicas.has_changes() => begun,
+    pub(super) fn begin_last(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
+        let begun = CheckpointNumber(self.next.0 - 1);
+        match &mut self.stage {
+            Stage::Idle if !self.wanted && !self.changed && !replicas.has_changes() => begun,
             Stage::Capturing(_) | Stage::Writing(_) | Stage::Recording { .. } => begun,
             Stage::Idle => {
-                checkpoints.wanted = true;
-                checkpoints.next
+                self.wanted = true;
+                self.next
             }
             Stage::Flushing { until, .. } => {
                 *until = (*until).min(now.monotonic + LAST_FLUSH_MAX);
-                checkpoints.next
+                self.next
             }
         }
     }
 
-    pub(crate) fn checkpoint_deadline(&self, config: &NodeConfig, replicas: &Replicas) -> Option<Monotonic> {
-        let checkpoints = &self.checkpoints;
-        match &checkpoints.stage {
+    pub(crate) fn next_deadline(&self, config: &NodeConfig, replicas: &Replicas) -> Option<Monotonic> {
+        match &self.stage {
             Stage::Flushing { until, .. } => Some(*until),
-            Stage::Idle if checkpoints.wanted => Some(checkpoints.retry_at),
-            Stage::Idle if checkpoints.changed || replicas.has_changes() => {
-                Some((checkpoints.last_at + config.checkpoint_interval).max(checkpoints.retry_at))
+            Stage::Idle if self.wanted => Some(self.retry_at),
+            Stage::Idle if self.changed || replicas.has_changes() => {
+                Some((self.last_at + config.checkpoint_interval).max(self.retry_at))
             }
             Stage::Idle | Stage::Capturing(_) | Stage::Writing(_) | Stage::Recording { .. } => None,
         }
     }
 
     /// Advances the checkpoint in progress. Called once per turn, before the WAL's next write.
-    pub(crate) fn advance_checkpoint(
+    pub(super) fn poll(
         &mut self,
         host: &mut Host<'_>,
+        queues: &mut Queues,
+        reads: &EntryReads,
         now: Now,
         sent: Snapshots<'_>,
         effects: &mut Effects,
     ) {
         loop {
-            let stage = std::mem::replace(&mut self.checkpoints.stage, Stage::Idle);
+            let stage = std::mem::replace(&mut self.stage, Stage::Idle);
             let (stage, goes_on) = match stage {
-                Stage::Idle if self.is_checkpoint_due(host, now) => {
+                Stage::Idle if self.is_due(host, now) => {
                     let carried_max = self.carried_max(host, now);
                     let flush_max = if host.process.is_stopping() { LAST_FLUSH_MAX } else { FLUSH_MAX };
                     (Stage::Flushing { until: now.monotonic + flush_max, carried_max }, true)
                 }
                 Stage::Idle => (Stage::Idle, false),
                 Stage::Flushing { until, carried_max } => {
-                    if now.monotonic < until && self.wants_flush(carried_max) {
+                    if now.monotonic < until && Self::wants_flush(queues, carried_max) {
                         (Stage::Flushing { until, carried_max }, false)
                     } else {
-                        (Stage::Capturing(self.begin_checkpoint(host, now)), true)
+                        queues.checkpoint_flushes.clear();
+                        (Stage::Capturing(self.begin(host, now)), true)
                     }
                 }
-                Stage::Capturing(capture) => self.capture(host, now, capture, effects),
-                Stage::Writing(capture) => self.record_checkpoint(host, now, capture, effects),
+                Stage::Capturing(capture) => self.capture(host, queues, now, capture, effects),
+                Stage::Writing(capture) => self.record(host, now, capture, effects),
                 Stage::Recording { capture, write } if host.replicas.wal().durable() >= write => {
-                    self.checkpoint_done(host, now, capture);
+                    self.finish(host, now, capture);
                     (Stage::Idle, true)
                 }
                 Stage::Recording { capture, write } => (Stage::Recording { capture, write }, false),
             };
-            self.checkpoints.stage = stage;
+            self.stage = stage;
             if !goes_on {
                 break;
             }
         }
-        self.release_logs(host, now, sent);
-        let checkpoints = &mut self.checkpoints;
-        for file in checkpoints.obsolete.drain(..) {
-            let id = host.ids.next_id();
-            checkpoints.removals.insert(id, file);
+        self.release_logs(host, reads, now, sent);
+        for file in self.obsolete.drain(..) {
+            let id = host.ids.next_id(Issuer::CheckpointWriter);
+            self.removals.insert(id, file);
             effects.disk.push(DiskOperation { id, action: DiskAction::Remove { file } });
         }
     }
 
-    /// Handles a disk completion. Returns false if it does not belong to a checkpoint.
-    pub(super) fn finish_checkpoint_operation(
-        &mut self,
-        operation: OperationId,
-        result: &DiskResult,
-    ) -> Result<bool, Exit> {
-        if let Some(file) = self.checkpoints.removals.remove(&operation) {
-            let failed =
-                |error: &DiskError| Exit::DiskFailed { operation: "removal", file: file.path(), error: *error };
-            return result.as_ref().map(|_| true).map_err(failed);
-        }
-        match &mut self.checkpoints.stage {
-            Stage::Capturing(capture) | Stage::Writing(capture) => capture.writer.handle(operation, result),
-            Stage::Idle | Stage::Flushing { .. } | Stage::Recording { .. } => Ok(false),
+    pub(super) fn handle(&mut self, operation: OperationId, result: &DiskResult) -> Result<(), Exit> {
+        match (self.removals.remove(&operation), result, &mut self.stage) {
+            (Some(_), Ok(_), _) => Ok(()),
+            (Some(file), &Err(error), _) => Err(Exit::DiskFailed { operation: "removal", file: file.path(), error }),
+            (None, _, Stage::Capturing(capture) | Stage::Writing(capture)) => {
+                capture.writer.handle(operation, result).map(drop)
+            }
+            (None, _, Stage::Idle | Stage::Flushing { .. } | Stage::Recording { .. }) => Ok(()),
         }
     }
 
-    fn is_checkpoint_due(&self, host: &Host<'_>, now: Now) -> bool {
-        let checkpoints = &self.checkpoints;
-        if now.monotonic < checkpoints.retry_at {
+    pub(super) fn scrub_position(&self) -> ScrubPosition {
+        self.scrub
+    }
+
+    /// Sets the position that the next checkpoint stores. `must_save` makes even an idle node take one.
+    pub(super) fn set_scrub_position(&mut self, position: ScrubPosition, must_save: bool) {
+        self.scrub = position;
+        self.changed |= must_save;
+    }
+
+    fn is_due(&self, host: &Host<'_>, now: Now) -> bool {
+        if now.monotonic < self.retry_at {
             return false;
         }
-        let grown = host.replicas.wal().position().saturating_sub(checkpoints.last_position);
-        let waited = now.monotonic.since(checkpoints.last_at);
+        let grown = host.replicas.wal().position().saturating_sub(self.last_position);
+        let waited = now.monotonic.since(self.last_at);
         let is_time = grown >= host.config.checkpoint_after_bytes()
             || waited >= host.config.checkpoint_interval
             || grown >= CHECKPOINT_GROWTH_BYTES && waited >= CHECKPOINT_GROWTH_INTERVAL;
-        checkpoints.wanted
-            || ((checkpoints.changed || host.replicas.has_changes()) && is_time)
+        self.wanted
+            || ((self.changed || host.replicas.has_changes()) && is_time)
             || self.would_free_wal(host.replicas, now)
     }
 
@@ -338,10 +333,10 @@ impl Storage {
         if !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_MEMBERS {
             return false;
         }
-        let kept = &self.checkpoints.kept;
+        let kept = &self.kept;
         let Some(first) = kept.len().checked_sub(CHECKPOINTS_KEPT) else { return true };
         kept[first].from.file < replicas.wal().current_file()
-            || now.monotonic >= self.checkpoints.release_at && self.pins_applied_entries(replicas, &kept[first..])
+            || now.monotonic >= self.release_at && self.pins_applied_entries(replicas, &kept[first..])
     }
 
     /// Whether the remaining checkpoints pin WAL files only for entries that have since been applied.
@@ -361,14 +356,14 @@ impl Storage {
     }
 
     /// Whether unsynced batches exceed `carried_max`. If so, chooses the partitions to flush.
-    fn wants_flush(&mut self, carried_max: u64) -> bool {
-        let excess = self.writer.scheduler.unsynced().saturating_sub(carried_max);
-        let flush = &mut self.checkpoints.flush;
+    fn wants_flush(queues: &mut Queues, carried_max: u64) -> bool {
+        let excess = queues.writer.scheduler.unsynced().saturating_sub(carried_max);
+        let flush = &mut queues.checkpoint_flushes;
         if excess == 0 {
             flush.clear();
-        } else if flush.is_empty() && self.writer.scheduler.writing() == 0 {
+        } else if flush.is_empty() && queues.writer.scheduler.writing() == 0 {
             // Earlier flushes are done, but other partitions may have grown meanwhile.
-            flush.extend(fewest_to_write(self.writer.scheduler.unsynced_each(), excess));
+            flush.extend(fewest_to_write(queues.writer.scheduler.unsynced_each(), excess));
         }
         excess > 0
     }
@@ -376,37 +371,34 @@ impl Storage {
     /// The most bytes of unflushed batches to copy into the next checkpoint, which saves segment syncs. A periodic
     /// checkpoint may use the configured limit; one triggered by WAL growth, about a quarter of that growth.
     fn carried_max(&self, host: &Host<'_>, now: Now) -> u64 {
-        let checkpoints = &self.checkpoints;
         // Clients wait for the first checkpoint after start-up, so it flushes nothing.
-        if !checkpoints.has_begun {
+        if !self.has_begun {
             return u64::MAX;
         }
-        let is_time = now.monotonic.since(checkpoints.last_at) >= host.config.checkpoint_interval;
-        if checkpoints.wanted || is_time {
+        let is_time = now.monotonic.since(self.last_at) >= host.config.checkpoint_interval;
+        if self.wanted || is_time {
             return host.config.checkpoint_tail_bytes;
         }
-        let grown = host.replicas.wal().position().saturating_sub(checkpoints.last_position);
+        let grown = host.replicas.wal().position().saturating_sub(self.last_position);
         (grown / 4).clamp(host.config.checkpoint_tail_bytes / 4, host.config.checkpoint_tail_bytes)
     }
 
-    fn begin_checkpoint(&mut self, host: &mut Host<'_>, now: Now) -> Capture {
+    fn begin(&mut self, host: &mut Host<'_>, now: Now) -> Capture {
         let from = WalPosition {
             file: host.replicas.wal().current_file(),
             write: WriteNumber(host.replicas.wal().last_sealed().0 + 1),
         };
         let position = host.replicas.wal().position();
-        let checkpoints = &mut self.checkpoints;
-        let number = checkpoints.next;
-        checkpoints.next = CheckpointNumber(number.0 + 1);
-        checkpoints.flush.clear();
-        checkpoints.wanted = false;
-        checkpoints.changed = false;
+        let number = self.next;
+        self.next = CheckpointNumber(number.0 + 1);
+        self.wanted = false;
+        self.changed = false;
         host.replicas.on_checkpoint_begun();
-        checkpoints.last_at = now.monotonic;
-        checkpoints.last_position = position;
+        self.last_at = now.monotonic;
+        self.last_position = position;
         debug!(host.logger, "a checkpoint begins"; "number" => number.0, "from" => from.write.0);
         Capture {
-            writer: Writer::new(checkpoints.key, number, from, checkpoints.scrub),
+            writer: Writer::new(self.key, number, from, self.scrub),
             reached: None,
             entries: BTreeMap::new(),
             images: BTreeMap::new(),
@@ -416,7 +408,14 @@ impl Storage {
     }
 
     /// Adds groups to the checkpoint until its writer has to wait for the disk.
-    fn capture(&mut self, host: &mut Host<'_>, now: Now, mut capture: Capture, effects: &mut Effects) -> (Stage, bool) {
+    fn capture(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Now,
+        mut capture: Capture,
+        effects: &mut Effects,
+    ) -> (Stage, bool) {
         use std::ops::Bound::{Excluded, Unbounded};
         let mut is_whole = false;
         while capture.writer.has_room() {
@@ -429,7 +428,7 @@ impl Storage {
             if host.replicas[&id].suspended {
                 break;
             }
-            self.capture_group(host.replicas, id, &mut capture);
+            self.capture_group(host.replicas, queues, id, &mut capture);
             capture.reached = Some(id);
         }
         if is_whole {
@@ -439,13 +438,13 @@ impl Storage {
         }
         capture.writer.poll(effects, host.ids);
         if capture.writer.is_abandoned() {
-            return (self.checkpoint_without_room(host.logger, now), false);
+            return (self.retry_later(host.logger, now), false);
         }
         (Stage::Capturing(capture), false)
     }
 
-    fn capture_group(&mut self, replicas: &mut Replicas, id: GroupId, capture: &mut Capture) {
-        let kept = &self.checkpoints.kept;
+    fn capture_group(&mut self, replicas: &mut Replicas, queues: &mut Queues, id: GroupId, capture: &mut Capture) {
+        let kept = &self.kept;
         let images = |back: usize| kept.len().checked_sub(back).and_then(|place| kept[place].images.as_ref()?.get(&id));
         let replica = &replicas[&id];
         let applied = replica.group.applied();
@@ -468,8 +467,8 @@ impl Storage {
         if let MachineImage::File(file) = image {
             capture.images.insert(id, (applied, file));
         }
-        if let Some(partition) = replicas.partition_mut(id) {
-            self.trims.trim(&mut partition.log);
+        if let Some(log) = replicas.log_mut(id) {
+            queues.trims.trim(log);
         }
         let section = replicas.capture_section(id, capture.writer.number(), image);
         capture.needs.extend(GroupStart::files_needed(&section));
@@ -479,49 +478,41 @@ impl Storage {
         }
     }
 
-    fn record_checkpoint(
-        &mut self,
-        host: &mut Host<'_>,
-        now: Now,
-        mut capture: Capture,
-        effects: &mut Effects,
-    ) -> (Stage, bool) {
+    fn record(&mut self, host: &mut Host<'_>, now: Now, mut capture: Capture, effects: &mut Effects) -> (Stage, bool) {
         capture.writer.poll(effects, host.ids);
         if capture.writer.is_abandoned() {
-            return (self.checkpoint_without_room(host.logger, now), false);
+            return (self.retry_later(host.logger, now), false);
         }
         let Some(done) = capture.writer.done() else { return (Stage::Writing(capture), false) };
         let write = host.replicas.append_checkpoint(&done);
         (Stage::Recording { capture, write }, false)
     }
 
-    fn checkpoint_without_room(&mut self, logger: &Logger, now: Now) -> Stage {
+    fn retry_later(&mut self, logger: &Logger, now: Now) -> Stage {
         warn!(logger, "there is no room for a checkpoint: it will be tried again");
-        let checkpoints = &mut self.checkpoints;
-        checkpoints.retry_at = now.monotonic + RETRY_AFTER;
-        checkpoints.wanted = true;
-        checkpoints.has_begun = true;
+        self.retry_at = now.monotonic + RETRY_AFTER;
+        self.wanted = true;
+        self.has_begun = true;
         Stage::Idle
     }
 
     /// Completes a checkpoint whose WAL record is durable. Recovery now starts from it.
-    fn checkpoint_done(&mut self, host: &mut Host<'_>, now: Now, capture: Capture) {
+    fn finish(&mut self, host: &mut Host<'_>, now: Now, capture: Capture) {
         let Capture { writer, entries, images, needs, .. } = capture;
         let (number, from, done) = (writer.number(), writer.from(), writer.done());
         info!(host.logger, "a checkpoint is done"; "number" => number.0, "groups" => host.replicas.len(), "from" => from.write.0);
         host.replicas.on_checkpoint_done(number);
-        let checkpoints = &mut self.checkpoints;
-        checkpoints.has_begun = true;
-        checkpoints.release_at = now.monotonic;
-        checkpoints.kept.push(KeptCheckpoint { number, from, done, images: Some(images), entries, needs });
+        self.has_begun = true;
+        self.release_at = now.monotonic;
+        self.kept.push(KeptCheckpoint { number, from, done, images: Some(images), entries, needs });
         // Only the newest checkpoint's entry locations are needed.
-        let older = checkpoints.kept.len() - 1;
-        checkpoints.kept[..older].iter_mut().for_each(|kept| kept.entries.clear());
+        let older = self.kept.len() - 1;
+        self.kept[..older].iter_mut().for_each(|kept| kept.entries.clear());
     }
 
     /// Releases the old checkpoints and WAL files that no kept checkpoint and no log needs.
-    fn release_logs(&mut self, host: &mut Host<'_>, now: Now, sent: Snapshots<'_>) {
-        let kept = &self.checkpoints.kept;
+    fn release_logs(&mut self, host: &mut Host<'_>, reads: &EntryReads, now: Now, sent: Snapshots<'_>) {
+        let kept = &self.kept;
         if kept.len() < CHECKPOINTS_KEPT {
             return;
         }
@@ -532,28 +523,27 @@ impl Storage {
             if is_full { host.replicas.wal().current_file() } else { self.oldest_wal_file_for_members(host) };
         let mut wal = unwanted.min(kept[first].from.file).max(host.replicas.wal().oldest_file());
         let mut checkpoint = kept[first].number;
-        let is_due = now.monotonic >= self.checkpoints.release_at;
-        let nothing_goes = first == 0 && wal <= host.replicas.wal().oldest_file() && self.checkpoints.held.is_empty();
+        let is_due = now.monotonic >= self.release_at;
+        let nothing_goes = first == 0 && wal <= host.replicas.wal().oldest_file() && self.held.is_empty();
         if !is_due || nothing_goes {
             return;
         }
-        self.checkpoints.release_at = now.monotonic + RELEASE_INTERVAL;
-        for file in self.pinned_files(host.replicas, sent, wal, checkpoint) {
+        self.release_at = now.monotonic + RELEASE_INTERVAL;
+        for file in self.pinned_files(host.replicas, reads, sent, wal, checkpoint) {
             match file {
                 EntryFile::Wal(sequence) => wal = wal.min(sequence),
                 EntryFile::Checkpoint(number) => checkpoint = checkpoint.min(number),
             }
         }
-        let newest = self.checkpoints.kept.last().expect("two are kept");
+        let newest = self.kept.last().expect("two are kept");
         host.replicas.release_files(wal, &newest.entries, |file| is_released(file, wal, checkpoint));
-        let checkpoints = &mut self.checkpoints;
-        let dropped = checkpoints.kept.iter().position(|kept| kept.number >= checkpoint).unwrap_or(0).min(first);
+        let dropped = self.kept.iter().position(|kept| kept.number >= checkpoint).unwrap_or(0).min(first);
         if dropped > 0 {
-            let obsolete = checkpoints.kept.drain(..dropped).map(|kept| FileName::Checkpoint(kept.number));
-            checkpoints.obsolete.extend(obsolete);
+            let obsolete = self.kept.drain(..dropped).map(|kept| FileName::Checkpoint(kept.number));
+            self.obsolete.extend(obsolete);
             self.forget_images();
         }
-        let Checkpoints { held, obsolete, .. } = &mut self.checkpoints;
+        let Self { held, obsolete, .. } = self;
         let still_held = held.split_off(&checkpoint);
         obsolete.extend(std::mem::replace(held, still_held).into_iter().map(FileName::Checkpoint));
     }
@@ -572,21 +562,22 @@ impl Storage {
     fn pinned_files(
         &self,
         replicas: &Replicas,
+        reads: &EntryReads,
         sent: Snapshots<'_>,
         wal: FileSequence,
         checkpoint: CheckpointNumber,
     ) -> BTreeSet<EntryFile> {
         let is_released = |file: &EntryFile| is_released(*file, wal, checkpoint);
-        let mut pinned: BTreeSet<EntryFile> = self.reads().entry_files().filter(is_released).collect();
+        let mut pinned: BTreeSet<EntryFile> = reads.files().filter(is_released).collect();
         // Recovery from a kept checkpoint needs the entries it refers to, even if they have been applied since.
-        let kept = &self.checkpoints.kept;
+        let kept = &self.kept;
         let remaining = &kept[kept.len().saturating_sub(CHECKPOINTS_KEPT)..];
         pinned.extend(remaining.iter().flat_map(|kept| &kept.needs).copied().filter(is_released));
         // Recovery from the checkpoint in progress will need the entries it refers to.
-        pinned.extend(self.checkpoints.needs_under_way().copied().filter(is_released));
+        pinned.extend(self.needs_under_way().copied().filter(is_released));
         let keeps_for_members =
             !replicas.backpressure().is_wal_full() && replicas.wal().fill().0 <= KEPT_FOR_LAGGING_MEMBERS;
-        let newest = self.checkpoints.kept.last().expect("two are kept");
+        let newest = self.kept.last().expect("two are kept");
         for (id, replica) in replicas.iter() {
             let group = &replica.group;
             let wanted = sent.get(id).copied().map(LogIndex::next).into_iter().chain(group.first_needed_by_members());
@@ -611,7 +602,7 @@ impl Storage {
 
     /// Deletes the images that no kept checkpoint refers to.
     fn forget_images(&mut self) {
-        let Checkpoints { kept, found_images, obsolete, .. } = &mut self.checkpoints;
+        let Self { kept, found_images, obsolete, .. } = self;
         if kept.iter().any(|kept| kept.images.is_none()) {
             return;
         }
@@ -620,10 +611,7 @@ impl Storage {
             .flat_map(|kept| kept.images.iter().flatten())
             .map(|(group, (_, file))| FileName::Image { group: *group, checkpoint: file.checkpoint })
             .collect();
-        let (keep, go) = std::mem::take(found_images).into_iter().partition(|image| named.contains(image));
-        *found_images = keep;
-        let go: Vec<FileName> = go;
-        obsolete.extend(go);
+        obsolete.extend(found_images.extract_if(.., |image| !named.contains(image)));
         // Track newly written images, so that a later call can delete them.
         for image in named {
             if !found_images.contains(&image) {
@@ -632,15 +620,17 @@ impl Storage {
         }
     }
 
-    pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
-        let Checkpoints { kept, next, .. } = &self.checkpoints;
+    pub(super) fn assert_invariants(&self, replicas: &Replicas) {
+        let Self { kept, next, .. } = self;
         let numbers = kept.iter().map(|kept| kept.number).chain([*next]);
         assert!(numbers.is_sorted_by(|older, newer| older < newer), "checkpoints are out of order");
         let has_wal = kept.last().is_none_or(|newest| replicas.wal().oldest_file() <= newest.from.file);
         assert!(has_wal, "the WAL after the newest checkpoint is released");
-        assert!(!self.segments_full || replicas.has_full_disk(), "leaders do not know that the disk is full");
     }
 }
+
+/// For each group, the index of a snapshot that a member is fetching. The member needs the entries after it.
+pub(super) type Snapshots<'a> = &'a BTreeMap<GroupId, LogIndex>;
 
 fn is_released(file: EntryFile, wal: FileSequence, checkpoint: CheckpointNumber) -> bool {
     match file {

@@ -9,19 +9,18 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use slog::{info, warn};
 
-use super::{Host, Storage};
+use super::{FinishedRead, Host, Queues, move_budget::MoveBudget};
 use crate::{
-    ids::{GroupId, NodeId, Offset, ReplicaId},
-    io::DiskResult,
+    ids::{GroupId, NodeId, Offset, OperationId, ReplicaId},
+    io::LogReader,
     limits::{
         SEGMENT_REPAIR_PAUSE_MAX, SEGMENT_REPAIR_PAUSE_MIN, TRANSFER_PAUSE, TRANSFER_READS_MAX,
         TRANSFER_RESPONSE_BYTES_MAX, TRANSFER_RESPONSE_TIMEOUT, TRANSFERS_MAX,
     },
-    log::segment::{Offer, PartPlan},
-    network::{Decoded, PeerMessage},
+    log::segment::{Offer, PartPlan, PartitionLog},
+    network::PeerMessage,
     replicas::is_moving,
     replication::{
         compacted::{PeerRequest, PeerResponse, Reply, RequestKind},
@@ -35,14 +34,14 @@ const UNANSWERED_MAX: u32 = 10;
 
 #[derive(Debug, Default)]
 pub(super) struct CompactedCopies {
-    /// Replicas that were just found to lack compacted records.
-    wanted: BTreeSet<GroupId>,
     /// Copies in progress. At most [`TRANSFERS_MAX`] receive data; the others look for a source.
     copies: BTreeMap<GroupId, Copy>,
     last_number: u64,
     responses: Vec<(NodeId, PeerResponse)>,
-    /// The number of pending disk reads for responses.
-    reads: usize,
+    /// The pending disk reads for responses.
+    reads: BTreeMap<OperationId, (PartPlan, NodeId, PeerRequest)>,
+    /// The result of the current poll.
+    installed: Vec<GroupId>,
     /// The number of copies completed since the start.
     pub(super) done: u64,
 }
@@ -99,13 +98,6 @@ impl Copy {
 }
 
 impl CompactedCopies {
-    /// Schedules a copy for a log that lacks compacted records.
-    pub(super) fn want(&mut self, group: GroupId) {
-        if !self.copies.contains_key(&group) {
-            self.wanted.insert(group);
-        }
-    }
-
     /// Resumes the group's copy after a disk operation completed.
     pub(super) fn wake(&mut self, group: GroupId) {
         if let Some(copy) = self.copies.get_mut(&group) {
@@ -114,7 +106,6 @@ impl CompactedCopies {
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.wanted.remove(&group);
         self.copies.remove(&group);
     }
 
@@ -125,26 +116,32 @@ impl CompactedCopies {
         };
         self.copies.values().map(deadline).fold(None, earliest)
     }
-}
 
-impl Storage {
-    pub(super) fn advance_compacted_copies(&mut self, host: &mut Host<'_>, now: Now) {
-        for (node, response) in std::mem::take(&mut self.compacted_copies.responses) {
+    /// Advances all copies. Returns the groups whose copy is now installed.
+    pub(super) fn poll(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        budget: &MoveBudget,
+        now: Now,
+    ) -> Vec<GroupId> {
+        for (node, response) in std::mem::take(&mut self.responses) {
             // The requester retries if the response is lost.
             host.network.try_send_parts(now, node, PeerMessage::CompactedResponse, response.encode());
         }
-        for group in std::mem::take(&mut self.compacted_copies.wanted) {
-            self.compacted_copies.copies.insert(group, Copy::new(now.monotonic));
+        for group in std::mem::take(&mut queues.damage.needs_copy) {
+            self.copies.entry(group).or_insert_with(|| Copy::new(now.monotonic));
         }
-        let groups: Vec<GroupId> = self.compacted_copies.copies.keys().copied().collect();
+        let groups: Vec<GroupId> = self.copies.keys().copied().collect();
         for group in groups {
-            self.advance_copy(host, now, group);
+            self.advance(host, queues, budget, now, group);
         }
+        std::mem::take(&mut self.installed)
     }
 
-    fn advance_copy(&mut self, host: &mut Host<'_>, now: Now, group: GroupId) {
-        let copies = self.compacted_copies.copies.len();
-        let copy = self.compacted_copies.copies.get_mut(&group).expect("its key was just listed");
+    fn advance(&mut self, host: &mut Host<'_>, queues: &mut Queues, budget: &MoveBudget, now: Now, group: GroupId) {
+        let copies = self.copies.len();
+        let copy = self.copies.get_mut(&group).expect("its key was just listed");
         copy.throttled_until = Monotonic(0);
         if let Some(late) = copy.asked.take_if(|asked| now.monotonic >= asked.until) {
             copy.unanswered += 1;
@@ -158,19 +155,14 @@ impl Storage {
             return;
         }
         let is_move = host.replicas.get(&group).is_some_and(|own| is_moving(host.image, own, own.group.replica()));
-        let partition = host.replicas.partition_mut(group);
-        let Some((log, before)) = partition.and_then(|partition| {
-            let before = partition.log.lacks_before()?;
-            Some((&mut partition.log, before))
-        }) else {
-            return self.end_copy(host, group);
+        let Some((before, log)) = host.replicas.log_mut(group).and_then(|log| Some((log.lacks_before()?, log))) else {
+            return self.end_copy(host, queues, group);
         };
         let ask = match copy.source {
             Some((source, offer)) if log.is_compacting() => {
                 // The next position is unknown while the copy waits for the disk.
                 copy.waits = log.copied().is_none();
                 let Some(place) = log.copied() else { return };
-                let budget = &self.moves.fetching;
                 if is_move && budget.ready_at() > now.monotonic {
                     copy.throttled_until = budget.ready_at();
                     return;
@@ -187,15 +179,14 @@ impl Storage {
             }
             None if log.is_compacting() => {
                 copy.waits = true;
-                log.abandon_compaction();
-                return self.writer.scheduler.wake(group);
+                return queues.writer.change(log).abandon_compaction();
             }
             None => None,
         };
         match ask {
             Some((to, ask)) => {
-                if !self.request_compacted(host, now, group, to, ask) {
-                    self.compacted_copies.copies.get_mut(&group).expect("looked at above").try_next_member();
+                if !self.send_request(host, now, group, to, ask) {
+                    self.copies.get_mut(&group).expect("looked at above").try_next_member();
                 }
             }
             None => self.look_for_source(host, now, group, before),
@@ -208,38 +199,30 @@ impl Storage {
         let (own, leader) = (replica.group.replica(), replica.group.leader());
         // Include the leader: a joining replica knows no members yet.
         let members: BTreeSet<ReplicaId> = replica.group.membership().members().into_iter().chain(leader).collect();
-        let tried = self.compacted_copies.copies[&group].tried.clone();
+        let tried = self.copies[&group].tried.clone();
         let mut others: Vec<ReplicaId> =
             members.into_iter().filter(|member| *member != own && !tried.contains(member)).collect();
         others.sort_by_key(|member| (Some(*member) != leader, *member < own, *member));
         for to in others {
-            if self.request_compacted(host, now, group, to, RequestKind::Before(before)) {
+            if self.send_request(host, now, group, to, RequestKind::Before(before)) {
                 return;
             }
         }
         // No member can help now. Back off, and clear the local damage mark in case the read error was transient.
-        let copy = self.compacted_copies.copies.get_mut(&group).expect("looked at above");
+        let copy = self.copies.get_mut(&group).expect("looked at above");
         copy.tried.clear();
         copy.ask_at = now.monotonic + copy.pause;
         copy.pause = (copy.pause * 2).min(SEGMENT_REPAIR_PAUSE_MAX);
-        let partition = host.replicas.partition_mut(group);
-        partition.expect("looked at above").log.forget_compacted_damage();
+        host.replicas.log_mut(group).expect("only partitions copy compacted files").forget_compacted_damage();
     }
 
-    fn request_compacted(
-        &mut self,
-        host: &mut Host<'_>,
-        now: Now,
-        group: GroupId,
-        to: ReplicaId,
-        ask: RequestKind,
-    ) -> bool {
+    fn send_request(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, to: ReplicaId, ask: RequestKind) -> bool {
         let replica = &host.replicas[&group];
-        self.compacted_copies.last_number += 1;
-        let number = self.compacted_copies.last_number;
+        self.last_number += 1;
+        let number = self.last_number;
         let request = PeerRequest { group, from: replica.group.replica(), to, number, ask };
         let node = replica.node_of(to);
-        let copy = self.compacted_copies.copies.get_mut(&group).expect("the caller looked it up");
+        let copy = self.copies.get_mut(&group).expect("the caller looked it up");
         if host.network.try_request(now, node, PeerMessage::CompactedRequest, request.encode()) {
             copy.asked = Some(PendingRequest { replica: to, number, until: now.monotonic + TRANSFER_RESPONSE_TIMEOUT });
             return true;
@@ -248,22 +231,25 @@ impl Storage {
         false
     }
 
-    pub(crate) fn on_copy_response(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
-        let response = PeerResponse::decode(bytes)?;
+    pub(super) fn on_response(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        budget: &mut MoveBudget,
+        now: Now,
+        from: NodeId,
+        response: PeerResponse,
+    ) {
         let group = response.group;
-        let Some(replica) = host.replicas.get(&group) else { return Ok(()) };
-        if replica.node_of(response.from) != Some(from) || response.to != replica.group.replica() {
-            return Ok(());
-        }
+        let Some(replica) = host.addressee(from, group, response.from, response.to) else { return };
         let is_move = is_moving(host.image, replica, response.to);
-        let sources = self.compacted_copies.copies.values().filter(|copy| copy.source.is_some()).count();
-        let Some(copy) = self.compacted_copies.copies.get_mut(&group) else { return Ok(()) };
+        let sources = self.copies.values().filter(|copy| copy.source.is_some()).count();
+        let Some(copy) = self.copies.get_mut(&group) else { return };
         let is_answer = |asked: &mut PendingRequest| (asked.replica, asked.number) == (response.from, response.number);
-        let Some(partition) = host.replicas.partition_mut(group).filter(|_| copy.asked.take_if(is_answer).is_some())
-        else {
-            return Ok(());
+        let Some(log) = host.replicas.log_mut(group).filter(|_| copy.asked.take_if(is_answer).is_some()) else {
+            return;
         };
-        let log = &mut partition.log;
+        let log = queues.writer.change(log);
         copy.unanswered = 0;
         match response.reply {
             Reply::Offer(_) if copy.source.is_none() && sources >= TRANSFERS_MAX => {
@@ -284,7 +270,7 @@ impl Storage {
             }
             Reply::Bytes(bytes) if copy.source.is_some() => {
                 if is_move {
-                    self.moves.fetching.spend(now.monotonic, bytes.len());
+                    budget.spend(now.monotonic, bytes.len());
                 } else {
                     let left =
                         copy.source.zip(log.copied()).map_or(0, |((_, offer), place)| offer.file_bytes() - place);
@@ -302,46 +288,42 @@ impl Storage {
                 copy.source = None;
             }
         }
-        self.writer.scheduler.wake(group);
-        Ok(())
     }
 
     /// Ends a copy that is complete or no longer needed.
-    fn end_copy(&mut self, host: &mut Host<'_>, group: GroupId) {
-        let copy = self.compacted_copies.copies.remove(&group);
-        let partition = host.replicas.partition_mut(group);
-        let Some((source, offer)) = copy.and_then(|copy| copy.source) else { return };
-        let Some(log) = partition.map(|partition| &mut partition.log) else { return };
+    fn end_copy(&mut self, host: &mut Host<'_>, queues: &mut Queues, group: GroupId) {
+        let Some((source, offer)) = self.copies.remove(&group).and_then(|copy| copy.source) else { return };
+        let Some(log) = host.replicas.log_mut(group) else { return };
         if log.is_compacting() {
-            log.abandon_compaction();
-            return self.writer.scheduler.wake(group);
+            return queues.writer.change(log).abandon_compaction();
         }
         sometimes!(CompactedCopied);
         info!(host.logger, "copied a compacted file from another replica"; "group" => group.0, "from" => source.0,
             "bytes" => offer.file_bytes());
-        self.compacted_copies.done += 1;
-        self.compactions.reset_pause(group);
+        self.done += 1;
+        self.installed.push(group);
     }
 
-    pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
-        let request = PeerRequest::decode(bytes)?;
-        let Some(replica) = host.replicas.get(&request.group) else { return Ok(()) };
-        if replica.node_of(request.from) != Some(from)
-            || request.to != replica.group.replica()
-            || !replica.group.membership().contains(request.from)
-        {
-            return Ok(());
-        }
+    pub(super) fn on_request(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        budget: &mut MoveBudget,
+        now: Now,
+        from: NodeId,
+        request: PeerRequest,
+    ) {
+        let replica = host.addressee(from, request.group, request.from, request.to);
+        let Some(replica) = replica.filter(|it| it.group.membership().contains(request.from)) else { return };
         let is_move = is_moving(host.image, replica, request.from);
-        let budget = &mut self.moves.serving;
-        let Some(partition) = host.replicas.partition_mut(request.group) else { return Ok(()) };
+        let Some(partition) = host.replicas.partition_mut(request.group) else { return };
         let reply = match request.ask {
             RequestKind::Before(before) => match partition.log.offer(before) {
                 _ if partition.state.log_start() >= before => Reply::Deleted,
                 Some(offer) if partition.log.lacks_before().is_none() => Reply::Offer(offer),
                 Some(_) | None => Reply::Unavailable,
             },
-            RequestKind::Bytes { .. } if self.compacted_copies.reads >= TRANSFER_READS_MAX => Reply::Busy,
+            RequestKind::Bytes { .. } if self.reads.len() >= TRANSFER_READS_MAX => Reply::Busy,
             RequestKind::Bytes { .. } if is_move && budget.refuses(now.monotonic) => Reply::Busy,
             RequestKind::Bytes { file, place, bytes_max } => {
                 let most = if is_move { budget.response_bytes(1) } else { TRANSFER_RESPONSE_BYTES_MAX };
@@ -350,38 +332,22 @@ impl Storage {
                         if is_move {
                             budget.spend(now.monotonic, plan.bytes());
                         }
-                        self.compacted_copies.reads += 1;
-                        self.start_part_read(host, from, request, plan);
-                        return Ok(());
+                        let id = queues.reads.start(host.ids, LogReader::CompactedCopy, plan.action());
+                        self.reads.insert(id, (plan, from, request));
+                        return;
                     }
                     None => Reply::Unavailable,
                 }
             }
         };
-        self.queue_compacted_response(from, &request, reply);
-        Ok(())
+        self.responses.push((from, request.respond(reply)));
     }
 
     /// Completes a disk read for another replica and responds to it.
-    pub(super) fn part_read_ended(
-        &mut self,
-        host: &mut Host<'_>,
-        node: NodeId,
-        request: &PeerRequest,
-        plan: PartPlan,
-        result: DiskResult,
-    ) {
-        self.compacted_copies.reads -= 1;
-        let partition = host.replicas.partition_mut(request.group);
-        let Some(partition) = partition else {
-            return self.removals.read_ended(request.group, |removal| removal.part_ended(plan));
-        };
-        let bytes = partition.log.complete_offered(plan, result);
-        self.writer.scheduler.wake(request.group);
-        self.queue_compacted_response(node, request, bytes.map_or(Reply::Unavailable, Reply::Bytes));
-    }
-
-    fn queue_compacted_response(&mut self, node: NodeId, request: &PeerRequest, reply: Reply) {
-        self.compacted_copies.responses.push((node, request.respond(reply)));
+    pub(super) fn finish_read(&mut self, queues: &mut Queues, log: Option<&mut PartitionLog>, read: FinishedRead) {
+        let (plan, node, request) = read.take_plan(&mut self.reads);
+        let Some(log) = log else { return };
+        let bytes = queues.writer.change(log).complete_offered(plan, read.result);
+        self.responses.push((node, request.respond(bytes.map_or(Reply::Unavailable, Reply::Bytes))));
     }
 }

@@ -8,17 +8,19 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
-use slog::{debug, info, warn};
+use slog::{Logger, debug, info, warn};
 
-use super::{Host, Storage, StorageEvent, work_queue::WorkQueue};
+use super::{FinishedRead, Host, Queues, StorageEvent, work_queue::WorkQueue};
 use crate::{
     config::NodeConfig,
     ids::{GroupId, Offset, OperationId},
-    io::{DiskResult, Effects, Job, JobOutput},
-    log::segment::{Compaction, CompactionPolicy, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult},
+    io::{Effects, Issuer, Job, JobOutput, LogReader, OperationIds},
+    log::segment::{
+        Compaction, CompactionPolicy, PartitionLog, PassResult, PassSettings, PassStep, PassWork, ReadPlan, ReadResult,
+    },
     metadata::{MetadataImage, TopicConfigs},
     partition::PartitionCommand,
-    replicas::{Machine, Partition, Replica},
+    replicas::{Machine, Partition, Replica, Replicas},
     rng::Stream,
     time::{Monotonic, Now, Wall, earliest},
 };
@@ -38,6 +40,7 @@ pub(super) struct Compactions {
     /// Replicas that are behind their compaction target and wait for a pass.
     due: WorkQueue,
     passes: BTreeMap<GroupId, Pass>,
+    reads: BTreeMap<OperationId, ReadPlan>,
     /// Jobs not yet handed to the driver.
     jobs: Vec<Job>,
     /// No pass begins before this time.
@@ -75,6 +78,7 @@ impl Compactions {
             scan_at: now + config.compaction_check,
             due: WorkQueue::default(),
             passes: BTreeMap::new(),
+            reads: BTreeMap::new(),
             jobs: Vec::new(),
             begin_at: now,
             step_at: now,
@@ -149,30 +153,168 @@ impl Compactions {
         }
     }
 
-    fn compute(&mut self, host: &mut Host<'_>, group: GroupId, work: PassWork) {
-        let id = host.ids.next_id();
+    fn compute(&mut self, ids: &mut OperationIds, group: GroupId, work: PassWork) {
+        let id = ids.next_id(Issuer::CompactionJob);
         self.pass(group).state = State::Computing(id);
         self.jobs.push(Job::new(id, || work.run()));
     }
 
-    fn end_pass(&mut self, host: &Host<'_>, now: Monotonic, group: GroupId) {
+    fn end_pass(&mut self, logger: &Logger, now: Monotonic, log: &PartitionLog) {
+        let group = log.group();
         let pass = self.passes.remove(&group).expect("a pass is under way");
-        let log = &host.replicas[&group].partition().expect("only partitions have passes").log;
         if log.compacted_until() > pass.from {
             self.done += 1;
-            info!(host.logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
+            info!(logger, "a partition is compacted"; "group" => group.0, "until" => log.compacted_until().0,
                 "of" => pass.target.until.0, "bytes" => log.kept_bytes(), "ms" => now.since(pass.began).as_millis() as u64);
         } else if log.log_start() < pass.target.until {
-            warn!(host.logger, "a compaction pass met damage or a full disk: it will be repeated"; "group" => group.0);
+            warn!(logger, "a compaction pass met damage or a full disk: it will be repeated"; "group" => group.0);
             return self.due.push_failed(group, now, PAUSES);
         }
         // The pass may have stopped short of its target, or a newer command may have come.
         self.reset_pause(group);
     }
+
+    /// Schedules due compactions and advances the running passes.
+    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
+        if now.monotonic >= self.scan_at {
+            self.scan_at = now.monotonic + host.config.compaction_check;
+            self.scan(host, queues, now);
+        }
+        let now = now.monotonic;
+        if host.process.is_stopping() {
+            self.step_at = now + *PAUSES.start();
+        }
+        if now >= self.begin_at {
+            if host.process.is_stopping() || host.replicas.has_full_disk() {
+                self.begin_at = now + *PAUSES.start();
+            } else {
+                self.begin_passes(host, now);
+            }
+        }
+        if now >= self.step_at {
+            let ready = self.passes.iter().filter(|(_, pass)| pass.state == State::Ready);
+            for group in ready.map(|(group, _)| *group).collect::<Vec<_>>() {
+                self.begin_step(host, queues, now, group);
+            }
+        }
+    }
+
+    fn scan(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
+        let agreed = host.network.agreed_wall(now);
+        for (id, partition) in host.replicas.partitions_mut(GroupId(0)) {
+            if partition.log.forget_offers(now.monotonic) {
+                queues.writer.wake(id);
+            }
+        }
+        for (id, replica) in host.replicas.iter() {
+            let Machine::Partition(partition) = &replica.machine else { continue };
+            if partition.log.lacks_before().is_some() {
+                queues.damage.needs_copy.insert(*id);
+            } else if wanted(partition).is_some() {
+                self.want(*id);
+            } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
+                && !partition.log.is_compacting()
+                // The command carries a timestamp, so propose it only if a majority of the clocks agree on the time.
+                && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
+            {
+                debug!(host.logger, "a partition is to be compacted"; "group" => id.0, "until" => next.until.0);
+                queues.events.push(StorageEvent::Propose(*id, PartitionCommand::Compact(next)));
+            }
+        }
+    }
+
+    /// Schedules a pass if the applied entry made one due.
+    pub(super) fn applied(&mut self, partition: &Partition) {
+        if wanted(partition).is_some() {
+            self.want(partition.log.group());
+        }
+    }
+
+    fn begin_step(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Monotonic, group: GroupId) {
+        let (pass, log) = (self.pass(group), queues.writer.change(log_of_pass(host.replicas, group)));
+        if pass.target.until <= log.log_start() {
+            // All records up to the target have been deleted.
+            log.abandon_compaction();
+        }
+        match log.advance_pass() {
+            PassStep::Read(result) => self.feed_pass(queues, host.ids, log, result),
+            PassStep::Compute(work) => self.compute(host.ids, group, work),
+            PassStep::Waits => pass.state = State::Waiting,
+            PassStep::Over => self.end_pass(host.logger, now, log),
+        }
+    }
+
+    fn feed_pass(&mut self, queues: &mut Queues, ids: &mut OperationIds, log: &mut PartitionLog, result: ReadResult) {
+        let group = log.group();
+        let pass = self.pass(group);
+        pass.state = State::Ready;
+        let batches = match result {
+            ReadResult::Ready(batches) => batches,
+            ReadResult::Empty => Default::default(),
+            ReadResult::NeedsDisk(plan) => {
+                pass.state = State::Reading;
+                self.reads.insert(queues.reads.start(ids, LogReader::Compaction, plan.action()), plan);
+                return;
+            }
+            ReadResult::OutOfRange | ReadResult::Damaged => {
+                queues.writer.change(log).abandon_damaged_pass(pass.target);
+                queues.damage.queue_repair(group);
+                queues.damage.needs_copy.insert(group);
+                return;
+            }
+        };
+        if let Some(work) = log.feed_pass(batches) {
+            self.compute(ids, group, work);
+        }
+    }
+
+    /// Handles the result of a compaction step's job.
+    pub(super) fn job_done(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        now: Now,
+        job: OperationId,
+        output: JobOutput,
+    ) {
+        let Self { passes, throttle, step_at, .. } = self;
+        let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
+            return;
+        };
+        let result: PassResult = *output.downcast().expect("the job was a step of this pass");
+        if let Some(rate) = *throttle {
+            let cost = Duration::from_nanos(result.disk_bytes() as u64 * 1_000_000_000 / rate);
+            *step_at = (now.monotonic - CREDIT).max(*step_at) + cost;
+        }
+        pass.state = State::Ready;
+        queues.writer.change(log_of_pass(host.replicas, group)).complete_step(result);
+    }
+
+    pub(super) fn finish_read(
+        &mut self,
+        queues: &mut Queues,
+        ids: &mut OperationIds,
+
+        log: Option<&mut PartitionLog>,
+        read: FinishedRead,
+    ) {
+        let plan = read.take_plan(&mut self.reads);
+        let Some(log) = log else { return };
+        let result = log.complete_read(plan, read.result).unwrap_or_else(|error| {
+            queues.damage.report(read.group, &error);
+            ReadResult::Damaged
+        });
+        // The read may belong to a previous replica of this group, whose pass is gone.
+        if self.passes.get(&read.group).is_some_and(|pass| pass.state == State::Reading) {
+            self.feed_pass(queues, ids, log, result);
+        } else if let ReadResult::NeedsDisk(plan) = result {
+            log.cancel_read(plan);
+        }
+    }
 }
 
-fn partition_of<'a>(host: &'a mut Host<'_>, group: GroupId) -> &'a mut Partition {
-    host.replicas.partition_mut(group).expect("a group that goes is forgotten")
+fn log_of_pass(replicas: &mut Replicas, group: GroupId) -> &mut PartitionLog {
+    replicas.log_mut(group).expect("a compaction pass ends when its replica is removed")
 }
 
 /// Bytes of segments that are due for compaction, whether their leader has decided it yet or not.
@@ -196,145 +338,6 @@ fn wanted(partition: &Partition) -> Option<Compaction> {
             && !partition.log.is_compacting()
     };
     (is_due && is_whole()).then_some(newest)
-}
-
-impl Storage {
-    /// Schedules due compactions and advances the running passes.
-    pub(super) fn advance_compactions(&mut self, host: &mut Host<'_>, now: Now) {
-        if now.monotonic >= self.compactions.scan_at {
-            self.compactions.scan_at = now.monotonic + host.config.compaction_check;
-            self.decide_compactions(host, now);
-        }
-        let (compactions, now) = (&mut self.compactions, now.monotonic);
-        if host.process.is_stopping() {
-            compactions.step_at = now + *PAUSES.start();
-        }
-        if now >= compactions.begin_at {
-            if host.process.is_stopping() || host.replicas.has_full_disk() {
-                compactions.begin_at = now + *PAUSES.start();
-            } else {
-                compactions.begin_passes(host, now);
-            }
-        }
-        if now >= compactions.step_at {
-            let ready = compactions.passes.iter().filter(|(_, pass)| pass.state == State::Ready);
-            for group in ready.map(|(group, _)| *group).collect::<Vec<_>>() {
-                self.begin_step(host, now, group);
-            }
-        }
-    }
-
-    fn decide_compactions(&mut self, host: &mut Host<'_>, now: Now) {
-        let agreed = host.network.agreed_wall(now);
-        let mut decided = Vec::new();
-        for (id, partition) in host.replicas.partitions_mut(GroupId(0)) {
-            if partition.log.forget_offers(now.monotonic) {
-                self.writer.scheduler.wake(id);
-            }
-        }
-        for (id, replica) in host.replicas.iter() {
-            let Machine::Partition(partition) = &replica.machine else { continue };
-            if partition.log.lacks_before().is_some() {
-                self.compacted_copies.want(*id);
-            } else if wanted(partition).is_some() {
-                self.compactions.want(*id);
-            } else if let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving())
-                && !partition.log.is_compacting()
-                // The command carries a timestamp, so propose it only if a majority of the clocks agree on the time.
-                && let Some(next) = agreed.and_then(|now| next_compaction(&topic.configs, partition, now))
-            {
-                decided.push((*id, next));
-            }
-        }
-        for (id, next) in decided {
-            debug!(host.logger, "a partition is to be compacted"; "group" => id.0, "until" => next.until.0);
-            let command = PartitionCommand::Compact(next);
-            self.events.push(StorageEvent::Propose(id, command));
-        }
-    }
-
-    /// Schedules a pass if the applied entry made one due.
-    pub(super) fn compaction_applied(&mut self, host: &mut Host<'_>, group: GroupId) {
-        let partition = host.replicas.get(&group).and_then(|replica| replica.partition());
-        if partition.is_some_and(|partition| wanted(partition).is_some()) {
-            self.compactions.want(group);
-        }
-    }
-
-    fn begin_step(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
-        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
-        if pass.target.until <= log.log_start() {
-            // All records up to the target have been deleted.
-            log.abandon_compaction();
-        }
-        match log.advance_pass() {
-            PassStep::Read(result) => self.pass_read(host, group, result),
-            PassStep::Compute(work) => self.compactions.compute(host, group, work),
-            PassStep::Waits => pass.state = State::Waiting,
-            PassStep::Over => self.compactions.end_pass(host, now, group),
-        }
-        self.writer.scheduler.wake(group);
-    }
-
-    fn pass_read(&mut self, host: &mut Host<'_>, group: GroupId, result: ReadResult) {
-        let (pass, log) = (self.compactions.pass(group), &mut partition_of(host, group).log);
-        pass.state = State::Ready;
-        let batches = match result {
-            ReadResult::Ready(batches) => batches,
-            ReadResult::Empty => Default::default(),
-            ReadResult::NeedsDisk(plan) => {
-                pass.state = State::Reading;
-                return self.start_pass_read(host, group, plan);
-            }
-            ReadResult::OutOfRange | ReadResult::Damaged => {
-                log.abandon_damaged_pass(pass.target);
-                self.damage_met(group);
-                self.compacted_copies.want(group);
-                return self.writer.scheduler.wake(group);
-            }
-        };
-        if let Some(work) = log.feed_pass(batches) {
-            self.compactions.compute(host, group, work);
-        }
-    }
-
-    /// Handles the result of a compaction step's job.
-    pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
-        let Compactions { passes, throttle, step_at, .. } = &mut self.compactions;
-        let Some((&group, pass)) = passes.iter_mut().find(|(_, pass)| pass.state == State::Computing(job)) else {
-            return;
-        };
-        let result: PassResult = *output.downcast().expect("the job was a step of this pass");
-        if let Some(rate) = *throttle {
-            let cost = Duration::from_nanos(result.disk_bytes() as u64 * 1_000_000_000 / rate);
-            *step_at = (now.monotonic - CREDIT).max(*step_at) + cost;
-        }
-        pass.state = State::Ready;
-        partition_of(host, group).log.complete_step(result);
-        self.writer.scheduler.wake(group);
-    }
-
-    /// Completes a disk read of a pass.
-    pub(super) fn pass_read_ended(&mut self, host: &mut Host<'_>, group: GroupId, plan: ReadPlan, result: DiskResult) {
-        let Some(partition) = host.replicas.partition_mut(group) else {
-            return self.removals.read_ended(group, |removal| removal.read_ended(plan));
-        };
-        let result = match partition.log.complete_read(plan, result) {
-            Ok(result) => result,
-            Err(error) => {
-                self.damage_found(host, group, &error);
-                ReadResult::Damaged
-            }
-        };
-        // The read may belong to a previous replica of this group, whose pass is gone.
-        if self.compactions.passes.get(&group).is_some_and(|pass| pass.state == State::Reading) {
-            self.pass_read(host, group, result);
-        } else if let ReadResult::NeedsDisk(plan) = result
-            && let Some(partition) = host.replicas.partition_mut(group)
-        {
-            partition.log.cancel_read(plan);
-        }
-    }
 }
 
 /// The next compaction for the leader to propose, if one is due.

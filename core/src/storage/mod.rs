@@ -1,23 +1,27 @@
 //! Checkpoints, and all disk work on partition logs: writes, reads, retention, compaction, scrubbing, repair, removal.
 //!
-//! [`Storage`] owns the schedules, budgets and open operations of that work, and no code outside this directory sees
-//! them. It reaches the rest of the node through a [`Host`] and reports [`StorageEvent`]s. The bytes of one log are a
-//! [`PartitionLog`], which is stored with the partition's state so that apply changes both at once.
+//! Each kind of work has an owner in its own file, which holds its schedule and finishes its own reads. [`Storage`]
+//! only routes between them. They share the [`Queues`], reach the rest of the node through a [`Host`] and report
+//! [`StorageEvent`]s. A [`PartitionLog`](crate::log::segment::PartitionLog) is stored with the partition's state, so
+//! that apply changes both at once.
 //!
 //! Start-up and `kauri recover` have no peers or clients, and use only [`OpeningLogs`] and [`LogWriter`].
 //!
-//! Invariant: code that changes a [`PartitionLog`] notifies [`Storage`] in the same turn. Storage knows no Kafka API
-//! and proposes nothing.
+//! Invariant: a log that gets disk work is scheduled in the same turn: by [`LogWriter::change`], or by
+//! [`LogWriter::wake`] if only the outcome shows that there is work. Storage knows no Kafka API and proposes nothing.
 
 mod checkpoint;
 mod coalesced_reads;
 mod compacted_copies;
 mod compaction;
+mod damaged_logs;
+mod entry_reads;
 mod flush_scheduler;
 mod frames;
 mod index_cache;
 mod move_budget;
 mod opening;
+mod queues;
 mod reads;
 mod removals;
 mod retention;
@@ -33,20 +37,9 @@ mod writer;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use kauri_protocol::error::ErrorCode;
 use slog::Logger;
 
-use self::{
-    checkpoint::Checkpoints,
-    compacted_copies::CompactedCopies,
-    compaction::Compactions,
-    frames::Frames,
-    index_cache::IndexCache,
-    reads::{Purpose, Reads},
-    removals::Removals,
-    retention::{RetentionClock, Trims},
-    scrub::Scrub,
-    segment_repair::SegmentRepairs,
-};
 pub(crate) use self::{
     checkpoint::{CheckpointStart, KeptCheckpoint},
     coalesced_reads::Run,
@@ -57,20 +50,43 @@ pub(crate) use self::{
     searches::TimeQuery,
     writer::{HasLog, LogWriter},
 };
+use self::{
+    checkpoint::{Checkpoints, Snapshots},
+    compacted_copies::CompactedCopies,
+    compaction::Compactions,
+    damaged_logs::DamagedLogs,
+    entry_reads::EntryReads,
+    index_cache::IndexCache,
+    queues::{FinishedRead, Queues},
+    reads::{Fetches, TransferReads},
+    removals::Removals,
+    retention::RetentionClock,
+    scrub::Scrub,
+    segment_repair::SegmentRepairs,
+    write_behind::WriteBehind,
+};
 pub use self::{scrub::ScrubCounts, segment_repair::RepairCounts};
 use crate::{
     config::NodeConfig,
-    ids::{GroupId, LogIndex, NodeId, Offset, OperationId, Waiter, WriteNumber},
-    io::{DiskAction, DiskOperation, DiskResult, DiskSpace, Exit, OperationIds},
-    log::{read::EntryRead, record::BatchOrigin, segment::ReadError},
+    ids::{
+        CheckpointNumber, GroupId, LogIndex, NodeId, Offset, OperationId, ReplicaId, RequestId, Waiter, WriteNumber,
+    },
+    io::{DiskOperation, DiskResult, DiskSpace, Effects, Exit, JobOutput, LogReader, OperationIds},
+    log::{
+        read::EntryRead,
+        record::BatchOrigin,
+        segment::{Read, ReadError, ReadPlan},
+    },
     metadata::MetadataImage,
-    network::Network,
+    network::{Decoded, Network},
     partition::PartitionCommand,
     process::Process,
     replicas::{Machine, Replica, Replicas},
     replication::{
-        group::Payload,
+        compacted,
+        group::{Fetch, Payload},
         repair,
+        segment_repair::{PeerRequest, PeerResponse},
         transfer::{self, message::LogEnd},
     },
     rng::Stream,
@@ -84,18 +100,13 @@ pub struct Storage {
     moves: MoveBudgets,
     /// The disk space that the driver last reported.
     disk: Option<DiskSpace>,
-    writer: LogWriter,
-    frames: Frames,
-    /// The frames kept alive by batches exceed their memory limit.
-    frames_held: bool,
-    /// Applied batches exceed their memory limit.
-    tails_full: bool,
-    /// Applied batches exceed their memory limit, and the disk is too full to flush them.
-    segments_full: bool,
-    reads: Reads,
+    queues: Queues,
+    write_behind: WriteBehind,
+    fetches: Fetches,
+    transfer_reads: TransferReads,
+    entry_reads: EntryReads,
     searches: searches::Searches,
     retention: RetentionClock,
-    trims: Trims,
     small_segments: small_segments::SmallSegments,
     compactions: Compactions,
     compacted_copies: CompactedCopies,
@@ -104,7 +115,6 @@ pub struct Storage {
     segment_repairs: SegmentRepairs,
     verifications: verification::Verifications,
     removals: Removals,
-    events: Vec<StorageEvent>,
 }
 
 /// The parts of the node that [`Storage`] may read and call.
@@ -118,6 +128,13 @@ pub(crate) struct Host<'a> {
     pub(crate) replicas: &'a mut Replicas,
     /// The node is not serving clients yet, or is receiving a snapshot.
     pub(crate) is_catching_up: bool,
+}
+
+impl Host<'_> {
+    /// The local replica `to` of the group, if it exists and knows that the sender `from` is on `node`.
+    fn addressee(&self, node: NodeId, group: GroupId, from: ReplicaId, to: ReplicaId) -> Option<&Replica> {
+        self.replicas.get(&group).filter(|replica| replica.node_of(from) == Some(node) && replica.group.replica() == to)
+    }
 }
 
 /// An event that the broker must handle.
@@ -169,6 +186,7 @@ impl Storage {
     pub(crate) fn new(
         now: Monotonic,
         config: &NodeConfig,
+        logger: &Logger,
         replicas: &Replicas,
         writer: LogWriter,
         checkpoints: CheckpointStart,
@@ -178,68 +196,202 @@ impl Storage {
         let damaged = replicas.iter().filter(|(_, replica)| is_damaged(replica)).map(|(group, _)| *group).collect();
         let gone: BTreeSet<GroupId> = replicas.destroyed().iter().map(|(group, _)| *group).collect();
         let removed = gone.into_iter().filter(|group| !replicas.contains_key(group));
+        let writer = writer.for_broker(now, replicas.keys().copied());
         let mut moves = MoveBudgets::default();
         moves.configure(config);
         Self {
             checkpoints: Checkpoints::new(now, checkpoints),
             moves,
             disk: None,
-            writer: writer.for_broker(now, replicas.keys().copied()),
-            frames: Frames::default(),
-            frames_held: false,
-            tails_full: false,
-            segments_full: false,
-            reads: Reads::default(),
+            queues: Queues::new(writer, DamagedLogs::new(logger.clone(), damaged)),
+            write_behind: WriteBehind::default(),
+            fetches: Fetches::default(),
+            transfer_reads: TransferReads::default(),
+            entry_reads: EntryReads::default(),
             searches: searches::Searches::default(),
             retention: RetentionClock::new(now, config.retention_check),
-            trims: Trims::default(),
             small_segments: small_segments::SmallSegments::default(),
             compactions: Compactions::new(now, config, random),
             compacted_copies: CompactedCopies::default(),
             scrub: Scrub::new(now, config),
             indexes: IndexCache::default(),
-            segment_repairs: SegmentRepairs::new(damaged),
+            segment_repairs: SegmentRepairs::new(),
             verifications: verification::Verifications::default(),
             removals: Removals::new(removed),
-            events: Vec::new(),
         }
     }
 
-    /// Takes the result of a disk operation that no other part of the node owns.
-    pub(crate) fn handle(
+    /// Completes a read of a partition log.
+    pub(crate) fn on_log_read(
         &mut self,
         host: &mut Host<'_>,
         now: Now,
-        operation: OperationId,
+        reader: LogReader,
+        id: OperationId,
         result: DiskResult,
     ) -> Result<(), Exit> {
-        if self.finish_checkpoint_operation(operation, &result)? {
-            Ok(())
-        } else if self.reads.owns(operation) {
-            self.finish_read(host, now, operation, result)
-        } else if self.finish_checkpoint_read(host, now, operation, &result) {
-            Ok(())
-        } else {
-            self.finish_storage(host, operation, result)
+        let (queues, ids) = (&mut self.queues, &mut *host.ids);
+        let read = queues.reads.finish(now.monotonic, id, result);
+        let (group, mut partition) = (read.group, host.replicas.partition_mut(read.group));
+        if partition.is_none() {
+            self.removals.read_ended(group, read.file);
         }
+        let log = partition.as_mut().map(|partition| &mut partition.log);
+        match reader {
+            LogReader::Fetch => self.fetches.finish_read(queues, ids, log, read),
+            LogReader::Transfer => self.transfer_reads.finish_read(queues, ids, log, read),
+            LogReader::Search => self.searches.finish_read(queues, ids, partition, read),
+            LogReader::Repair => self.segment_repairs.finish_read(queues, ids, host.logger, partition, read)?,
+            LogReader::PeerRepair => self.segment_repairs.finish_peer_read(queues, ids, log, read),
+            LogReader::Verification => self.verifications.finish_read(queues, log, read),
+            LogReader::Compaction => self.compactions.finish_read(queues, ids, log, read),
+            LogReader::CompactedCopy => self.compacted_copies.finish_read(queues, log, read),
+            LogReader::Scrub => {
+                if let Some(digest) = self.scrub.finish_read(queues, log, read) {
+                    self.scrub.compare(host, &mut self.segment_repairs, now, group, digest);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes an operation that a partition log issued. The log may have been removed since.
+    pub(crate) fn on_log_result(
+        &mut self,
+        replicas: &mut Replicas,
+        id: OperationId,
+        result: DiskResult,
+    ) -> Result<(), Exit> {
+        let group = self.queues.writer.take_operation(id).expect("the log writer issues every operation of a log");
+        let Some(log) = replicas.log_mut(group) else { return self.removals.handle_of(group, id, result) };
+        self.queues.writer.complete(log, id, result)?;
+        self.compactions.wake(group);
+        self.compacted_copies.wake(group);
+        Ok(())
+    }
+
+    pub(crate) fn on_entry_read(
+        &mut self,
+        host: &mut Host<'_>,
+        id: OperationId,
+        result: DiskResult,
+    ) -> Result<(), Exit> {
+        self.entry_reads.finish_read(&mut self.queues, host.ids, id, result)
+    }
+
+    pub(crate) fn on_checkpoint_result(&mut self, id: OperationId, result: &DiskResult) -> Result<(), Exit> {
+        self.checkpoints.handle(id, result)
+    }
+
+    pub(crate) fn on_checkpoint_scrub_read(&mut self, logger: &Logger, now: Now, result: &DiskResult) {
+        self.scrub.finish_checkpoint_read(logger, &mut self.checkpoints, now, result);
+    }
+
+    pub(crate) fn on_removal_result(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        self.removals.handle(id, result)
+    }
+
+    pub(crate) fn job_done(&mut self, host: &mut Host<'_>, now: Now, job: OperationId, output: JobOutput) {
+        self.compactions.job_done(host, &mut self.queues, now, job, output);
+    }
+
+    pub(crate) fn on_copy_request(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let request = compacted::PeerRequest::decode(bytes)?;
+        self.compacted_copies.on_request(host, &mut self.queues, &mut self.moves.serving, now, from, request);
+        Ok(())
+    }
+
+    pub(crate) fn on_copy_response(&mut self, host: &mut Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let response = compacted::PeerResponse::decode(bytes)?;
+        self.compacted_copies.on_response(host, &mut self.queues, &mut self.moves.fetching, now, from, response);
+        Ok(())
+    }
+
+    pub(crate) fn on_segment_request(&mut self, host: &mut Host<'_>, from: NodeId, bytes: &Bytes) -> Decoded {
+        self.segment_repairs.on_request(host, &mut self.queues, from, PeerRequest::decode(bytes)?);
+        Ok(())
+    }
+
+    pub(crate) fn on_segment_response(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        from: NodeId,
+        bytes: &Bytes,
+    ) -> Decoded {
+        let response = PeerResponse::decode(bytes)?;
+        if host.addressee(from, response.group, response.from, response.to).is_some() {
+            self.scrub.on_digest(response.group, response.from, response.number, &response.reply);
+            self.segment_repairs.on_response(host, &mut self.queues, now, from, response);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_verification(&mut self, host: &Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
+        let message = verification::Message::decode(bytes)?;
+        self.verifications.on_message(host, &mut self.queues, now.monotonic, from, message);
+        Ok(())
     }
 
     /// Continues searches, repairs, scrubbing and compaction.
     pub(crate) fn poll(&mut self, host: &mut Host<'_>, now: Now) {
-        self.advance_searches(host);
-        self.advance_segment_repairs(host, now);
-        self.advance_verifications(host, now);
-        self.advance_scrub(host, now);
-        self.advance_compactions(host, now);
-        self.advance_compacted_copies(host, now);
-        self.indexes.poll(host, now.monotonic, self.reads.take_side_file_bytes());
+        let queues = &mut self.queues;
+        self.searches.poll(host, queues);
+        self.segment_repairs.poll(host, queues, now);
+        self.verifications.poll(host, queues, now);
+        let has_client_load = self.write_behind.is_memory_full() || self.fetches.bytes() > 0;
+        self.scrub.poll(host, queues, &mut self.checkpoints, now, has_client_load);
+        self.compactions.poll(host, queues, now);
+        for group in self.compacted_copies.poll(host, queues, &self.moves.fetching, now) {
+            self.compactions.reset_pause(group);
+        }
+        self.indexes.poll(host, now.monotonic, queues.reads.take_side_file_bytes());
+    }
+
+    pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
+        self.queues.events.extend(self.retention.check(host, &mut self.queues.writer, now));
+    }
+
+    pub(crate) fn settle_logs(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
+        self.write_behind.settle_logs(host, &mut self.queues, now, effects);
+    }
+
+    pub(crate) fn advance_checkpoint(
+        &mut self,
+        host: &mut Host<'_>,
+        now: Now,
+        sent: Snapshots<'_>,
+        effects: &mut Effects,
+    ) {
+        self.checkpoints.poll(host, &mut self.queues, &self.entry_reads, now, sent, effects);
+    }
+
+    pub(crate) fn record_trims(&mut self, host: &mut Host<'_>) {
+        self.queues.trims.record(host);
+    }
+
+    pub(crate) fn finish_trims(&mut self, host: &mut Host<'_>, durable: WriteNumber) {
+        self.queues.trims.finish(host, &mut self.queues.writer, durable);
+    }
+
+    /// Issues the reads of this turn, and removes the files of replicas that are gone.
+    pub(crate) fn issue_reads_and_removals(&mut self, host: &mut Host<'_>, effects: &mut Effects) {
+        self.queues.reads.take_operations(effects);
+        self.fetches.take_served(effects);
+        self.searches.end_turn();
+        self.compactions.take_jobs(effects);
+        self.removals.poll(host.replicas.wal().durable(), effects, host.ids);
+    }
+
+    pub(crate) fn write_behind(&mut self, host: &mut Host<'_>, now: Now, effects: &mut Effects) {
+        self.write_behind.poll(host, &mut self.queues, now, effects);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         let deadlines = [
-            self.write_deadline(),
+            self.write_behind.next_deadline(&self.queues),
             self.searches.next_deadline(),
-            self.segment_repairs.next_deadline(),
+            self.segment_repairs.next_deadline(&self.queues),
             self.verifications.next_deadline(),
             self.scrub.next_deadline(),
             self.retention.next_deadline(),
@@ -250,7 +402,7 @@ impl Storage {
     }
 
     pub(crate) fn take_events(&mut self) -> Vec<StorageEvent> {
-        std::mem::take(&mut self.events)
+        std::mem::take(&mut self.queues.events)
     }
 
     pub(crate) fn reconfigure(&mut self, now: Monotonic, config: &NodeConfig) {
@@ -262,11 +414,13 @@ impl Storage {
     /// Schedules flushing and compaction after a partition applied an entry.
     pub(crate) fn applied(&mut self, host: &mut Host<'_>, now: Monotonic, group: GroupId) {
         self.appended(now, group);
-        self.compaction_applied(host, group);
+        if let Some(partition) = host.replicas.get(&group).and_then(Replica::partition) {
+            self.compactions.applied(partition);
+        }
     }
 
     pub(crate) fn appended(&mut self, now: Monotonic, group: GroupId) {
-        self.writer.scheduler.appended(group, now);
+        self.queues.writer.scheduler.appended(group, now);
     }
 
     /// Runs `append` within the node's limits on segments; see [`LogWriter::appending`].
@@ -274,7 +428,7 @@ impl Storage {
         if let Some(partition) = machine.partition_mut() {
             partition.log.allow_extra_small_segments(self.small_segments.limit());
         }
-        self.writer.appending(machine, append)
+        self.queues.writer.appending(machine, append)
     }
 
     /// Whether an import may be proposed, given the offsets that its check has counted.
@@ -284,24 +438,26 @@ impl Storage {
 
     /// Schedules a log that has work other than new batches.
     pub(crate) fn wake(&mut self, group: GroupId) {
-        self.writer.scheduler.wake(group);
+        self.queues.writer.wake(group);
     }
 
     /// Handles a log that was reset to another replica's first segment. Earlier records may need a compacted copy.
     pub(crate) fn restarted(&mut self, group: GroupId) {
-        self.compacted_copies.want(group);
+        self.queues.damage.needs_copy.insert(group);
         self.wake(group);
     }
 
     /// Flushes the log ahead of others. Call it in every turn while waiting for the flush.
     pub(crate) fn flush(&mut self, group: GroupId) {
-        self.writer.scheduler.want(group);
+        self.queues.writer.scheduler.want(group);
     }
 
     /// Removes the files of a replica once `write`, which records its removal, is durable.
     pub(crate) fn remove(&mut self, group: GroupId, replica: Replica, write: WriteNumber) {
         self.checkpoints.replica_removed(group, replica.group.replica());
-        self.writer.scheduler.touch(group);
+        self.queues.writer.scheduler.touch(group);
+        self.queues.damage.cancel_repair(group);
+        self.queues.damage.needs_copy.remove(&group);
         self.segment_repairs.forget(group);
         self.verifications.forget(group);
         self.compactions.forget(group);
@@ -313,7 +469,7 @@ impl Storage {
 
     /// Whether a removed replica of the group still has files or reads.
     pub(crate) fn has_traces_of(&self, group: GroupId) -> bool {
-        self.removals.contains(group) || self.reads.reads_entries_of(group)
+        self.removals.contains(group) || self.reads_entries_of(group)
     }
 
     /// The number of removed replicas whose files are not deleted yet.
@@ -325,47 +481,93 @@ impl Storage {
         self.removals.contains(removed)
     }
 
+    /// Reads batches of a partition that this node serves. `read.upper` is at most its high watermark.
+    pub(crate) fn read(&mut self, host: &mut Host<'_>, group: GroupId, read: Read, waiter: Waiter) -> ReadStart {
+        match host.replicas.machine_mut(group).map(HasLog::log) {
+            Some(Some(log)) => self.fetches.read(&mut self.queues, host.ids, log, read, waiter),
+            Some(None) => ReadStart::Empty,
+            None => ReadStart::Failed(ErrorCode::NotLeaderOrFollower),
+        }
+    }
+
+    /// Searches the committed records by timestamp. The waiter gets one event.
+    pub(crate) fn search(&mut self, host: &mut Host<'_>, group: GroupId, query: TimeQuery, waiter: Waiter) {
+        match host.replicas.get(&group).map(Replica::partition) {
+            Some(Some(partition)) => self.searches.start(&mut self.queues, &partition.log, query, waiter),
+            Some(None) => self.queues.notify_read(waiter, ReadOutcome::Found(None)),
+            None => self.queues.notify_read(waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower)),
+        }
+    }
+
+    pub(crate) fn forget(&mut self, request: RequestId) {
+        self.searches.forget(request);
+    }
+
+    /// Reads batches for a snapshot transfer. A [`StorageEvent::TransferRead`] follows.
+    pub(crate) fn start_transfer_read(&mut self, ids: &mut OperationIds, plan: ReadPlan, pending: PendingResponse) {
+        self.transfer_reads.start(&mut self.queues, ids, plan, Box::new(pending));
+    }
+
+    /// Reads entries that a follower, or apply, needs and that are no longer in memory.
+    pub(crate) fn read_entries(&mut self, host: &mut Host<'_>, group: GroupId, fetch: Fetch) {
+        if host.replicas.contains_key(&group) {
+            self.entry_reads.read(&mut self.queues, host.ids, group, fetch);
+        }
+    }
+
     /// Reads an entry that a peer has lost. A [`StorageEvent::EntryReadForPeer`] follows.
-    pub(crate) fn read_for_peer(
-        &mut self,
-        id: OperationId,
-        action: DiskAction,
-        read: EntryRead,
-        asked: PendingRepairRead,
-    ) {
-        self.reads.start(id, action, Purpose::Repair { read, asked: Box::new(asked) });
+    pub(crate) fn read_for_peer(&mut self, ids: &mut OperationIds, read: EntryRead, pending: PendingRepairRead) {
+        self.entry_reads.read_for_peer(&mut self.queues, ids, read, pending);
     }
 
     /// Queues a read for this turn. The caller handles its result.
     pub(crate) fn issue(&mut self, operation: DiskOperation) {
-        self.reads.issue(operation);
+        self.queues.reads.issue(operation);
     }
 
     /// Tracks the memory of a frame that batches may keep alive.
     pub(crate) fn watch_frame(&mut self, frame: &Bytes) {
-        self.frames.watch(frame);
+        self.write_behind.watch_frame(frame);
     }
 
-    pub(crate) fn reads(&self) -> &Reads {
-        &self.reads
+    /// Memory that the reads in flight for fetches will take.
+    pub(crate) fn fetch_bytes(&self) -> usize {
+        self.fetches.bytes()
+    }
+
+    pub(crate) fn reads_entries_of(&self, group: GroupId) -> bool {
+        self.entry_reads.reads_entries_of(group)
+    }
+
+    /// Whether the group's segments have damage that is not repaired yet.
+    pub(crate) fn is_damaged(&self, group: GroupId) -> bool {
+        self.queues.damage.positions.contains_key(&group)
+    }
+
+    /// The number of replicas with unrepaired damage or a missing compacted file.
+    pub(crate) fn damaged_replicas(&self, replicas: &Replicas) -> usize {
+        let incomplete = replicas.values().filter_map(|replica| replica.partition()?.log.lacks_before());
+        self.queues.damage.positions.len() + incomplete.count()
+    }
+
+    pub(crate) fn verifications_mut(&mut self) -> &mut verification::Verifications {
+        &mut self.verifications
     }
 
     pub(crate) fn is_memory_full(&self) -> bool {
-        self.tails_full
+        self.write_behind.is_memory_full()
     }
 
-    /// Whether apply is paused until segments are flushed. It never pauses on a full disk: only deletions free space,
-    /// and they cannot be applied before the batches that precede them in the Raft log.
     pub(crate) fn pauses_apply(&self) -> bool {
-        self.tails_full && !self.segments_full
+        self.write_behind.pauses_apply()
     }
 
     pub(crate) fn counts(&self) -> LogCounts {
         LogCounts {
-            open_reads: self.reads.len(),
+            open_reads: self.queues.reads.len() + self.entry_reads.len(),
             verified_bytes: self.verifications.bytes(),
             compactions: self.compactions.done + self.compacted_copies.done,
-            repairs: self.segment_repairs.counts,
+            repairs: RepairCounts { found: self.queues.damage.found, ..self.segment_repairs.counts },
             scrub: self.scrub.counts,
         }
     }
@@ -379,7 +581,8 @@ impl Storage {
     pub(crate) fn is_crowded(&self, config: &NodeConfig, replicas: &Replicas) -> bool {
         let in_memory = 4 * config.resources.entry_cache_bytes;
         self.is_memory_full()
-            && (replicas.backpressure().entry_bytes() > in_memory || self.writer.scheduler.is_full_beyond(in_memory))
+            && (replicas.backpressure().entry_bytes() > in_memory
+                || self.queues.writer.scheduler.is_full_beyond(in_memory))
     }
 
     /// Called periodically.
@@ -400,6 +603,15 @@ impl Storage {
         self.moves.serving.note_client_write();
     }
 
+    /// Requests a checkpoint, even if nothing has changed.
+    pub fn checkpoint_soon(&mut self) {
+        self.checkpoints.request();
+    }
+
+    pub(crate) fn begin_last_checkpoint(&mut self, replicas: &Replicas, now: Now) -> CheckpointNumber {
+        self.checkpoints.begin_last(replicas, now)
+    }
+
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
         &self.checkpoints
     }
@@ -410,5 +622,10 @@ impl Storage {
 
     pub(crate) fn moves_mut(&mut self) -> &mut MoveBudgets {
         &mut self.moves
+    }
+
+    pub(crate) fn assert_invariants(&self, replicas: &Replicas) {
+        self.checkpoints.assert_invariants(replicas);
+        self.write_behind.assert_invariants(replicas);
     }
 }

@@ -37,8 +37,7 @@ impl OpeningLogs {
     pub(crate) fn handle(&mut self, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
         let Some(group) = self.operations.remove(&operation) else { return Ok(()) };
         let log = self.open.get_mut(&group).expect("a log stays open while an operation of it is under way");
-        let is_its_own = log.handle(operation, result)?;
-        assert!(is_its_own, "an operation belongs to the log that began it");
+        log.handle(operation, result)?;
         self.due.insert(group);
         Ok(())
     }

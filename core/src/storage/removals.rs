@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::{
     ids::{GroupId, OperationId, WriteNumber},
-    io::{DiskResult, Effects, Exit, OperationIds},
+    io::{DiskResult, Effects, Exit, FileName, OperationIds},
     log::segment::Removal,
 };
 
@@ -74,12 +74,10 @@ impl Removals {
         }
     }
 
-    /// Passes a disk completion to its removal. Ignores other operations.
+    /// Passes a disk completion to its removal.
     pub(super) fn handle(&mut self, operation: OperationId, result: DiskResult) -> Result<(), Exit> {
-        match self.operations.remove(&operation) {
-            Some(group) => self.handle_of(group, operation, result),
-            None => Ok(()),
-        }
+        let group = self.operations.remove(&operation).expect("a removal's operation is tracked until it completes");
+        self.handle_of(group, operation, result)
     }
 
     /// Completes a disk operation that the log started before its replica was removed.
@@ -91,10 +89,10 @@ impl Removals {
         Ok(())
     }
 
-    /// Completes a read of a removed replica. `give_back` returns the read's plan to the removal.
-    pub(super) fn read_ended(&mut self, group: GroupId, give_back: impl FnOnce(&mut Removal)) {
+    /// Completes a read of a removed replica.
+    pub(super) fn read_ended(&mut self, group: GroupId, file: FileName) {
         if let Some(removal) = self.all.get_mut(&group) {
-            give_back(removal);
+            removal.read_ended(file);
             self.mark_due(group);
         }
     }

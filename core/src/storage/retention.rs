@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{Host, Storage, StorageEvent};
+use super::{Host, LogWriter, StorageEvent};
 use crate::{
     ids::{GroupId, Offset, ReplicaId, WriteNumber},
     log::segment::{PartitionLog, Retention},
@@ -35,6 +35,35 @@ impl RetentionClock {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         Some(self.at)
     }
+
+    /// Proposes a new log start offset for the partitions led here that exceed their retention.
+    pub(super) fn check(&mut self, host: &Host<'_>, writer: &mut LogWriter, now: Now) -> Vec<StorageEvent> {
+        if now.monotonic < self.at {
+            return Vec::new();
+        }
+        self.at = now.monotonic + host.config.retention_check;
+        let agreed = host.network.agreed_wall(now);
+        let mut due = Vec::new();
+        for (id, replica) in host.replicas.iter() {
+            let Machine::Partition(partition) = &replica.machine else { continue };
+            if partition.log.holds_old_segments() {
+                // Retry the trim: a read was using these segments when they were due for deletion.
+                writer.scheduler.touch(*id);
+            }
+            let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
+            if topic.is_mirror() {
+                // Imports carry the source's log start.
+                continue;
+            }
+            let retention = retention(&topic.configs, agreed);
+            let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
+            let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());
+            if start > partition.state.log_start() {
+                due.push(StorageEvent::Propose(*id, PartitionCommand::AdvanceLogStart { to: start }));
+            }
+        }
+        due
+    }
 }
 
 /// New log starts. Earlier segments are deleted once the trim record is durable.
@@ -50,59 +79,25 @@ impl Trims {
     pub(super) fn trim(&mut self, log: &mut PartitionLog) {
         self.due.extend(log.trim().map(|begin| (log.group(), begin)));
     }
-}
-
-impl Storage {
-    /// Proposes a new log start offset for the partitions led here that exceed their retention.
-    pub(crate) fn check_retention(&mut self, host: &mut Host<'_>, now: Now) {
-        if now.monotonic < self.retention.at {
-            return;
-        }
-        self.retention.at = now.monotonic + host.config.retention_check;
-        let agreed = host.network.agreed_wall(now);
-        let mut due = Vec::new();
-        for (id, replica) in host.replicas.iter() {
-            let Machine::Partition(partition) = &replica.machine else { continue };
-            if partition.log.holds_old_segments() {
-                // Retry the trim: a read was using these segments when they were due for deletion.
-                self.writer.scheduler.touch(*id);
-            }
-            let Some((topic, _)) = host.image.topic_of_group(*id).filter(|_| replica.is_serving()) else { continue };
-            if topic.is_mirror() {
-                // Imports carry the source's log start.
-                continue;
-            }
-            let retention = retention(&topic.configs, agreed);
-            let untimed = retention.before.map(|before| partition.state.write_times().written_before(Wall(before)));
-            let start = partition.log.start_to_keep(retention, untimed.unwrap_or_default());
-            if start > partition.state.log_start() {
-                due.push((*id, start));
-            }
-        }
-        for (id, to) in due {
-            self.events.push(StorageEvent::Propose(id, PartitionCommand::AdvanceLogStart { to }));
-        }
-    }
 
     /// Appends the pending trim records, each with the group's commit index. Without that index, a restarted replica
     /// would find segments gone before it had applied their deletion, and could not serve a snapshot.
-    pub(crate) fn record_trims(&mut self, host: &mut Host<'_>) {
-        for (group, (before, position)) in std::mem::take(&mut self.trims.due) {
+    pub(super) fn record(&mut self, host: &mut Host<'_>) {
+        for (group, (before, position)) in std::mem::take(&mut self.due) {
             let Some((replica, write)) = host.replicas.record_trim(group, before, position) else { continue };
-            self.trims.written.push_back((write, group, replica, before));
+            self.written.push_back((write, group, replica, before));
         }
     }
 
     /// Lets logs delete the segments whose trim record is durable.
-    pub(crate) fn finish_trims(&mut self, host: &mut Host<'_>, durable: WriteNumber) {
-        while let Some(&(write, group, of, begin)) = self.trims.written.front()
+    pub(super) fn finish(&mut self, host: &mut Host<'_>, writer: &mut LogWriter, durable: WriteNumber) {
+        while let Some(&(write, group, of, begin)) = self.written.front()
             && write <= durable
         {
-            self.trims.written.pop_front();
+            self.written.pop_front();
             let is_same = host.replicas.get(&group).is_some_and(|replica| replica.group.replica() == of);
-            if let Some(partition) = host.replicas.partition_mut(group).filter(|_| is_same) {
-                partition.log.begin_recorded(begin);
-                self.writer.scheduler.wake(group);
+            if let Some(log) = host.replicas.log_mut(group).filter(|_| is_same) {
+                writer.change(log).begin_recorded(begin);
             }
         }
     }

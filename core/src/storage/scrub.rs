@@ -11,17 +11,17 @@ use std::{
 
 use bytes::Bytes;
 use kauri_protocol::crc;
-use slog::{debug, error};
+use slog::{Logger, debug, error};
 
-use super::{Host, Storage};
+use super::{Checkpoints, FinishedRead, Host, Queues, SegmentRepairs};
 use crate::{
     config::NodeConfig,
-    ids::{CheckpointNumber, GroupId, Offset, OperationId, ReplicaId},
-    io::{DiskAction, DiskOperation, DiskOutput, DiskResult},
+    ids::{CheckpointNumber, GroupId, Offset, ReplicaId},
+    io::{DiskAction, DiskOperation, DiskOutput, DiskResult, Issuer, LogReader},
     limits::SEGMENT_REPAIR_RESPONSE_TIMEOUT,
     log::{
         checkpoint::WrittenFile,
-        segment::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
+        segment::{PartitionLog, ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
     },
     network::PeerMessage,
     replication::segment_repair::{PeerRequest, RangeAsk, Reply, RequestKind},
@@ -71,8 +71,8 @@ pub(super) struct Scrub {
     has_yielded: bool,
     /// The value of `counts.bytes` when a checkpoint was last requested.
     recorded_bytes: u64,
-    /// A read of a segment is under way.
-    reading: bool,
+    /// The segment read in flight.
+    reading: Option<ScrubPlan>,
     comparison: Option<Comparison>,
     pub(super) counts: ScrubCounts,
 }
@@ -94,7 +94,7 @@ struct CheckpointWalk {
     /// The byte position in the first file.
     at: u64,
     crc: u32,
-    operation: Option<OperationId>,
+    is_reading: bool,
 }
 
 /// A pending comparison of a segment's digest with the other replicas.
@@ -121,7 +121,7 @@ impl Scrub {
             end: None,
             has_yielded: false,
             recorded_bytes: 0,
-            reading: false,
+            reading: None,
             comparison: None,
             counts: ScrubCounts::default(),
         }
@@ -129,8 +129,8 @@ impl Scrub {
 
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
         let is_reading = match &self.stage {
-            Stage::Checkpoint(walk) => walk.operation.is_some(),
-            Stage::Resting | Stage::Segments(..) => self.reading,
+            Stage::Checkpoint(walk) => walk.is_reading,
+            Stage::Resting | Stage::Segments(..) => self.reading.is_some(),
         };
         let read = (self.rate > 0 && !is_reading).then_some(self.begin_at);
         let comparison = self.comparison.as_ref().map(|comparison| comparison.until);
@@ -150,108 +150,123 @@ impl Scrub {
         self.stage = Stage::Resting;
         self.begin_at = now + self.interval;
     }
-}
 
-impl Storage {
     /// Starts the scrubber's next read if it is due. Called in every turn.
-    pub(super) fn advance_scrub(&mut self, host: &mut Host<'_>, now: Now) {
+    pub(super) fn poll(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        checkpoints: &mut Checkpoints,
+        now: Now,
+        has_client_load: bool,
+    ) {
         self.finish_comparison(host, now);
-        let scrub = &self.scrub;
-        if scrub.reading || scrub.rate == 0 || now.monotonic < scrub.begin_at {
+        if self.reading.is_some() || self.rate == 0 || now.monotonic < self.begin_at {
             return;
         }
         // Postpone each read at most once. Waiting for the node to be idle could stop scrubbing for weeks.
-        let is_busy = host.is_catching_up
-            || host.replicas.wal().queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX
-            || self.tails_full
-            || self.reads.fetch_bytes() > 0;
-        self.scrub.has_yielded = host.process.is_stopping() || is_busy && !self.scrub.has_yielded;
-        if self.scrub.has_yielded {
-            self.scrub.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
+        let is_busy =
+            host.is_catching_up || host.replicas.wal().queued_bytes() > SCRUB_WAL_QUEUED_BYTES_MAX || has_client_load;
+        self.has_yielded = host.process.is_stopping() || is_busy && !self.has_yielded;
+        if self.has_yielded {
+            self.begin_at = now.monotonic + SCRUB_BUSY_PAUSE;
             return;
         }
-        match std::mem::replace(&mut self.scrub.stage, Stage::Resting) {
+        match std::mem::replace(&mut self.stage, Stage::Resting) {
             Stage::Resting => {
-                let position = self.checkpoints.scrub;
-                self.scrub.is_resumed = position != ScrubPosition::default();
-                self.walk(host, now, position.group, ScrubCursor::at(position));
+                let position = checkpoints.scrub_position();
+                self.is_resumed = position != ScrubPosition::default();
+                self.walk(host, queues, checkpoints, now, position.group, ScrubCursor::at(position));
             }
-            Stage::Segments(group, cursor) => self.walk(host, now, group, cursor),
-            Stage::Checkpoint(walk) => self.read_checkpoint(host, now, walk),
+            Stage::Segments(group, cursor) => self.walk(host, queues, checkpoints, now, group, cursor),
+            Stage::Checkpoint(walk) => self.read_checkpoint(host, queues, checkpoints, now, walk),
         }
     }
 
     /// Continues scrubbing this partition, or the next existing one.
-    fn walk(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, mut cursor: ScrubCursor) {
+    fn walk(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        checkpoints: &mut Checkpoints,
+        now: Now,
+        group: GroupId,
+        mut cursor: ScrubCursor,
+    ) {
         let mut from = group;
         loop {
             let Some((id, partition)) = host.replicas.partitions_mut(from).next() else {
-                (self.scrub.end, self.checkpoints.scrub) = (None, ScrubPosition::default());
-                if !std::mem::take(&mut self.scrub.is_resumed) {
-                    return self.begin_checkpoint_walk(host, now);
+                self.end = None;
+                checkpoints.set_scrub_position(ScrubPosition::default(), false);
+                if std::mem::take(&mut self.is_resumed) {
+                    return self.walk(host, queues, checkpoints, now, GroupId(0), ScrubCursor::default());
                 }
-                return self.walk(host, now, GroupId(0), ScrubCursor::default());
+                let Some(number) = checkpoints.newest() else { return self.rest(now.monotonic) };
+                let files = checkpoints.files_of_newest();
+                let walk = CheckpointWalk { number, files, at: 0, crc: 0, is_reading: false };
+                return self.read_checkpoint(host, queues, checkpoints, now, walk);
             };
-            self.scrub.end.take_if(|(of, _)| *of != id);
-            let (_, end) = *self.scrub.end.get_or_insert((id, partition.log.next_offset()));
+            self.end.take_if(|(of, _)| *of != id);
+            let (_, end) = *self.end.get_or_insert((id, partition.log.next_offset()));
             if id != group {
                 cursor = ScrubCursor::default();
             }
-            self.checkpoints.scrub = cursor.position(id);
-            if (self.scrub.counts.bytes - self.scrub.recorded_bytes) / self.scrub.rate >= UNRECORDED_SECONDS_MAX {
-                (self.scrub.recorded_bytes, self.checkpoints.changed) = (self.scrub.counts.bytes, true);
+            let must_save = (self.counts.bytes - self.recorded_bytes) / self.rate >= UNRECORDED_SECONDS_MAX;
+            checkpoints.set_scrub_position(cursor.position(id), must_save);
+            if must_save {
+                self.recorded_bytes = self.counts.bytes;
             }
             if !cursor.has_passed(end)
                 && let Some(plan) = partition.log.scrub(&mut cursor)
             {
-                self.scrub.reading = true;
-                self.scrub.stage = Stage::Segments(id, cursor);
-                self.start_scrub(host, id, plan);
+                queues.reads.start(host.ids, LogReader::Scrub, plan.action());
+                self.reading = Some(plan);
+                self.stage = Stage::Segments(id, cursor);
                 return;
             }
             from = GroupId(id.0 + 1);
         }
     }
 
-    /// Completes a segment read of the scrubber.
-    pub(super) fn scrubbed(
+    /// Completes a segment read. Returns the segment's digest after its last chunk, for [`Scrub::compare`].
+    pub(super) fn finish_read(
         &mut self,
-        host: &mut Host<'_>,
-        now: Now,
-        group: GroupId,
-        plan: ScrubPlan,
-        result: DiskResult,
-    ) {
-        self.scrub.reading = false;
-        self.scrub.pay(now.monotonic, plan.bytes());
-        let partition = host.replicas.partition_mut(group);
-        let partition = partition.expect("the caller looked it up");
-        let Stage::Segments(_, cursor) = &mut self.scrub.stage else { unreachable!("a read of the walk was open") };
-        let Scrubbed { damage, digest } = partition.log.complete_scrub(cursor, plan, result);
-        if let Some(damage) = damage {
-            self.damage_found(host, group, &damage);
-        }
-        if let Some(digest) = digest {
-            self.compare(host, now, group, digest);
-        }
-    }
-
-    /// Completes a read whose partition was removed. Scrubbing continues with the next partition.
-    pub(super) fn scrub_of_removed(&mut self) {
-        self.scrub.reading = false;
-        if let Stage::Segments(_, cursor) = &mut self.scrub.stage {
+        queues: &mut Queues,
+        log: Option<&mut PartitionLog>,
+        read: FinishedRead,
+    ) -> Option<SegmentDigest> {
+        let (Some(plan), Stage::Segments(_, cursor)) = (self.reading.take(), &mut self.stage) else {
+            unreachable!("the scrubber keeps the plan and the cursor of its open read")
+        };
+        let Some(log) = log else {
+            // Scrubbing continues with the next partition.
             *cursor = ScrubCursor::default();
+            return None;
+        };
+        let bytes = plan.bytes();
+        let Scrubbed { damage, digest } = log.complete_scrub(cursor, plan, read.result);
+        self.pay(read.ended_at, bytes);
+        if let Some(damage) = damage {
+            queues.damage.report(read.group, &damage);
         }
+        digest
     }
 
     /// Requests the segment's digest from the other members of the group.
-    fn compare(&mut self, host: &mut Host<'_>, now: Now, group: GroupId, digest: SegmentDigest) {
-        if self.scrub.comparison.is_some() {
+    pub(super) fn compare(
+        &mut self,
+        host: &mut Host<'_>,
+        repairs: &mut SegmentRepairs,
+        now: Now,
+        group: GroupId,
+        digest: SegmentDigest,
+    ) {
+        if self.comparison.is_some() {
             return;
         }
         let replica = &host.replicas[&group];
         let own = replica.group.replica();
-        let number = self.segment_repairs.next_number();
+        let number = repairs.next_number();
         let mut asked = Vec::new();
         for to in replica.group.membership().members().into_iter().filter(|member| *member != own) {
             let SegmentDigest { position, bytes, .. } = digest;
@@ -262,22 +277,19 @@ impl Storage {
                 number,
                 ask: RangeAsk { position, bytes, kind: RequestKind::Digest },
             };
-            let node = replica.node_of(to);
-            if node.is_some_and(|node| {
-                host.network.try_send(now, node, PeerMessage::SegmentRequest, request.encode()).is_ok()
-            }) {
+            if host.network.try_request(now, replica.node_of(to), PeerMessage::SegmentRequest, request.encode()) {
                 asked.push(to);
             }
         }
         if !asked.is_empty() {
             let (responses, until) = (BTreeMap::new(), now.monotonic + SEGMENT_REPAIR_RESPONSE_TIMEOUT);
-            self.scrub.comparison = Some(Comparison { group, digest, number, asked, responses, until });
+            self.comparison = Some(Comparison { group, digest, number, asked, responses, until });
         }
     }
 
     /// Handles a member's response to a digest request.
     pub(super) fn on_digest(&mut self, group: GroupId, from: ReplicaId, number: u64, reply: &Reply) {
-        let comparison = self.scrub.comparison.as_mut();
+        let comparison = self.comparison.as_mut();
         let Some(comparison) = comparison.filter(|open| (open.group, open.number) == (group, number)) else { return };
         if !comparison.asked.contains(&from) {
             return;
@@ -293,13 +305,13 @@ impl Storage {
 
     fn finish_comparison(&mut self, host: &mut Host<'_>, now: Now) {
         let is_over = |open: &mut Comparison| open.asked.is_empty() || now.monotonic >= open.until;
-        let Some(Comparison { group, digest, responses, .. }) = self.scrub.comparison.take_if(is_over) else { return };
+        let Some(Comparison { group, digest, responses, .. }) = self.comparison.take_if(is_over) else { return };
         let others = || responses.iter().filter(|(_, crc)| **crc != digest.crc);
         if others().next().is_none() {
-            self.scrub.counts.confirmed += u64::from(!responses.is_empty());
+            self.counts.confirmed += u64::from(!responses.is_empty());
             return;
         }
-        self.scrub.counts.differences += 1;
+        self.counts.differences += 1;
         let agree = responses.len() - others().count();
         let verdict = match (agree, others().count()) {
             (0, 2..) if others().all(|(_, crc)| Some(crc) == responses.values().next()) => {
@@ -314,50 +326,43 @@ impl Storage {
             "others" => found.join(", "));
     }
 
-    fn begin_checkpoint_walk(&mut self, host: &mut Host<'_>, now: Now) {
-        match self.checkpoints.newest() {
-            Some(number) => {
-                let files = self.checkpoints.files_of_newest();
-                self.read_checkpoint(host, now, CheckpointWalk { number, files, at: 0, crc: 0, operation: None });
-            }
-            None => self.scrub.rest(now.monotonic),
-        }
-    }
-
-    fn read_checkpoint(&mut self, host: &mut Host<'_>, now: Now, walk: CheckpointWalk) {
-        if walk.operation.is_some() {
-            self.scrub.stage = Stage::Checkpoint(walk);
+    fn read_checkpoint(
+        &mut self,
+        host: &mut Host<'_>,
+        queues: &mut Queues,
+        checkpoints: &Checkpoints,
+        now: Now,
+        walk: CheckpointWalk,
+    ) {
+        if walk.is_reading {
+            self.stage = Stage::Checkpoint(walk);
             return;
         }
         // Stop if a newer checkpoint is done: this one's files may have been deleted.
-        let is_newest = self.checkpoints.newest() == Some(walk.number);
+        let is_newest = checkpoints.newest() == Some(walk.number);
         let Some(written) = walk.files.front().filter(|_| is_newest) else {
-            debug!(host.logger, "everything was looked at"; "bytes" => self.scrub.counts.bytes);
-            return self.scrub.rest(now.monotonic);
+            debug!(host.logger, "everything was looked at"; "bytes" => self.counts.bytes);
+            return self.rest(now.monotonic);
         };
         let length = (written.length - walk.at).min(SCRUB_READ_BYTES as u64);
-        let operation = host.ids.next_id();
         let action = DiskAction::Read {
             file: written.file,
             offset: walk.at,
             length: usize::try_from(length).expect("a read is bounded"),
         };
-        self.reads.issue(DiskOperation { id: operation, action });
-        self.scrub.stage = Stage::Checkpoint(CheckpointWalk { operation: Some(operation), ..walk });
+        queues.reads.issue(DiskOperation { id: host.ids.next_id(Issuer::CheckpointScrub), action });
+        self.stage = Stage::Checkpoint(CheckpointWalk { is_reading: true, ..walk });
     }
 
-    /// Completes a checkpoint read. Returns false for any other operation.
     pub(super) fn finish_checkpoint_read(
         &mut self,
-        host: &mut Host<'_>,
+        logger: &Logger,
+        checkpoints: &mut Checkpoints,
         now: Now,
-        operation: OperationId,
         result: &DiskResult,
-    ) -> bool {
-        let Stage::Checkpoint(walk) = &mut self.scrub.stage else { return false };
-        if walk.operation.take_if(|open| *open == operation).is_none() {
-            return false;
-        }
+    ) {
+        let Stage::Checkpoint(walk) = &mut self.stage else { unreachable!("the scrubber waits for its open read") };
+        walk.is_reading = false;
         let none = Bytes::new();
         let bytes = match result {
             Ok(DiskOutput::Read(bytes)) => bytes,
@@ -373,16 +378,15 @@ impl Storage {
             let number = walk.number;
             walk.files.pop_front();
             (walk.at, walk.crc) = (0, 0);
-            if !is_whole && self.checkpoints.newest() == Some(number) {
+            if !is_whole && checkpoints.newest() == Some(number) {
                 // Scrubbing of this checkpoint ends once its replacement is done.
-                error!(host.logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
+                error!(logger, "the newest checkpoint is damaged: another one is taken"; "number" => number.0,
                     "file" => written.file.path());
                 sometimes!(CheckpointDamaged);
-                self.scrub.counts.damaged_checkpoints += 1;
-                self.checkpoints.replace(written.file);
+                self.counts.damaged_checkpoints += 1;
+                checkpoints.replace(written.file);
             }
         }
-        self.scrub.pay(now.monotonic, bytes.len());
-        true
+        self.pay(now.monotonic, bytes.len());
     }
 }

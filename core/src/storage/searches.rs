@@ -14,11 +14,12 @@ use std::{
 use bytes::Bytes;
 use kauri_protocol::{error::ErrorCode, records::Batches as RecordBatches};
 
-use super::{Host, Storage, reads::Purpose};
+use super::{FinishedRead, Host, Queues};
 use crate::{
-    ids::{GroupId, LeaderEpoch, Offset, RequestId, Waiter},
-    io::DiskResult,
-    log::segment::{Batches, ReadPlan, ReadResult},
+    ids::{GroupId, LeaderEpoch, Offset, OperationId, RequestId, Waiter},
+    io::{LogReader, OperationIds},
+    log::segment::{Batches, PartitionLog, ReadPlan, ReadResult},
+    replicas::Partition,
     time::{Monotonic, Wall},
     waits::{Found, ReadOutcome},
 };
@@ -53,13 +54,13 @@ pub(super) struct Searches {
     queued: BTreeMap<RequestId, VecDeque<Search>>,
     /// The next step goes to the first request after this one.
     served: Option<RequestId>,
-    reads: usize,
+    reads: BTreeMap<OperationId, (ReadPlan, Search)>,
     turn_bytes: usize,
 }
 
 impl Searches {
     pub(super) fn next_deadline(&self) -> Option<Monotonic> {
-        (!self.queued.is_empty() && self.reads < READS_MAX).then_some(Monotonic(0))
+        (!self.queued.is_empty() && self.reads.len() < READS_MAX).then_some(Monotonic(0))
     }
 
     pub(super) fn end_turn(&mut self) {
@@ -71,7 +72,7 @@ impl Searches {
     }
 
     fn pop(&mut self) -> Option<Search> {
-        if self.reads >= READS_MAX || self.turn_bytes >= TURN_BYTES {
+        if self.reads.len() >= READS_MAX || self.turn_bytes >= TURN_BYTES {
             return None;
         }
         let later = self.queued.range((self.served.map_or(Unbounded, Excluded), Unbounded));
@@ -80,82 +81,79 @@ impl Searches {
         let queue = self.queued.get_mut(&request)?;
         if queue.len() == 1 { self.queued.remove(&request)?.pop_front() } else { queue.pop_front() }
     }
-}
 
-impl Storage {
-    /// Searches the committed records by timestamp. The waiter gets one event.
-    pub(crate) fn search(&mut self, host: &mut Host<'_>, group: GroupId, query: TimeQuery, waiter: Waiter) {
-        let Some(replica) = host.replicas.get(&group) else {
-            return self.notify_read(waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
+    pub(super) fn start(&mut self, queues: &mut Queues, log: &PartitionLog, query: TimeQuery, waiter: Waiter) {
+        let start = match query {
+            TimeQuery::AtLeast(at) => Some((at.0, log.log_start())),
+            TimeQuery::Max => log.max_timestamp(),
         };
-        let start = replica.partition().and_then(|partition| match query {
-            TimeQuery::AtLeast(at) => Some((at.0, partition.log.log_start())),
-            TimeQuery::Max => partition.log.max_timestamp(),
-        });
         match start {
-            Some((goal, from)) => self.searches.push(Search { group, waiter, from, goal }),
-            None => self.notify_read(waiter, ReadOutcome::Found(None)),
+            Some((goal, from)) => self.push(Search { group: log.group(), waiter, from, goal }),
+            None => queues.notify_read(waiter, ReadOutcome::Found(None)),
         }
     }
 
     /// Drops the queued searches of a request that has ended.
-    pub(crate) fn forget(&mut self, request: RequestId) {
-        self.searches.queued.remove(&request);
+    pub(super) fn forget(&mut self, request: RequestId) {
+        self.queued.remove(&request);
     }
 
-    pub(super) fn advance_searches(&mut self, host: &mut Host<'_>) {
-        while let Some(search) = self.searches.pop() {
+    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues) {
+        while let Some(search) = self.pop() {
             let Some(partition) = host.replicas.partition_mut(search.group) else {
-                self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
+                queues.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::NotLeaderOrFollower));
                 continue;
             };
             let result = partition.log.find_timestamp(search.from, partition.state.next_offset(), search.goal);
-            self.step(host, search, result);
+            self.step(queues, host.ids, partition.state.log_start(), search, result);
         }
     }
 
-    pub(super) fn search_read_ended(
+    pub(super) fn finish_read(
         &mut self,
-        host: &mut Host<'_>,
-        search: Search,
-        plan: ReadPlan,
-        result: DiskResult,
+        queues: &mut Queues,
+        ids: &mut OperationIds,
+        partition: Option<&mut Partition>,
+        read: FinishedRead,
     ) {
-        self.searches.reads -= 1;
-        let Some(partition) = host.replicas.partition_mut(search.group) else {
-            self.read_of_removed(search.group, plan);
-            return self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
+        let (plan, search) = read.take_plan(&mut self.reads);
+        let Some(partition) = partition else {
+            return queues.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::UnknownTopicOrPartition));
         };
-        match partition.log.complete_read(plan, result) {
-            Ok(result) => self.step(host, search, result),
+        match partition.log.complete_read(plan, read.result) {
+            Ok(result) => self.step(queues, ids, partition.state.log_start(), search, result),
             Err(error) => {
-                self.damage_found(host, search.group, &error);
-                self.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
+                queues.damage.report(search.group, &error);
+                queues.notify_read(search.waiter, ReadOutcome::Failed(ErrorCode::KafkaStorageError));
             }
         }
     }
 
-    fn step(&mut self, host: &mut Host<'_>, search: Search, result: ReadResult) {
-        self.searches.turn_bytes += STEP_BYTES;
+    fn step(
+        &mut self,
+        queues: &mut Queues,
+        ids: &mut OperationIds,
+        log_start: Offset,
+        search: Search,
+        result: ReadResult,
+    ) {
+        self.turn_bytes += STEP_BYTES;
         let outcome = match result {
-            ReadResult::Ready(batches) => {
-                let log_start = host.replicas.partition_state(search.group).expect("its log was just read").log_start();
-                match resolve(&batches, log_start, search.goal, &mut self.searches.turn_bytes) {
-                    Break(outcome) => outcome,
-                    Continue(from) => return self.searches.push(Search { from, ..search }),
-                }
-            }
+            ReadResult::Ready(batches) => match resolve(&batches, log_start, search.goal, &mut self.turn_bytes) {
+                Break(outcome) => outcome,
+                Continue(from) => return self.push(Search { from, ..search }),
+            },
             ReadResult::NeedsDisk(plan) => {
-                self.searches.reads += 1;
-                return self.reads.start(host.ids.next_id(), plan.action(), Purpose::Search { plan, search });
+                self.reads.insert(queues.reads.start(ids, LogReader::Search, plan.action()), (plan, search));
+                return;
             }
             ReadResult::Empty | ReadResult::OutOfRange => ReadOutcome::Found(None),
             ReadResult::Damaged => {
-                self.damage_met(search.group);
+                queues.damage.queue_repair(search.group);
                 ReadOutcome::Failed(ErrorCode::KafkaStorageError)
             }
         };
-        self.notify_read(search.waiter, outcome);
+        queues.notify_read(search.waiter, outcome);
     }
 }
 

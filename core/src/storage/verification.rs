@@ -12,15 +12,14 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use slog::warn;
 
-use super::{Host, Storage, StorageEvent, reads::Purpose};
+use super::{FinishedRead, Host, Queues, StorageEvent};
 use crate::{
     ids::{AssignmentNumber, GroupId, NodeId, Offset, ReplicaId},
-    io::DiskResult,
+    io::{LogReader, OperationIds},
     log::segment::{PartitionLog, ScrubCursor, ScrubPlan},
-    network::{Decoded, PeerMessage},
+    network::PeerMessage,
     replication::rpc,
     time::{Monotonic, Now},
 };
@@ -37,11 +36,11 @@ const REST_MIN: Duration = Duration::from_millis(10);
 const REST_MAX: Duration = Duration::from_millis(100);
 
 /// A verification request or response. Its `number` is the move's assignment number.
-type Message = rpc::Request<Kind>;
+pub(super) type Message = rpc::Request<Kind>;
 
 record! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    enum Kind {
+    pub(super) enum Kind {
         Verify = 0,
         Intact = 1,
     }
@@ -49,13 +48,13 @@ record! {
 
 /// The verifications that this node awaits as a leader or runs as a replica.
 #[derive(Debug, Default)]
-pub(super) struct Verifications {
+pub(crate) struct Verifications {
     awaited: BTreeMap<GroupId, Awaited>,
     passes: BTreeMap<GroupId, Pass>,
     /// Passes take turns read by read, so that a large partition does not delay the moves of small ones.
     queue: VecDeque<GroupId>,
     /// The one open read, and when it began.
-    reading: Option<(GroupId, Monotonic)>,
+    reading: Option<(GroupId, Monotonic, ScrubPlan)>,
     /// The time spent reading since the last pause.
     busy: Duration,
     read_at: Monotonic,
@@ -133,7 +132,7 @@ impl Verifications {
 
     fn repeat_requests(&mut self, host: &Host<'_>, now: Monotonic) {
         self.repeat_at = now + REPEAT;
-        let reading = self.reading.map(|(group, _)| group);
+        let reading = self.reading.as_ref().map(|(group, ..)| *group);
         self.passes.retain(|group, pass| now.since(pass.requested_at) < EXPIRY || reading == Some(*group));
         self.queue.retain(|group| self.passes.contains_key(group));
         self.awaited.retain(|&group, awaited| {
@@ -154,9 +153,7 @@ impl Verifications {
             true
         });
     }
-}
 
-impl Storage {
     /// Whether these replicas of a group led here are known to be intact. If not, requests their verification; each
     /// response causes a [`StorageEvent::Verified`].
     pub(crate) fn are_verified(
@@ -166,54 +163,58 @@ impl Storage {
         AssignmentNumber(number): AssignmentNumber,
         replicas: &[ReplicaId],
     ) -> bool {
-        let Verifications { awaited, outbox, .. } = &mut self.verifications;
-        let awaited = awaited.entry(group).or_default();
+        let awaited = self.awaited.entry(group).or_default();
         if awaited.number != number {
             awaited.responses.clear();
         }
         (awaited.number, awaited.needed_at) = (number, now);
         for &to in replicas {
             awaited.responses.entry(to).or_insert_with(|| {
-                outbox.push(Message { group, from: leader, to, number, ask: Kind::Verify });
+                self.outbox.push(Message { group, from: leader, to, number, ask: Kind::Verify });
                 None
             });
         }
         replicas.iter().all(|replica| awaited.responses[replica].is_some_and(|at| now.since(at) < RESPONSE_VALID))
     }
 
-    pub(crate) fn on_verification(&mut self, host: &Host<'_>, now: Now, from: NodeId, bytes: &Bytes) -> Decoded {
-        let message = Message::decode(bytes)?;
-        self.on_verification_message(host, now.monotonic, from, message);
-        Ok(())
-    }
-
-    fn on_verification_message(&mut self, host: &Host<'_>, now: Monotonic, from: NodeId, message: Message) {
-        let Some(replica) = host.replicas.get(&message.group) else { return };
-        let is_addressed = replica.node_of(message.from) == Some(from) && message.to == replica.group.replica();
-        let Some(partition) = replica.partition().filter(|_| is_addressed) else { return };
+    pub(super) fn on_message(
+        &mut self,
+        host: &Host<'_>,
+        queues: &mut Queues,
+        now: Monotonic,
+        from: NodeId,
+        message: Message,
+    ) {
+        let replica = host.addressee(from, message.group, message.from, message.to);
+        let Some(partition) = replica.and_then(|replica| replica.partition()) else { return };
         match message.ask {
-            Kind::Verify => self.verifications.on_request(now, message, &partition.log),
+            Kind::Verify => self.on_request(now, message, &partition.log),
             Kind::Intact => {
-                let awaited = self.verifications.awaited.get_mut(&message.group);
+                let awaited = self.awaited.get_mut(&message.group);
                 if let Some(awaited) = awaited.filter(|awaited| awaited.number == message.number) {
                     awaited.responses.insert(message.from, Some(now));
-                    self.events.push(StorageEvent::Verified(message.group));
+                    queues.events.push(StorageEvent::Verified(message.group));
                 }
             }
         }
     }
 
     /// Advances verifications in every turn. Repeated requests need no deadline, because ticks are frequent enough.
-    pub(super) fn advance_verifications(&mut self, host: &mut Host<'_>, now: Now) {
-        if now.monotonic >= self.verifications.repeat_at {
-            self.verifications.repeat_requests(host, now.monotonic);
+    pub(super) fn poll(&mut self, host: &mut Host<'_>, queues: &mut Queues, now: Now) {
+        if now.monotonic >= self.repeat_at {
+            self.repeat_requests(host, now.monotonic);
         }
         loop {
-            self.start_verification_read(host, now.monotonic);
-            let Some(message) = self.verifications.outbox.pop() else { return };
+            while let Some(group) = self.next_pass(now.monotonic) {
+                let log = host.replicas.log_mut(group).expect("a verification ends when its replica is removed");
+                if !self.start_read(queues, host.ids, now.monotonic, log) && has_damage(log) {
+                    warn!(host.logger, "a move waits until the damage of this replica is repaired"; "group" => group.0);
+                }
+            }
+            let Some(message) = self.outbox.pop() else { return };
             match host.replicas.get(&message.group).and_then(|replica| replica.node_of(message.to)) {
                 Some(node) if node == host.config.node => {
-                    self.on_verification_message(host, now.monotonic, node, message);
+                    self.on_message(host, queues, now.monotonic, node, message);
                 }
                 Some(node) => {
                     // The leader repeats its request if either message is lost.
@@ -224,55 +225,47 @@ impl Storage {
         }
     }
 
-    fn start_verification_read(&mut self, host: &mut Host<'_>, now: Monotonic) {
-        let state = &mut self.verifications;
-        while state.reading.is_none()
-            && now >= state.read_at
-            && let Some(group) = state.queue.pop_front()
-        {
-            let pass = state.passes.get_mut(&group).expect("a queued group has a pass");
-            let partition = host.replicas.partition_mut(group);
-            let log = &mut partition.expect("a pass ends with its replica").log;
-            // Verification skips segments under repair, so a damaged log needs another pass.
-            pass.must_repeat |= has_damage(log);
-            if !pass.cursor.has_passed(pass.end)
-                && let Some(plan) = log.scrub(&mut pass.cursor)
-            {
-                state.reading = Some((group, now));
-                self.reads.start(host.ids.next_id(), plan.action(), Purpose::Verify { group, plan });
-            } else {
-                pass.is_over = true;
-                state.outbox.extend(pass.response());
-                if has_damage(log) {
-                    warn!(host.logger, "a move waits until the damage of this replica is repaired"; "group" => group.0);
-                }
-            }
-        }
+    /// Takes the pass whose turn it is, if a read may start.
+    fn next_pass(&mut self, now: Monotonic) -> Option<GroupId> {
+        if self.reading.is_none() && now >= self.read_at { self.queue.pop_front() } else { None }
     }
 
-    pub(super) fn finish_verification_read(
+    /// Starts the next read of the log's pass. Returns false if the pass is over.
+    fn start_read(
         &mut self,
-        host: &mut Host<'_>,
+        queues: &mut Queues,
+        ids: &mut OperationIds,
         now: Monotonic,
-        group: GroupId,
-        plan: ScrubPlan,
-        result: DiskResult,
-    ) {
-        let state = &mut self.verifications;
-        let (_, began) = state.reading.take().expect("this read was open");
-        state.bytes += plan.bytes() as u64;
-        state.busy += now.since(began);
-        if state.busy >= REST_MIN {
-            state.read_at = now + std::mem::take(&mut state.busy).min(REST_MAX);
+        log: &mut PartitionLog,
+    ) -> bool {
+        let pass = self.passes.get_mut(&log.group()).expect("a group that is queued for verification has a pass");
+        // Verification skips segments under repair, so a damaged log needs another pass.
+        pass.must_repeat |= has_damage(log);
+        if !pass.cursor.has_passed(pass.end)
+            && let Some(plan) = log.scrub(&mut pass.cursor)
+        {
+            queues.reads.start(ids, LogReader::Verification, plan.action());
+            self.reading = Some((log.group(), now, plan));
+            return true;
         }
-        let Some(partition) = host.replicas.partition_mut(group) else {
-            return self.removals.read_ended(group, |removal| removal.scrub_ended(plan));
-        };
-        let pass = state.passes.get_mut(&group).expect("a pass stays while it reads");
-        state.queue.push_back(group);
-        if let Some(damage) = partition.log.complete_scrub(&mut pass.cursor, plan, result).damage {
+        pass.is_over = true;
+        self.outbox.extend(pass.response());
+        false
+    }
+
+    pub(super) fn finish_read(&mut self, queues: &mut Queues, log: Option<&mut PartitionLog>, read: FinishedRead) {
+        let (group, began, plan) = self.reading.take().expect("a verification keeps the plan of its open read");
+        self.bytes += plan.bytes() as u64;
+        self.busy += read.ended_at.since(began);
+        if self.busy >= REST_MIN {
+            self.read_at = read.ended_at + std::mem::take(&mut self.busy).min(REST_MAX);
+        }
+        let Some(log) = log else { return };
+        let pass = self.passes.get_mut(&group).expect("a pass stays while it reads");
+        self.queue.push_back(group);
+        if let Some(damage) = log.complete_scrub(&mut pass.cursor, plan, read.result).damage {
             pass.must_repeat = true;
-            self.damage_found(host, group, &damage);
+            queues.damage.report(group, &damage);
         }
     }
 }

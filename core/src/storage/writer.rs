@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use super::flush_scheduler::{FlushScheduler, STARTUP_BUDGETS};
 use crate::{
     ids::{GroupId, OperationId},
-    io::{DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds, SegmentFile},
+    io::{DiskAction, DiskError, DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds, SegmentFile},
     limits::{SEGMENT_FILES_MAX, SEGMENT_WRITE_BYTES_MAX},
     log::segment::{PartitionLog, SyncPace, fewest_to_write},
     replicas::{Machine, Replica},
@@ -65,6 +65,12 @@ impl LogWriter {
         self.scheduler.wake(group);
     }
 
+    /// Lends a log for a change that needs disk work, and marks it as changed, so that this turn issues that work.
+    pub(super) fn change<'a>(&mut self, log: &'a mut PartitionLog) -> &'a mut PartitionLog {
+        self.wake(log.group());
+        log
+    }
+
     /// Runs `append`, which may add batches to the log. Bounds the total of unsynced segments rolled by age.
     pub(crate) fn appending<H: HasLog, T>(&mut self, holder: &mut H, append: impl FnOnce(&mut H) -> T) -> T {
         self.scheduler.appending(holder, append)
@@ -103,7 +109,8 @@ impl LogWriter {
         result: DiskResult,
     ) -> Result<(), Exit> {
         // Compaction can wait for room, and must not pause other writes.
-        if matches!(result, Err(DiskError::Full)) && !log.compacts(operation) {
+        let is_compaction = matches!(operation.issuer, Issuer::Log(LogComponent::Compaction(_)));
+        if matches!(result, Err(DiskError::Full)) && !is_compaction {
             self.scheduler.found_full();
         }
         log.handle(operation, result)?;

@@ -145,7 +145,7 @@ mod tests {
     use bytes::Bytes;
     use kauri_core::{
         ids::{FileSequence, OperationId},
-        io::{DiskAction, DiskError, DiskOutput, FileName},
+        io::{DiskAction, DiskError, DiskOutput, FileName, Issuer},
     };
 
     use super::*;
@@ -153,7 +153,7 @@ mod tests {
 
     fn results(events: &mpsc::Receiver<Event>, count: usize) -> Vec<(u64, Result<DiskOutput, DiskError>)> {
         let result = |event| match event {
-            Event::Input(Input::Disk { operation, result }) => (operation.0, result),
+            Event::Input(Input::Disk { operation, result }) => (operation.number, result),
             _ => panic!("disk threads report disk operations only"),
         };
         events.iter().take(count).map(result).collect()
@@ -175,7 +175,8 @@ mod tests {
                 2 => DiskAction::Read { file, offset: 0, length: 8 },
                 _ => DiskAction::Write { file, offset: 0, slices },
             };
-            queues.wal.send(vec![DiskOperation { id: OperationId(id), action }]).unwrap();
+            let id = OperationId { number: id, issuer: Issuer::Wal };
+            queues.wal.send(vec![DiskOperation { id, action }]).unwrap();
         }
         let mut written = 0;
         for (position, (id, result)) in results(&reports, 200).into_iter().enumerate() {
@@ -203,7 +204,7 @@ mod tests {
         for id in 0..50 {
             let file = FileName::Wal(FileSequence(id));
             let action = DiskAction::Read { file, offset: 0, length: 8 };
-            queues.disk.send(DiskOperation { id: OperationId(id), action }).unwrap();
+            queues.disk.send(DiskOperation { id: OperationId { number: id, issuer: Issuer::Wal }, action }).unwrap();
         }
         let mut answered = results(&reports, 50);
         answered.sort_by_key(|(id, _)| *id);

@@ -15,7 +15,7 @@ use kauri_core::{
     ids::{ConnectionId, FileSequence, LinkId, NodeId, OperationId},
     io::{
         ClientSend, CreditReport, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, Input,
-        Notice, PeerDial, PeerSend, Urgency,
+        Issuer, Notice, PeerDial, PeerSend, Urgency,
     },
     limits,
     resources::Resources,
@@ -437,6 +437,10 @@ fn the_first_frame_of_a_link_is_limited_to_the_size_of_a_hello() {
     fixture.abandon();
 }
 
+fn numbered(number: u64, action: DiskAction) -> DiskOperation {
+    DiskOperation { id: OperationId { number, issuer: Issuer::Wal }, action }
+}
+
 #[test]
 fn disk_operations_reach_the_disk_and_their_failures_the_core() {
     let file = FileName::Wal(FileSequence(1));
@@ -444,16 +448,16 @@ fn disk_operations_reach_the_disk_and_their_failures_the_core() {
     let fixture = Fixture::scripted(move |input, effects| match input {
         Input::ClientFrame { .. } => {
             let write = DiskAction::Write { file, offset: 0, slices: vec![Bytes::from_static(b"written")] };
-            effects.wal.push(DiskOperation { id: OperationId(1), action: write });
-            effects.wal.push(DiskOperation { id: OperationId(2), action: DiskAction::Sync { file } });
+            effects.wal.push(numbered(1, write));
+            effects.wal.push(numbered(2, DiskAction::Sync { file }));
         }
-        Input::Disk { operation: OperationId(2), result } => {
+        Input::Disk { operation: OperationId { number: 2, .. }, result } => {
             assert!(matches!(result, Ok(DiskOutput::Done)));
             let read = |file| DiskAction::Read { file, offset: 0, length: 100 };
-            effects.disk.push(DiskOperation { id: OperationId(3), action: read(file) });
-            effects.disk.push(DiskOperation { id: OperationId(4), action: read(FileName::Identity) });
+            effects.disk.push(numbered(3, read(file)));
+            effects.disk.push(numbered(4, read(FileName::Identity)));
         }
-        Input::Disk { operation, result } => report.send((operation.0, result)).unwrap(),
+        Input::Disk { operation, result } => report.send((operation.number, result)).unwrap(),
         _ => {}
     });
     let mut client = fixture.connect();
@@ -474,7 +478,7 @@ fn a_graceful_shutdown_waits_for_the_core_and_releases_all_resources() {
         Input::DiskSpace(_) => {}
         Input::Shutdown => {
             let write = DiskAction::Write { file, offset: 0, slices: vec![Bytes::from_static(b"the end")] };
-            effects.wal.push(DiskOperation { id: OperationId(1), action: write });
+            effects.wal.push(numbered(1, write));
         }
         Input::Disk { .. } => effects.exit = Some(Exit::Stopped),
         _ => {}

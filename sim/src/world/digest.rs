@@ -49,7 +49,7 @@ impl Digest {
     }
 
     pub fn operation(&mut self, operation: &DiskOperation) {
-        self.number(operation.id.0);
+        self.number(operation.id.number);
         match &operation.action {
             DiskAction::Create { file, size } => {
                 file.hash(self);
@@ -114,10 +114,10 @@ impl Digest {
             }
             Input::LinkWritten { link, bytes } => self.numbers([17, link.0, *bytes as u64]),
             Input::LinkDown { link } => self.numbers([18, link.0]),
-            Input::Disk { operation, result } => self.numbers([19, operation.0, u64::from(result.is_ok())]),
+            Input::Disk { operation, result } => self.numbers([19, operation.number, u64::from(result.is_ok())]),
             Input::Verified { request, .. } => self.numbers([21, request.connection.0, request.sequence]),
             Input::Shutdown => self.number(20),
-            Input::JobDone { job, .. } => self.numbers([22, job.0]),
+            Input::JobDone { job, .. } => self.numbers([22, job.number]),
             Input::DiskSpace(space) => self.number(space.free_bytes),
         }
     }

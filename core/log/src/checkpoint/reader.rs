@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{CheckpointNumber, GroupId, OperationId, ReplicaId},
-    io::{DiskError, DiskResult, Effects, FileName, OperationIds},
+    io::{DiskError, DiskResult, Effects, FileName, Issuer, OperationIds},
     limits::CHECKPOINT_READ_BYTES,
 };
 use kauri_protocol::crc;
@@ -90,7 +90,7 @@ impl Reader {
         Self {
             key,
             number,
-            window: Window::new(CHECKPOINT_READ_BYTES),
+            window: Window::new(Issuer::CheckpointReader, CHECKPOINT_READ_BYTES),
             offset: 0,
             crc: 0,
             from: None,

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use kauri_base::{
     ids::{CheckpointNumber, GroupId, LogIndex, OperationId, ReplicaId, Term},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
     limits::CHECKPOINT_SLICE_BYTES,
 };
 use kauri_protocol::crc;
@@ -178,7 +178,7 @@ impl Writer {
             }
         }
         let Some(action) = self.actions.pop_front() else { return };
-        let id = ids.next_id();
+        let id = ids.next_id(Issuer::CheckpointWriter);
         self.under_way = Some(under_way(id, &action));
         effects.disk.push(DiskOperation { id, action });
     }

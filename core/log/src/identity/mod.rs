@@ -17,8 +17,8 @@ use bytes::Bytes;
 use kauri_base::{
     ids::{BootNumber, ClusterId, DirectoryId, FeatureLevel, ImageVersion, NodeId, OperationId, Uuid},
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
-        PreviousFiles,
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer,
+        OperationIds, PreviousFiles,
     },
     limits::SECTOR_BYTES,
     rng::Stream,
@@ -338,7 +338,7 @@ impl IdentityKeeper {
             }
             Step::SyncDirectory(_) => DiskAction::SyncDirectory { directory: Directory::Root },
         };
-        let id = ids.next_id();
+        let id = ids.next_id(Issuer::Identity);
         self.operation = Some(id);
         effects.disk.push(DiskOperation { id, action });
     }
@@ -452,7 +452,7 @@ impl IdentityKeeper {
 /// Reads the whole file at once, with zeros for unreadable sectors.
 fn window() -> Window {
     // More than `UNREADABLE_SECTORS_MAX` bad sectors in such a small file mean that the device is broken.
-    Window::new(IDENTITY_BYTES_MAX + 1).with_rescue(SECTOR_BYTES, UNREADABLE_SECTORS_MAX)
+    Window::new(Issuer::Identity, IDENTITY_BYTES_MAX + 1).with_rescue(SECTOR_BYTES, UNREADABLE_SECTORS_MAX)
 }
 
 /// Fails if a WAL exists without an identity file: a new identity would forget votes and acknowledgements.

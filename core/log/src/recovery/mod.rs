@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{Directory, DiskAction, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
     limits::WAL_READ_BYTES,
 };
 
@@ -152,7 +152,7 @@ impl Recovery {
             match &mut self.phase {
                 Phase::List { operation } => {
                     if operation.is_none() {
-                        let id = ids.next_id();
+                        let id = ids.next_id(Issuer::Recovery);
                         *operation = Some(id);
                         let action = DiskAction::List { directory: Directory::Wal };
                         effects.disk.push(DiskOperation { id, action });

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
     limits::{SECTOR_BYTES, WAL_READ_BYTES},
 };
 
@@ -24,7 +24,8 @@ pub(super) struct Window {
 
 impl Default for Window {
     fn default() -> Self {
-        let window = window::Window::new(WAL_READ_BYTES).with_rescue(SECTOR_BYTES, WAL_UNREADABLE_SECTORS_MAX);
+        let window =
+            window::Window::new(Issuer::Recovery, WAL_READ_BYTES).with_rescue(SECTOR_BYTES, WAL_UNREADABLE_SECTORS_MAX);
         Self { window, unreadable: BTreeSet::new() }
     }
 }

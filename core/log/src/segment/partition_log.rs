@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, Offset, OperationId},
-    io::{DiskResult, Effects, Exit, FileName, OperationIds, SegmentFile},
+    io::{DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds, SegmentFile},
     limits::{SEGMENT_BYTES_MAX, SEGMENT_FLUSH_BYTES, SEGMENT_SMALL_BYTES, SEGMENTS_SMALL_OWN, SEGMENTS_UNSYNCED_OWN},
     time::Monotonic,
 };
@@ -41,7 +41,7 @@ use super::{
     },
 };
 
-/// The applied batches of one partition. [`PartitionLog::poll`] must be called after each `handle` that returned true,
+/// The applied batches of one partition. [`PartitionLog::poll`] must be called after each `handle`,
 /// and whenever the caller wants bytes written.
 #[derive(Debug)]
 pub struct PartitionLog {
@@ -358,21 +358,17 @@ impl PartitionLog {
         bytes
     }
 
-    /// Returns false if the operation is not this log's.
-    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
-        if self.mending.owns(id) {
-            self.mending.handle(&mut self.segments, id, result)?;
-            return Ok(true);
+    /// Completes an operation that [`PartitionLog::poll`] issued.
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        let Issuer::Log(component) = id.issuer else { unreachable!("a log gets only the results of its operations") };
+        match component {
+            LogComponent::SegmentData | LogComponent::SegmentChecksums => {
+                self.writeback.handle(&mut self.segments, id, result)
+            }
+            LogComponent::Repair => self.mending.handle(&mut self.segments, id, result),
+            LogComponent::Trimming => self.trimming.handle(id, result),
+            LogComponent::Compaction(file) => self.compacted.handle(file, id, result),
         }
-        if self.trimming.owns(id) {
-            self.trimming.handle(id, result)?;
-            return Ok(true);
-        }
-        if self.compacted.owns(id) {
-            self.compacted.handle(id, result)?;
-            return Ok(true);
-        }
-        self.writeback.handle(&mut self.segments, id, result)
     }
 
     /// Whether a write or sync is in flight.
@@ -762,11 +758,6 @@ impl PartitionLog {
     /// Everything before this offset is compacted here.
     pub fn compacted_until(&self) -> Offset {
         self.compacted.until()
-    }
-
-    /// Whether the operation belongs to compaction.
-    pub fn compacts(&self, operation: OperationId) -> bool {
-        self.compacted.owns(operation)
     }
 
     /// Whether a compaction pass or copy is in progress.

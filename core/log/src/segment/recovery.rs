@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use kauri_base::{
     ids::{GroupId, Offset, OperationId},
-    io::{Directory, DiskAction, DiskOutput, DiskResult, Effects, FileName, OperationIds, SegmentFile},
+    io::{Directory, DiskAction, DiskOutput, DiskResult, Effects, FileName, Issuer, OperationIds, SegmentFile},
     time::Monotonic,
 };
 
@@ -150,12 +150,12 @@ impl LogRecovery {
         let directory = Directory::Group(self.settings.group);
         self.stage = match std::mem::replace(&mut self.stage, Stage::Finished) {
             Stage::Start => {
-                self.operations.start(DiskAction::List { directory }, effects, ids);
+                self.operations.start(Issuer::Recovery, DiskAction::List { directory }, effects, ids);
                 Stage::Listing
             }
             Stage::Opening(opening) => {
                 for action in opening.next_actions() {
-                    self.operations.start(action, effects, ids);
+                    self.operations.start(Issuer::Recovery, action, effects, ids);
                 }
                 Stage::Opening(opening)
             }
@@ -163,7 +163,7 @@ impl LogRecovery {
             Stage::Decided(decision) => self.cut(decision, effects, ids),
             Stage::Cutting(kept, sync) => {
                 for file in sync {
-                    self.operations.start(DiskAction::Sync { file }, effects, ids);
+                    self.operations.start(Issuer::Recovery, DiskAction::Sync { file }, effects, ids);
                 }
                 Stage::Syncing(kept)
             }
@@ -177,35 +177,35 @@ impl LogRecovery {
         let bytes = found.checksum_bytes.unwrap_or(0).min(checksums::FILE_BYTES_MAX);
         let length = usize::try_from(bytes).expect("a checksum file has a largest length");
         let file = self.file(found.base, SegmentFile::Checksums);
-        self.operations.start(DiskAction::Read { file, offset: 0, length }, effects, ids);
+        self.operations.start(Issuer::Recovery, DiskAction::Read { file, offset: 0, length }, effects, ids);
         Stage::Reading(number)
     }
 
     fn cut(&mut self, decision: Decision, effects: &mut Effects, ids: &mut OperationIds) -> Stage {
         for (file, length) in decision.truncate {
-            self.operations.start(DiskAction::Truncate { file, length }, effects, ids);
+            self.operations.start(Issuer::Recovery, DiskAction::Truncate { file, length }, effects, ids);
         }
         for file in decision.remove {
-            self.operations.start(DiskAction::Remove { file }, effects, ids);
+            self.operations.start(Issuer::Recovery, DiskAction::Remove { file }, effects, ids);
         }
         Stage::Cutting(decision.kept, decision.sync)
     }
 
-    /// Returns false if the operation belongs to another component.
-    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, RecoveryError> {
-        let Some(operation) = self.operations.take(id) else { return Ok(false) };
+    /// Completes an operation that [`LogRecovery::poll`] issued.
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), RecoveryError> {
+        let operation = self.operations.take(id);
         if let Stage::Opening(opening) = &mut self.stage {
             if opening.is_syncing() {
                 operation.check(result).map_err(RecoveryError::Disk)?;
                 if !self.operations.is_empty() {
-                    return Ok(true);
+                    return Ok(());
                 }
                 opening.synced();
             } else {
                 opening.take(result);
             }
             self.find_compacted()?;
-            return Ok(true);
+            return Ok(());
         }
         if let Stage::Reading(number) = self.stage {
             // An unreadable file counts as damaged.
@@ -215,7 +215,7 @@ impl LogRecovery {
             self.found[number].side =
                 checksums::salvage(self.settings.group, base, &bytes).map_err(|kind| Damage::whole(file, kind))?;
             self.next_read(number + 1)?;
-            return Ok(true);
+            return Ok(());
         }
         match operation.check(result).map_err(RecoveryError::Disk)? {
             DiskOutput::Done => {}
@@ -226,7 +226,7 @@ impl LogRecovery {
             }
             DiskOutput::Read(_) => unreachable!("no read is in flight"),
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Continues with the checksum files once the compacted file is chosen.

@@ -5,17 +5,20 @@
 
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{
+        Directory, DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer, LogComponent,
+        OperationIds,
+    },
 };
 
 use super::{
-    compacted::{Compacted, PartPlan},
-    repair::{ChunkPlan, RepairWriter, ScrubPlan, ServePlan},
-    store::{Operations, ReadPlan, Trimming, Writeback},
+    compacted::Compacted,
+    repair::RepairWriter,
+    store::{Operations, Trimming, Writeback},
 };
 
 /// Removes every segment file of a group. [`Removal::poll`] must be called once, and after each `handle` or
-/// `read_ended` that returned true, until [`Removal::is_done`].
+/// `read_ended`, until [`Removal::is_done`].
 #[derive(Debug)]
 pub struct Removal {
     group: GroupId,
@@ -94,18 +97,18 @@ impl Removal {
         let directory = Directory::Group(self.group);
         self.stage = match std::mem::replace(&mut self.stage, Stage::Done) {
             Stage::Waiting => {
-                self.operations.start(DiskAction::List { directory }, effects, ids);
+                self.operations.start(Issuer::Removal, DiskAction::List { directory }, effects, ids);
                 Stage::Listing
             }
             Stage::Removing(files) if !files.is_empty() => {
                 for file in files {
-                    self.operations.start(DiskAction::Remove { file }, effects, ids);
+                    self.operations.start(Issuer::Removal, DiskAction::Remove { file }, effects, ids);
                 }
                 Stage::RemovalStarted
             }
             // Sync even an empty directory: recovery or a killed process may have left unsynced removals.
             Stage::Removing(_) | Stage::RemovalStarted => {
-                self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
+                self.operations.start(Issuer::Removal, DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::Syncing
             }
             Stage::Syncing | Stage::Done => Stage::Done,
@@ -113,66 +116,31 @@ impl Removal {
         };
     }
 
-    /// Returns false if the operation belongs to another component.
-    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
-        if let Some(operation) = self.operations.take(id) {
-            // A group that never wrote a file has no directory.
-            if matches!((&self.stage, &result), (Stage::Syncing, Err(DiskError::NotFound))) {
-                return Ok(true);
-            }
-            match operation.check(result)? {
-                DiskOutput::List(files) => {
-                    let files = files.into_iter().map(|(file, _)| file).collect();
-                    self.stage = Stage::Removing(files);
+    /// Completes an operation of the removal, or one that the log issued before it was removed.
+    pub fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        if let Issuer::Log(component) = id.issuer {
+            return match component {
+                LogComponent::SegmentData | LogComponent::SegmentChecksums => {
+                    self.writeback.as_mut().expect("only a log that was open writes segments").abandon(id, result)
                 }
-                DiskOutput::Done | DiskOutput::Read(_) => {}
-            }
-            return Ok(true);
+                LogComponent::Repair => self.mending.abandon(id, result),
+                LogComponent::Trimming => self.trimming.handle(id, result),
+                LogComponent::Compaction(file) => self.compacted.handle(file, id, result),
+            };
         }
-        if self.mending.owns(id) {
-            self.mending.abandon(id, result)?;
-            return Ok(true);
+        let operation = self.operations.take(id);
+        // A group that never wrote a file has no directory.
+        if matches!((&self.stage, &result), (Stage::Syncing, Err(DiskError::NotFound))) {
+            return Ok(());
         }
-        if self.trimming.owns(id) {
-            self.trimming.handle(id, result)?;
-            return Ok(true);
+        if let DiskOutput::List(files) = operation.check(result)? {
+            self.stage = Stage::Removing(files.into_iter().map(|(file, _)| file).collect());
         }
-        if self.compacted.owns(id) {
-            self.compacted.handle(id, result)?;
-            return Ok(true);
-        }
-        match &mut self.writeback {
-            Some(writeback) => writeback.abandon(id, result),
-            None => Ok(false),
-        }
+        Ok(())
     }
 
-    /// Reports that a read of the removed log completed or was cancelled.
-    pub fn read_ended(&mut self, plan: ReadPlan) {
-        self.ended(plan.file);
-    }
-
-    /// As [`Removal::read_ended`].
-    pub fn chunks_ended(&mut self, plan: ChunkPlan) {
-        self.ended(plan.file());
-    }
-
-    /// As [`Removal::read_ended`].
-    pub fn serve_ended(&mut self, plan: ServePlan) {
-        self.ended(plan.file());
-    }
-
-    /// As [`Removal::read_ended`].
-    pub fn scrub_ended(&mut self, plan: ScrubPlan) {
-        self.ended(plan.file());
-    }
-
-    /// As [`Removal::read_ended`].
-    pub fn part_ended(&mut self, plan: PartPlan) {
-        self.ended(plan.file);
-    }
-
-    fn ended(&mut self, file: FileName) {
+    /// Reports that a read of a file of the removed log completed.
+    pub fn read_ended(&mut self, file: FileName) {
         assert_eq!(file.directory(), Directory::Group(self.group), "a plan returns to the log that made it");
         self.reads = self.reads.checked_sub(1).expect("every plan is given back once");
     }

@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
 };
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl FileCreation {
             Stage::Remove => DiskAction::Remove { file },
             Stage::Ready | Stage::NoRoom => return,
         };
-        let id = ids.next_id();
+        let id = ids.next_id(Issuer::Wal);
         self.operation = Some(id);
         effects.disk.push(DiskOperation { id, action });
     }

@@ -21,7 +21,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{FileSequence, OperationId, WriteNumber},
-    io::{DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskError, DiskOperation, DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
     limits::{WAL_FILES_MIN, WAL_MARK_DELAY, WAL_RESERVED_FILES, WAL_WRITE_BYTES_MAX},
     metrics::Histogram,
     time::{Monotonic, Now, earliest},
@@ -481,7 +481,7 @@ impl OpenFile {
 
 impl InFlight {
     fn issue(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
-        let (write, sync) = (ids.next_id(), ids.next_id());
+        let (write, sync) = (ids.next_id(Issuer::Wal), ids.next_id(Issuer::Wal));
         self.state = WriteState::Issued { write: Some(write), sync: Some(sync), no_room: false };
         effects.wal.push(DiskOperation { id: write, action: self.write.clone() });
         effects.wal.push(DiskOperation { id: sync, action: DiskAction::Sync { file: FileName::Wal(self.file) } });

@@ -4,7 +4,7 @@
 
 use kauri_base::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskOperation, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskOperation, DiskResult, Effects, Exit, FileName, Issuer, OperationIds},
 };
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Removal {
             Some(file) => DiskAction::Remove { file: FileName::Wal(file) },
             None => DiskAction::SyncDirectory { directory: Directory::Wal },
         };
-        let id = ids.next_id();
+        let id = ids.next_id(Issuer::Wal);
         self.operation = Some((id, file));
         effects.disk.push(DiskOperation { id, action });
     }

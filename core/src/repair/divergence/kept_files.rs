@@ -11,7 +11,7 @@ use crate::{
     ids::OperationId,
     io::{
         Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, GivenUp,
-        OperationIds, PreviousFiles,
+        Issuer, OperationIds, PreviousFiles,
     },
     time::Monotonic,
 };
@@ -69,20 +69,13 @@ impl KeptFiles {
                 .then_some(DiskAction::List { directory: Directory::Diverged }),
         };
         if let Some(action) = action {
-            effects.disk.push(DiskOperation { id: *self.operation.insert(ids.next_id()), action });
+            effects.disk.push(DiskOperation { id: *self.operation.insert(ids.next_id(Issuer::DivergedFiles)), action });
         }
     }
 
-    /// Handles a disk completion. Returns false if it belongs to another component.
-    pub(in crate::repair) fn handle(
-        &mut self,
-        now: Monotonic,
-        operation: OperationId,
-        result: &DiskResult,
-    ) -> Result<bool, Exit> {
-        if self.operation.take_if(|own| *own == operation).is_none() {
-            return Ok(false);
-        }
+    /// Completes the one operation in flight.
+    pub(in crate::repair) fn handle(&mut self, now: Monotonic, result: &DiskResult) -> Result<(), Exit> {
+        self.operation = None;
         self.list_at = now + PAUSE;
         match (&mut self.keeping, result) {
             (Some((_, actions)), Ok(_)) => drop(actions.pop_front()),
@@ -100,6 +93,6 @@ impl KeptFiles {
             }
             (None, _) => {}
         }
-        Ok(true)
+        Ok(())
     }
 }

@@ -180,7 +180,7 @@ impl Repair {
             ReadResult::NeedsDisk(plan) => {
                 self.transfers.reads += 1;
                 let pending = PendingResponse { node, request: *request, from, end, origin };
-                host.storage.start_transfer_read(host.ids.next_id(), request.group, plan, Box::new(pending));
+                host.storage.start_transfer_read(host.ids, plan, pending);
                 None
             }
             ReadResult::Empty => Some(Reply::Batches { from, end, origin, batches: Vec::new() }),

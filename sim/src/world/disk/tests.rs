@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kauri_core::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, FileName},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, FileName, Issuer},
 };
 
 use super::{
@@ -228,7 +228,8 @@ fn queue() -> Queue {
 fn wal_write(id: u64) -> [DiskOperation; 2] {
     let write = DiskAction::Write { file: FILE, offset: id * 8, slices: vec![Bytes::from_static(b"12345678")] };
     let sync = DiskAction::Sync { file: FILE };
-    [DiskOperation { id: OperationId(id), action: write }, DiskOperation { id: OperationId(id + 1), action: sync }]
+    [(id, write), (id + 1, sync)]
+        .map(|(number, action)| DiskOperation { id: OperationId { number, issuer: Issuer::Wal }, action })
 }
 
 #[test]
@@ -245,7 +246,7 @@ fn operations_on_the_wal_are_done_one_after_the_other() {
         assert!(started.is_empty(), "one at a time");
         now = done;
         let completion = queue.complete(now, slot, &mut fault_effects);
-        order.push((completion.operation.0, completion.boundary));
+        order.push((completion.operation.number, completion.boundary));
     }
     let (written, synced) = (Some(Boundary::WalWritten), Some(Boundary::WalSynced));
     assert_eq!(order, [(1, written), (2, synced), (3, written), (4, synced)]);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kauri_core::{
     ids::{FileSequence, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, FileName},
+    io::{Directory, DiskAction, DiskError, DiskOperation, DiskOutput, FileName, Issuer},
 };
 
 use super::{
@@ -39,7 +39,7 @@ impl Fixture {
 
     fn run(&mut self, action: DiskAction) -> Result<DiskOutput, DiskError> {
         self.next += 1;
-        self.queue.submit([DiskOperation { id: OperationId(self.next), action }], []);
+        self.queue.submit([DiskOperation { id: OperationId { number: self.next, issuer: Issuer::Wal }, action }], []);
         let mut slot = None;
         self.queue.start(Instant::default(), &mut self.fault_effects, |_, started| slot = Some(started));
         self.queue

@@ -12,8 +12,8 @@ use kauri_core::{
     config::NodeConfig,
     ids::{ConnectionId, FileSequence, GroupId, LinkId, NodeId, OperationId},
     io::{
-        ClientSend, Directory, DiskAction, DiskOperation, DiskOutput, Effects, Exit, FileName, Input, Notice, PeerDial,
-        PeerSend, Urgency,
+        ClientSend, Directory, DiskAction, DiskOperation, DiskOutput, Effects, Exit, FileName, Input, Issuer, Notice,
+        PeerDial, PeerSend, Urgency,
     },
     time::{Monotonic, Now},
 };
@@ -91,7 +91,7 @@ fn largest(file: &[u8]) -> (u64, u64) {
 impl<const SYNCS: bool> Toy<SYNCS> {
     fn operation(&mut self, action: DiskAction) -> DiskOperation {
         self.next_operation += 1;
-        DiskOperation { id: OperationId(self.next_operation), action }
+        DiskOperation { id: OperationId { number: self.next_operation, issuer: Issuer::Wal }, action }
     }
 
     fn answer(&mut self, connection: ConnectionId, number: u64) {

@@ -29,7 +29,7 @@ use std::{
 use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{DiskAction, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{CompactionFile, DiskAction, DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds},
     time::Monotonic,
 };
 
@@ -134,32 +134,25 @@ impl Compacted {
             || self.making.as_ref().is_some_and(|making| making.writer.in_flight() || making.scratch.in_flight())
     }
 
-    pub(super) fn owns(&self, id: OperationId) -> bool {
-        self.removals.holds(id)
-            || self.making.as_ref().is_some_and(|making| making.writer.owns(id) || making.scratch.owns(id))
-    }
-
-    /// Completes an [owned](Self::owns) operation. Call [`Compacted::poll`] afterwards.
-    pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        match self.removals.take(id) {
-            Some(removal) => removal.check(result).map(|_| ()),
-            None => {
-                let making = self.making.as_mut().expect("the caller asked whose it is");
-                if !making.scratch.owns(id) {
-                    making.writer.handle(id, result)?;
-                } else if !making.scratch.handle(id, result)? {
+    /// Completes an operation. Call [`Compacted::poll`] afterwards.
+    pub(super) fn handle(&mut self, file: CompactionFile, id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        match (file, &mut self.making) {
+            (CompactionFile::Obsolete, _) => return self.removals.take(id).check(result).map(drop),
+            (CompactionFile::Output, Some(making)) => making.writer.handle(id, result)?,
+            (CompactionFile::Scratch, Some(making)) => {
+                if !making.scratch.handle(id, result)? {
                     making.writer.abandon();
                 }
-                if making.writer.is_durable() {
-                    let PendingFile { writer, scratch, source } = self.making.take().expect("looked at above");
-                    assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
-                    self.useless.extend(scratch.file());
-                    let (head, chunks) = source.into_found().expect("a file that is closed is whole");
-                    self.adopt(writer.file, head, &chunks);
-                }
-                Ok(())
             }
+            (_, None) => unreachable!("a pending compacted file is kept until its operations complete"),
         }
+        if let Some(PendingFile { writer, scratch, source }) = self.making.take_if(|it| it.writer.is_durable()) {
+            assert!(!scratch.in_flight(), "a pass reads all that it has spilled before it ends");
+            self.useless.extend(scratch.file());
+            let (head, chunks) = source.into_found().expect("a file that is closed is whole");
+            self.adopt(writer.file, head, &chunks);
+        }
+        Ok(())
     }
 
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
@@ -178,7 +171,8 @@ impl Compacted {
         useless.retain(|file| {
             let is_read = pinned.contains_key(file);
             if !is_read {
-                removals.start(DiskAction::Remove { file: *file }, effects, ids);
+                let issuer = Issuer::Log(LogComponent::Compaction(CompactionFile::Obsolete));
+                removals.start(issuer, DiskAction::Remove { file: *file }, effects, ids);
             }
             is_read
         });

@@ -6,11 +6,16 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
-    io::{DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{
+        CompactionFile, DiskAction, DiskError, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer, LogComponent,
+        OperationIds,
+    },
 };
 use kauri_protocol::crc;
 
 use super::{super::store::Operations, spill::Block};
+
+const ISSUER: Issuer = Issuer::Log(LogComponent::Compaction(CompactionFile::Scratch));
 
 #[derive(Debug)]
 pub(super) struct Scratch {
@@ -64,10 +69,6 @@ impl Scratch {
         !self.operations.is_empty()
     }
 
-    pub(super) fn owns(&self, id: OperationId) -> bool {
-        self.operations.holds(id)
-    }
-
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         let file = self.file;
         if self.in_flight() {
@@ -76,17 +77,18 @@ impl Scratch {
         if !self.pending.is_empty() {
             let (offset, slices) = (self.written, std::mem::take(&mut self.pending));
             self.written += slices.iter().map(|slice| slice.len() as u64).sum::<u64>();
-            self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+            self.operations.start(ISSUER, DiskAction::Write { file, offset, slices }, effects, ids);
         } else if let Loading::Wanted(block) = self.block {
             sometimes!(CompactionSpilled);
-            self.operations.start(DiskAction::Read { file, offset: block.offset, length: block.length }, effects, ids);
+            let read = DiskAction::Read { file, offset: block.offset, length: block.length };
+            self.operations.start(ISSUER, read, effects, ids);
             self.block = Loading::Reading(block);
         }
     }
 
-    /// Completes an [owned](Self::owns) operation. Returns false if the disk is full or a block is damaged.
+    /// Completes an operation. Returns false if the disk is full or a block is damaged.
     pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
-        let operation = self.operations.take(id).expect("the caller asked whose it is");
+        let operation = self.operations.take(id);
         match (&self.block, result) {
             (Loading::Reading(block), Ok(DiskOutput::Read(bytes)))
                 if bytes.len() == block.length && crc::of(&bytes) == block.crc =>

@@ -6,7 +6,10 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{
+        CompactionFile, Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, Issuer, LogComponent,
+        OperationIds,
+    },
     limits::SEGMENT_CHUNK_BYTES,
 };
 use kauri_protocol::crc;
@@ -15,6 +18,8 @@ use super::{
     super::store::Operations,
     format::{Chunk, First},
 };
+
+const ISSUER: Issuer = Issuer::Log(LogComponent::Compaction(CompactionFile::Output));
 
 /// Bytes that are gathered for one write.
 const WRITE_BYTES: usize = 4 << 20;
@@ -89,10 +94,6 @@ impl Writer {
         !self.operations.is_empty()
     }
 
-    pub(super) fn owns(&self, id: OperationId) -> bool {
-        self.operations.holds(id)
-    }
-
     pub(super) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         if self.in_flight() {
             return;
@@ -103,19 +104,19 @@ impl Writer {
                 let (file, offset) = (self.file, self.written);
                 self.written += std::mem::take(&mut self.pending_bytes) as u64;
                 let slices = std::mem::take(&mut self.pending);
-                self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::Write { file, offset, slices }, effects, ids);
             }
             // The file does not exist yet, so it cannot be synced.
             Stage::Closed if self.written == 0 => self.write_end(effects, ids),
             Stage::Closed => {
-                self.operations.start(DiskAction::Sync { file: self.file }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::Sync { file: self.file }, effects, ids);
                 self.stage = Stage::SyncingData;
             }
             Stage::SyncingData => self.write_end(effects, ids),
             Stage::WritingEnd => {
-                self.operations.start(DiskAction::Sync { file: self.file }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::Sync { file: self.file }, effects, ids);
                 for directory in [self.file.directory(), Directory::Groups, Directory::Root] {
-                    self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
+                    self.operations.start(ISSUER, DiskAction::SyncDirectory { directory }, effects, ids);
                 }
                 self.stage = Stage::SyncingEnd;
             }
@@ -125,13 +126,13 @@ impl Writer {
 
     fn write_end(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         let (file, offset, slices) = (self.file, self.written, vec![std::mem::take(&mut self.end)]);
-        self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+        self.operations.start(ISSUER, DiskAction::Write { file, offset, slices }, effects, ids);
         self.stage = Stage::WritingEnd;
     }
 
-    /// Completes an [owned](Self::owns) operation. Call [`Writer::poll`] afterwards.
+    /// Completes an operation. Call [`Writer::poll`] afterwards.
     pub(super) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let operation = self.operations.take(id).expect("the caller asked whose it is");
+        let operation = self.operations.take(id);
         if let Err(DiskError::Full) = result {
             self.abandon();
             return Ok(());

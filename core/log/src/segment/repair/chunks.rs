@@ -140,10 +140,6 @@ impl ChunkPlan {
         self.length
     }
 
-    pub(crate) fn file(&self) -> FileName {
-        self.file
-    }
-
     /// Reads page by page, so that an unreadable page costs only its own bytes.
     pub(super) fn in_pieces(self) -> Self {
         Self { salvage: Some(Salvage::default()), ..self }

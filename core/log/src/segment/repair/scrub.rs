@@ -250,12 +250,4 @@ impl ScrubPlan {
             Self::Compacted(plan) => plan.bytes(),
         }
     }
-
-    pub(crate) fn file(&self) -> FileName {
-        match self {
-            Self::Side { file, .. } => *file,
-            Self::Chunks(plan) => plan.file(),
-            Self::Compacted(plan) => plan.file,
-        }
-    }
 }

@@ -8,13 +8,15 @@ use std::ops::Range;
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds},
 };
 
 use crate::segment::{
     format::{CHUNK, checksums},
     store::{Operations, Segment},
 };
+
+const ISSUER: Issuer = Issuer::Log(LogComponent::Repair);
 
 /// Repair rewrites all known entries of a checksum file that share a block of this size with a lost entry.
 const BLOCK_BYTES: u64 = 4096;
@@ -128,30 +130,26 @@ impl RepairWriter {
             Stage::Idle => Stage::Idle,
             Stage::Wanted(mend, slices) => {
                 let RepairWrite { file, offset, .. } = mend;
-                self.operations.start(DiskAction::Write { file, offset, slices }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::Write { file, offset, slices }, effects, ids);
                 Stage::Writing(mend)
             }
             Stage::Writing(mend) => {
-                self.operations.start(DiskAction::Sync { file: mend.file }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::Sync { file: mend.file }, effects, ids);
                 Stage::Syncing(mend)
             }
             Stage::Syncing(mend) => {
                 // The write may have recreated a missing file.
                 let directory = Directory::Group(group);
-                self.operations.start(DiskAction::SyncDirectory { directory }, effects, ids);
+                self.operations.start(ISSUER, DiskAction::SyncDirectory { directory }, effects, ids);
                 Stage::SyncingDirectory(mend)
             }
             Stage::SyncingDirectory(_) => unreachable!("it ends with its only operation"),
         };
     }
 
-    pub(crate) fn owns(&self, id: OperationId) -> bool {
-        self.operations.holds(id)
-    }
-
-    /// Completes an [owned](Self::owns) operation. Call [`RepairWriter::poll`] afterwards.
+    /// Completes an operation. Call [`RepairWriter::poll`] afterwards.
     pub(crate) fn handle(&mut self, segments: &mut [Segment], id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let operation = self.operations.take(id).expect("the caller asked whose it is");
+        let operation = self.operations.take(id);
         match (&self.stage, result) {
             // The damage stays marked, so the repair is retried.
             (Stage::Writing(_), Err(DiskError::Full)) => {
@@ -175,7 +173,7 @@ impl RepairWriter {
 
     /// Completes an operation of a removed log, without starting another.
     pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        let operation = self.operations.take(id).expect("the caller asked whose it is");
+        let operation = self.operations.take(id);
         match result {
             Err(DiskError::Full) => Ok(()),
             result => operation.check(result).map(drop),

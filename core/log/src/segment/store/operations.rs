@@ -4,7 +4,8 @@ use bytes::Bytes;
 use kauri_base::{
     ids::OperationId,
     io::{
-        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, OperationIds,
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, DiskResult, Effects, Exit, FileName, Issuer,
+        OperationIds,
     },
 };
 
@@ -25,7 +26,7 @@ enum Place {
 }
 
 impl Operations {
-    pub(crate) fn start(&mut self, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
+    pub(crate) fn start(&mut self, issuer: Issuer, action: DiskAction, effects: &mut Effects, ids: &mut OperationIds) {
         let (verb, place) = match &action {
             DiskAction::Create { file, .. } => ("creation", Place::File(*file)),
             DiskAction::Write { file, .. } => ("write", Place::File(*file)),
@@ -38,19 +39,15 @@ impl Operations {
             DiskAction::Previous(_) => unreachable!("a log has no previous incarnation"),
             DiskAction::List { directory } => ("listing", Place::Directory(*directory)),
         };
-        let id = ids.next_id();
+        let id = ids.next_id(issuer);
         self.0.push(Operation { id, verb, place });
         effects.disk.push(DiskOperation { id, action });
     }
 
-    /// Removes a completed operation. `None` if it belongs to another component.
-    pub(crate) fn take(&mut self, id: OperationId) -> Option<Operation> {
-        let place = self.0.iter().position(|operation| operation.id == id)?;
-        Some(self.0.swap_remove(place))
-    }
-
-    pub(crate) fn holds(&self, id: OperationId) -> bool {
-        self.0.iter().any(|operation| operation.id == id)
+    /// Removes a completed operation.
+    pub(crate) fn take(&mut self, id: OperationId) -> Operation {
+        let index = self.0.iter().position(|operation| operation.id == id);
+        self.0.swap_remove(index.expect("a component tracks each operation that it issued until its result arrives"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -5,7 +5,7 @@
 
 use kauri_base::{
     ids::{Offset, OperationId},
-    io::{DiskAction, DiskResult, Effects, Exit, FileName, OperationIds},
+    io::{DiskAction, DiskResult, Effects, Exit, FileName, Issuer, LogComponent, OperationIds},
 };
 
 use super::operations::Operations;
@@ -57,7 +57,7 @@ impl Trimming {
 
     pub(crate) fn poll(&mut self, effects: &mut Effects, ids: &mut OperationIds) {
         for file in self.useless.drain(..) {
-            self.operations.start(DiskAction::Remove { file }, effects, ids);
+            self.operations.start(Issuer::Log(LogComponent::Trimming), DiskAction::Remove { file }, effects, ids);
         }
     }
 
@@ -69,13 +69,9 @@ impl Trimming {
         !self.operations.is_empty()
     }
 
-    pub(crate) fn owns(&self, id: OperationId) -> bool {
-        self.operations.holds(id)
-    }
-
-    /// Completes an [owned](Self::owns) operation.
+    /// Completes an operation.
     pub(crate) fn handle(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
-        self.operations.take(id).expect("the caller asked whose it is").check(result)?;
+        self.operations.take(id).check(result)?;
         self.holds_writes &= self.in_flight() || !self.useless.is_empty();
         Ok(())
     }

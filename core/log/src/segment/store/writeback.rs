@@ -11,7 +11,7 @@
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, OperationId},
-    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, OperationIds},
+    io::{Directory, DiskAction, DiskError, DiskResult, Effects, Exit, Issuer, LogComponent, OperationIds},
     limits::SEGMENT_WRITE_BYTES_MAX,
 };
 
@@ -21,6 +21,9 @@ use super::{
     tail::Tail,
 };
 use crate::segment::format::{CHUNK, Closing, Position, checksums, edge};
+
+const DATA: Issuer = Issuer::Log(LogComponent::SegmentData);
+const CHECKSUMS: Issuer = Issuer::Log(LogComponent::SegmentChecksums);
 
 #[derive(Debug)]
 pub(crate) struct Writeback {
@@ -205,7 +208,7 @@ impl Writeback {
         let rewritten = self.rewrites(segments);
         let with_edge_before = rewritten.is_some_and(|rewritten| rewritten < number);
         let job = Job { with_edge_before, ..job(number, segment, from, budget) };
-        let mut start = |action| self.data_operations.start(action, effects, ids);
+        let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
         let mut slices = Vec::new();
         if with_edge_before {
             let before = &segments[number - 1];
@@ -232,7 +235,7 @@ impl Writeback {
             return;
         }
         let segment = &segments[job.segment];
-        let mut start = |action| self.data_operations.start(action, effects, ids);
+        let mut start = |action| self.data_operations.start(DATA, action, effects, ids);
         start(sync_of(segment));
         if job.with_edge_before {
             start(sync_of(&segments[job.segment - 1]));
@@ -265,7 +268,7 @@ impl Writeback {
         let slice: Bytes = checksums::encode_entries(self.group, segment.base, segment.proven_chunks, &entries);
         let offset = checksums::entry_offset(segment.proven_chunks);
         let action = DiskAction::Write { file: segment.checksum_file(), offset, slices: vec![slice] };
-        self.proof_operations.start(action, effects, ids);
+        self.proof_operations.start(CHECKSUMS, action, effects, ids);
         self.proof = Proof::Writing(Entries { segment: number, chunks, closing });
     }
 
@@ -275,18 +278,14 @@ impl Writeback {
             return;
         }
         let file = segments[entries.segment].checksum_file();
-        self.proof_operations.start(DiskAction::Sync { file }, effects, ids);
+        self.proof_operations.start(CHECKSUMS, DiskAction::Sync { file }, effects, ids);
         self.proof = Proof::Syncing(entries);
     }
 
-    /// Returns false if the operation belongs to another component. Call [`Writeback::poll`] afterwards.
-    pub(crate) fn handle(
-        &mut self,
-        segments: &mut [Segment],
-        id: OperationId,
-        result: DiskResult,
-    ) -> Result<bool, Exit> {
-        if let Some(operation) = self.data_operations.take(id) {
+    /// Completes an operation. Call [`Writeback::poll`] afterwards.
+    pub(crate) fn handle(&mut self, segments: &mut [Segment], id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        if id.issuer == DATA {
+            let operation = self.data_operations.take(id);
             match (&mut self.data, result) {
                 (Data::Writing { full, .. }, Err(DiskError::Full)) => *full = true,
                 (Data::Idle | Data::Writing { .. } | Data::Syncing(_), result) => {
@@ -296,9 +295,9 @@ impl Writeback {
             if self.data_operations.is_empty() {
                 self.data_step_done(segments);
             }
-            return Ok(true);
+            return Ok(());
         }
-        let Some(operation) = self.proof_operations.take(id) else { return Ok(false) };
+        let operation = self.proof_operations.take(id);
         match (&self.proof, result) {
             (Proof::Writing(_), Err(DiskError::Full)) => {
                 self.disk_full = true;
@@ -309,20 +308,16 @@ impl Writeback {
                 self.entries_step_done(segments);
             }
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Completes an operation of a removed log, without starting another.
-    pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<bool, Exit> {
-        let operation = self.data_operations.take(id).or_else(|| self.proof_operations.take(id));
-        let Some(operation) = operation else { return Ok(false) };
+    pub(crate) fn abandon(&mut self, id: OperationId, result: DiskResult) -> Result<(), Exit> {
+        let operation = if id.issuer == DATA { self.data_operations.take(id) } else { self.proof_operations.take(id) };
         match result {
-            Err(DiskError::Full) => {}
-            result => {
-                operation.check(result)?;
-            }
+            Err(DiskError::Full) => Ok(()),
+            result => operation.check(result).map(drop),
         }
-        Ok(true)
     }
 
     fn data_step_done(&mut self, segments: &mut [Segment]) {

@@ -526,7 +526,7 @@ fn a_damaged_scratch_file_ends_the_pass_and_removes_no_record() {
     }
     node.trim();
     let sync = DiskAction::Sync { file: node.compacted_files()[0] };
-    node.world.disk.issue([kauri_base::io::DiskOperation { id: node.world.ids.next_id(), action: sync }]);
+    node.world.disk.issue([DiskOperation { id: node.world.ids.next_id(Issuer::Recovery), action: sync }]);
     node.world.disk.step(&mut node.world.rng).1.unwrap();
     // Flip a bit in the record offset of the scratch file's first entry.
     node.world.disk.corrupt(node.compacted_files()[0], |bytes| bytes[16] ^= 1);

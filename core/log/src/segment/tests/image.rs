@@ -120,7 +120,7 @@ fn a_segment_missing_from_the_image_is_damage() {
     let mut ids = OperationIds::default();
     let mut write = |file, slices| {
         let action = DiskAction::Write { file, offset: 0, slices };
-        world.disk.issue([kauri_base::io::DiskOperation { id: ids.next_id(), action }]);
+        world.disk.issue([DiskOperation { id: ids.next_id(Issuer::Recovery), action }]);
         world.disk.step(&mut rng(1)).1.expect("the disk works");
     };
     write(checksum_file(3), vec![header, entries]);

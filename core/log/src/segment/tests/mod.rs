@@ -19,7 +19,10 @@ mod writing;
 use bytes::Bytes;
 use kauri_base::{
     ids::{GroupId, LeaderEpoch, NodeId, Offset, ReplicaId},
-    io::{Directory, DiskAction, DiskError, DiskOutput, Effects, Exit, FileName, OperationIds, SegmentFile},
+    io::{
+        Directory, DiskAction, DiskError, DiskOperation, DiskOutput, Effects, Exit, FileName, Issuer, OperationIds,
+        SegmentFile,
+    },
     limits::*,
     rng::Stream,
     testing::{
@@ -165,7 +168,7 @@ impl World {
             return Ok(false);
         }
         let (id, result) = self.disk.step(&mut self.rng);
-        assert!(self.log.handle(id, result)?, "all operations are the log's");
+        self.log.handle(id, result)?;
         self.poll(0);
         Ok(true)
     }
@@ -238,6 +241,6 @@ fn restore(disk: &mut Disk, segment_bytes: u64, image: LogImage, seed: u64) -> R
             return Ok(log);
         }
         let (id, result) = disk.step(&mut rng);
-        assert!(recovery.handle(id, result)?);
+        recovery.handle(id, result)?;
     }
 }

@@ -200,17 +200,17 @@ fn no_file_is_removed_before_its_last_read_ended() {
     assert!(effects.is_empty(), "the write in flight and the read are waited for");
     while disk.pending() > 0 {
         let (id, result) = disk.step(&mut rng);
-        assert!(removal.handle(id, result).expect("the disk works"));
+        removal.handle(id, result).expect("the disk works");
         removal.poll(&mut effects, &mut ids);
     }
     assert!(effects.is_empty(), "the read is waited for");
-    removal.read_ended(plan);
+    removal.read_ended(plan.file);
     while !removal.is_done() {
         removal.poll(&mut effects, &mut ids);
         disk.issue(effects.disk.drain(..));
         if disk.pending() > 0 {
             let (id, result) = disk.step(&mut rng);
-            assert!(removal.handle(id, result).expect("the disk works"));
+            removal.handle(id, result).expect("the disk works");
         }
     }
     assert_eq!(disk.files().next(), None);

@@ -230,7 +230,7 @@ fn restore_until(disk: &mut Disk, image: LogImage, steps: usize) -> bool {
         recovery.poll(&mut effects, &mut ids);
         disk.issue(effects.disk.drain(..));
         let Some((id, result)) = disk.try_step(&mut rng) else { return true };
-        assert!(recovery.handle(id, result).expect("no damage"));
+        recovery.handle(id, result).expect("no damage");
     }
     false
 }
@@ -337,7 +337,7 @@ fn a_file_that_was_removed_once_and_comes_back_is_removed_again() {
     let write = |file| DiskAction::Write { file, offset: 0, slices: vec![Bytes::from_static(b"stale")] };
     let mut ids = OperationIds::default();
     for file in [log_file(stale), checksum_file(stale)] {
-        world.disk.issue([kauri_base::io::DiskOperation { id: ids.next_id(), action: write(file) }]);
+        world.disk.issue([DiskOperation { id: ids.next_id(Issuer::Recovery), action: write(file) }]);
         world.disk.step(&mut rng(1)).1.expect("the disk works");
     }
     let mut restored = World::restore(world.disk, 1 << 30, image, 1).expect("it proves nothing");

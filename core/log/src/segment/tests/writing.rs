@@ -137,7 +137,7 @@ fn a_failed_write_or_sync_ends_the_process() {
                 assert!(matches!(exit, Exit::DiskFailed { .. }), "{exit}");
                 break;
             }
-            assert!(world.log.handle(id, result).expect("the disk works"));
+            world.log.handle(id, result).expect("the disk works");
             world.poll(0);
             steps += 1;
         }
