@@ -2,23 +2,23 @@
 
 mod checksum_rebuild;
 mod chunks;
+mod damaged_range;
 pub(super) mod merge;
 mod planner;
 mod rescue;
 mod scrub;
-mod want;
 mod writes;
 
 pub use self::{
     chunks::{ChunkPlan, ChunkRead, ServeMode, ServePlan, Serving},
+    damaged_range::{DamagedRange, RepairOutcome},
     planner::RepairStep,
     scrub::{ScrubCursor, ScrubPlan, ScrubPosition, Scrubbed, SegmentDigest},
-    want::{DamagedRange, RepairOutcome},
 };
 pub(super) use self::{
     chunks::{mark_unread, serve},
+    damaged_range::still_damaged,
     planner::RepairPlanner,
     rescue::{plan_rescue, read_rescued, rescue_batches},
-    want::still_damaged,
     writes::RepairWriter,
 };

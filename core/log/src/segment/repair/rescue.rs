@@ -14,8 +14,8 @@ use kauri_protocol::records::HEADER_BYTES;
 
 use super::{
     chunks::{ChunkPlan, ChunkRead},
+    damaged_range::DamagedRange,
     merge::{distinct, intact_batch},
-    want::DamagedRange,
 };
 use crate::segment::{
     compacted::Compacted,
